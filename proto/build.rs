@@ -16,6 +16,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .generate_default_stubs(true)
         .bytes(".")
+        // These are large and rare, and every call of a session is as large as the largest.
+        .boxed(".stela.tablet.AggregateRequest.question")
+        .boxed(".stela.tablet.ScanRequest.filter")
+        .boxed(".stela.tablet.TraverseRequest.filter")
+        .boxed(".stela.tablet.ChangesRequest.filter")
         .extern_path(".stela.tablet.SessionFrame", "crate::session::SessionFrame")
         .extern_path(".stela.tablet.SessionAnswer", "crate::session::SessionAnswer")
         .compile_fds(set)?;

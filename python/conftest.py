@@ -4,13 +4,16 @@ Those in ``released`` never change, so what they use here stays as it is.
 """
 
 import contextlib
+import json
 import os
 import re
 import signal
 import subprocess
+import urllib.error
+import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -24,6 +27,17 @@ class Cluster(NamedTuple):
 
     nameservers: str
     tablets: dict[str, int]
+
+
+def http(cluster: Cluster, method: str, path: str, body: object = None) -> dict[str, Any]:
+    """Send a request, and return the answer, also if it is an error."""
+    data = None if body is None else json.dumps(body).encode()
+    request = urllib.request.Request(f"http://{cluster.nameservers.split(',')[0]}{path}", data, method=method)
+    try:
+        with urllib.request.urlopen(request) as answer:
+            return json.load(answer)
+    except urllib.error.HTTPError as error:
+        return json.load(error)
 
 
 @pytest.fixture(scope="session")

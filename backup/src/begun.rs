@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use stela_common::clock::wall_ms;
 use stela_common::fs;
 
-use crate::keep::Found;
+use crate::keep::BackupFolder;
 use crate::manifest::{Backup, PartitionBackup};
 use crate::piece::Piece;
 use crate::place::{Error, Place};
@@ -164,13 +164,13 @@ async fn now(place: &Place, folder: &str) -> Result<DateTime<Utc>, Error> {
 /// Begins a backup, or continues one of the same tables that was interrupted.
 pub(crate) async fn begin(
     place: &Place,
-    all: &[Found],
+    all: &[BackupFolder],
     id: &str,
     of: &str,
 ) -> Result<(Begun, Vec<Part>), Error> {
     let secret = format!("{:032x}", rand::random::<u128>());
     let same = all.iter().find_map(|found| match found {
-        Found::Unfinished(begun) if begun.id == id && begun.of == of => Some(begun),
+        BackupFolder::Unfinished(begun) if begun.id == id && begun.of == of => Some(begun),
         _ => None,
     });
     let Some(begun) = same else {
@@ -228,7 +228,7 @@ mod tests {
         let (first, parts) = begin(&place, &[], "c", "").await.unwrap();
         assert!(parts.is_empty());
         let found = keep::list(&place).await.unwrap();
-        assert!(matches!(&found[..], [Found::Unfinished(begun)] if *begun == first));
+        assert!(matches!(&found[..], [BackupFolder::Unfinished(begun)] if *begun == first));
         let running = begin(&place, &found, "c", "").await.unwrap_err().to_string();
         assert!(running.contains("is being made"), "{running}");
         let (other, _) = begin(&place, &found, "c", "db/t").await.unwrap();

@@ -19,14 +19,14 @@ use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
 use stela_client::Client;
 use stela_common::clock::wall_ms;
-use stela_common::code::{Code, Refusal};
-use stela_common::level::Level;
-use stela_common::schema::{Hidden, Table};
 use stela_proto::nameserver as ns;
 use stela_proto::tablet as pb;
+use stela_types::code::{Code, Refusal};
+use stela_types::level::Level;
+use stela_types::schema::{Hidden, Table};
 
 use crate::begun::{Begun, Part, TOKEN, begin};
-use crate::keep::{self, Found};
+use crate::keep::{self, BackupFolder};
 use crate::manifest::{Backup, PartitionBackup, TableBackup, scope};
 use crate::noted::Made;
 use crate::piece::Piece;
@@ -47,7 +47,7 @@ pub(crate) const HISTORY: Level = Level(3);
 /// It is written again at this interval while a backup is being made.
 const ALIVE: Duration = Duration::from_secs(10);
 /// How long a partition may be without a leader.
-const PATIENCE: Duration = Duration::from_secs(60);
+const NO_LEADER_LIMIT: Duration = Duration::from_secs(60);
 const AGAIN: Duration = Duration::from_millis(200);
 /// How often a later time is chosen.
 const PASSES: usize = 10;
@@ -77,7 +77,7 @@ pub struct Wanted {
 
 /// How far a backup is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct BackupProgress {
     /// The partitions that are done.
     pub done: usize,
     /// All partitions.
@@ -116,7 +116,7 @@ struct Run<'a> {
     bytes: AtomicU64,
     /// The latest time that a tablet has said.
     time: AtomicU64,
-    progress: &'a (dyn Fn(Progress) + Sync),
+    progress: &'a (dyn Fn(BackupProgress) + Sync),
 }
 
 /// Makes a backup. If it fails or is interrupted, the next one of the same tables continues it.
@@ -127,7 +127,7 @@ pub fn create<'a>(
     client: &'a Client,
     place: &'a Place,
     wanted: &'a Wanted,
-    progress: &'a (dyn Fn(Progress) + Sync),
+    progress: &'a (dyn Fn(BackupProgress) + Sync),
 ) -> BoxFuture<'a, Result<Backup, Error>> {
     Box::pin(make(client, place, wanted, progress))
 }
@@ -136,7 +136,7 @@ async fn make(
     client: &Client,
     place: &Place,
     wanted: &Wanted,
-    progress: &(dyn Fn(Progress) + Sync),
+    progress: &(dyn Fn(BackupProgress) + Sync),
 ) -> Result<Backup, Error> {
     let refused = |what: &str, e: Refusal| Error::Refused(format!("{what}: {}", e.text));
     let admin = client.admin();
@@ -150,12 +150,12 @@ async fn make(
     let all = keep::list(place).await?;
     let (db, table) = (wanted.db.as_deref(), wanted.table.as_deref());
     // Backups of some tables alone do not count for the others: they may be deleted at any time.
-    let series = |found: &Found| match found {
-        Found::Complete(backup) => backup.id == id && backup.covers(db, table),
+    let series = |found: &BackupFolder| match found {
+        BackupFolder::Complete(backup) => backup.id == id && backup.covers(db, table),
         _ => true,
     };
-    let all: Vec<Found> = all.into_iter().filter(series).collect();
-    let earlier: Vec<&Backup> = all.iter().filter_map(Found::backup).collect();
+    let all: Vec<BackupFolder> = all.into_iter().filter(series).collect();
+    let earlier: Vec<&Backup> = all.iter().filter_map(BackupFolder::backup).collect();
     let previous = earlier.iter().map(|backup| backup.time).max().unwrap_or(0);
     let ended = earlier.iter().flat_map(|b| b.tables.iter().map(|it| (&it.table, b.time)));
     let ended = ended.filter_map(|(table, end)| dropped_at(table).filter(|(_, at)| *at <= end));
@@ -276,7 +276,7 @@ impl Work {
 type Key = (u32, u64, u32);
 
 /// What the newest backup of each partition has of it, and the time of that. If all rows are written again, nothing.
-fn known(all: Vec<Found>, full: bool) -> BTreeMap<Key, (PartitionBackup, u64)> {
+fn known(all: Vec<BackupFolder>, full: bool) -> BTreeMap<Key, (PartitionBackup, u64)> {
     let mut complete: Vec<Backup> = keep::complete(all).filter(|_| !full).collect();
     complete.sort_by_key(|backup| backup.time);
     let mut known = BTreeMap::new();
@@ -352,7 +352,7 @@ impl Run<'_> {
     }
 
     fn show(&self) {
-        (self.progress)(Progress {
+        (self.progress)(BackupProgress {
             done: self.done.load(Ordering::Relaxed),
             partitions: self.partitions.load(Ordering::Relaxed),
             bytes: self.bytes.load(Ordering::Relaxed),
@@ -364,7 +364,7 @@ impl Run<'_> {
         let mut since = Instant::now();
         // Such a table may have lost its tablets, and nobody would miss them.
         let is_dropped = work.table.hidden.is_some();
-        let patience = if is_dropped { PATIENCE / 10 } else { PATIENCE };
+        let patience = if is_dropped { NO_LEADER_LIMIT / 10 } else { NO_LEADER_LIMIT };
         loop {
             let begun = Instant::now();
             let Some(leader) = self.leader(&work).await? else { return Ok(None) };

@@ -16,7 +16,7 @@ const AT_ONCE: usize = 4;
 
 /// A folder in a place.
 #[derive(Clone, Debug)]
-pub enum Found {
+pub enum BackupFolder {
     /// A complete backup.
     Complete(Box<Backup>),
     /// One that was begun. The next backup of the same tables continues it.
@@ -25,7 +25,7 @@ pub enum Found {
     Damaged(String, Error),
 }
 
-impl Found {
+impl BackupFolder {
     /// The backup, if it is complete.
     #[must_use]
     pub fn backup(&self) -> Option<&Backup> {
@@ -50,41 +50,43 @@ impl Found {
 ///
 /// # Errors
 /// The place refuses or does not answer.
-pub async fn list(place: &Place) -> Result<Vec<Found>, Error> {
+pub async fn list(place: &Place) -> Result<Vec<BackupFolder>, Error> {
     let mut folders = place.folders().await?;
     folders.retain(|name| begun::is_name(name));
     folders.sort_unstable();
     let found = futures::stream::iter(folders).map(|name| async move {
         let found = match Backup::read(place, &name).await {
-            Ok(backup) if backup.name == name => Ok(Some(Found::Complete(Box::new(backup)))),
+            Ok(backup) if backup.name == name => Ok(Some(BackupFolder::Complete(Box::new(backup)))),
             Ok(backup) => Err(Error::Damaged(format!("it is a copy of {}", backup.name))),
             // A folder may only have pieces that later backups need.
             Err(Error::Missing(_)) => {
-                Begun::read(place, &name).await.map(|begun| begun.map(Found::Unfinished))
+                Begun::read(place, &name).await.map(|begun| begun.map(BackupFolder::Unfinished))
             }
             Err(e) => Err(e),
         };
         match found {
-            Err(why @ (Error::Damaged(_) | Error::Place(_))) => Ok(Some(Found::Damaged(name, why))),
+            Err(why @ (Error::Damaged(_) | Error::Place(_))) => {
+                Ok(Some(BackupFolder::Damaged(name, why)))
+            }
             found => found,
         }
     });
-    let found: Vec<Option<Found>> = found.buffered(16).try_collect().await?;
+    let found: Vec<Option<BackupFolder>> = found.buffered(16).try_collect().await?;
     Ok(found.into_iter().flatten().collect())
 }
 
 /// Those that are complete.
-pub fn complete(all: Vec<Found>) -> impl Iterator<Item = Backup> {
+pub fn complete(all: Vec<BackupFolder>) -> impl Iterator<Item = Backup> {
     all.into_iter().filter_map(|found| match found {
-        Found::Complete(backup) => Some(*backup),
+        BackupFolder::Complete(backup) => Some(*backup),
         _ => None,
     })
 }
 
 /// What follows an error that a backup is missing: the newest one that is there and cannot be read.
-pub(crate) fn unread(all: &[Found]) -> String {
+pub(crate) fn unread(all: &[BackupFolder]) -> String {
     let newest = all.iter().rev().find_map(|found| match found {
-        Found::Damaged(name, why) => Some(format!("; {name} cannot be read: {why}")),
+        BackupFolder::Damaged(name, why) => Some(format!("; {name} cannot be read: {why}")),
         _ => None,
     });
     newest.unwrap_or_default()
@@ -178,25 +180,27 @@ pub async fn delete(place: &Place, names: &[String]) -> Result<u64, Error> {
     if let Some(name) = names.iter().find(|name| all.iter().all(|found| found.name() != *name)) {
         return Err(Error::Refused(format!("there is no backup {name} in {}", place.url())));
     }
-    let (gone, stay): (Vec<Found>, Vec<Found>) =
+    let (gone, stay): (Vec<BackupFolder>, Vec<BackupFolder>) =
         all.into_iter().partition(|found| names.iter().any(|name| name == found.name()));
     let mut needed = BTreeSet::new();
     let mut unknown = "";
     for found in &stay {
         match found {
-            Found::Complete(backup) => needed.extend(backup.pieces().map(|p| p.path.clone())),
-            Found::Unfinished(begun) => {
+            BackupFolder::Complete(backup) => {
+                needed.extend(backup.pieces().map(|p| p.path.clone()))
+            }
+            BackupFolder::Unfinished(begun) => {
                 begun::refuse_running(place, begun).await?;
                 needed.extend(begun.needs(place).await?);
             }
-            Found::Damaged(name, why) => {
+            BackupFolder::Damaged(name, why) => {
                 tracing::warn!(name, %why, "older files stay, since this backup may need them");
                 unknown = unknown.max(name);
             }
         }
     }
     for found in &gone {
-        if let Found::Unfinished(begun) = found {
+        if let BackupFolder::Unfinished(begun) = found {
             begun::refuse_running(place, begun).await?;
         }
         // From here on it is no complete backup.
@@ -221,7 +225,7 @@ pub async fn delete(place: &Place, names: &[String]) -> Result<u64, Error> {
 /// The names of all complete backups but the newest `keep` of each cluster and of the same tables. `schedule`: only those
 /// that were made by the schedule of that cluster.
 #[must_use]
-pub fn surplus(all: Vec<Found>, keep: usize, schedule: Option<&str>) -> Vec<String> {
+pub fn surplus(all: Vec<BackupFolder>, keep: usize, schedule: Option<&str>) -> Vec<String> {
     let mut series: BTreeMap<(String, String), Vec<(u64, String)>> = BTreeMap::new();
     for Backup { id, of, time, name, scheduled, .. } in complete(all) {
         if schedule.is_none_or(|cluster| scheduled && cluster == id) {
@@ -270,7 +274,7 @@ mod tests {
         delete(&place, &[MIDDLE.into()]).await.unwrap();
         assert!(place.length(&base).await.is_err() && place.length(&log).await.is_err());
         assert!(place.length(&at(NEW, "base")).await.is_ok());
-        assert!(place.length("mine/file").await.is_ok(), "it is no file of a backup");
+        assert!(place.length("mine/file").await.is_ok(), "it is not a file of a backup");
     }
 
     #[tokio::test]
@@ -324,8 +328,9 @@ mod tests {
 
     #[test]
     fn the_oldest_go_first() {
-        let complete =
-            |name: &str, time| Found::Complete(Box::new(Backup { time, ..backup(name, &[]) }));
+        let complete = |name: &str, time| {
+            BackupFolder::Complete(Box::new(Backup { time, ..backup(name, &[]) }))
+        };
         let mut all = vec![complete("b", 2), complete("a", 1), complete("c", 3)];
         assert_eq!(surplus(all.clone(), 1, None), ["a", "b"]);
         assert_eq!(surplus(all.clone(), 2, None), ["a"]);
@@ -335,7 +340,7 @@ mod tests {
 
         let of = |name: &str, time, id: &str, of: &str| {
             let (id, of) = (id.into(), of.into());
-            Found::Complete(Box::new(Backup { time, id, of, ..backup(name, &[]) }))
+            BackupFolder::Complete(Box::new(Backup { time, id, of, ..backup(name, &[]) }))
         };
         all.extend([
             of("table", 9, "1f", "d/t"),
@@ -345,7 +350,7 @@ mod tests {
         assert_eq!(surplus(all.clone(), 1, None), ["a", "b", "old"]);
         assert!(surplus(all.clone(), 1, Some("1f")).is_empty(), "nobody but its user deletes them");
         for found in &mut all {
-            if let Found::Complete(backup) = found {
+            if let BackupFolder::Complete(backup) = found {
                 backup.scheduled = backup.name != "b";
             }
         }

@@ -8,8 +8,8 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use stela_common::level::Level;
-use stela_common::schema::{Hidden, Table};
+use stela_types::level::Level;
+use stela_types::schema::{Hidden, Table};
 
 use crate::piece::Piece;
 use crate::place::{Error, Place};
@@ -203,7 +203,7 @@ impl Backup {
             return newer(format!("level {}", backup.level));
         }
         if let Some(piece) = backup.pieces().find(|piece| !piece.is_in_a_backup()) {
-            return Err(format!("was altered: '{}' is no file of a backup", piece.path));
+            return Err(format!("was altered: '{}' is not a file of a backup", piece.path));
         }
         Ok(backup)
     }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use stela_common::schema::{Hidden, Index, Table};
+use stela_types::schema::{Hidden, Index, Table};
 
 use crate::create::HISTORY;
 use crate::manifest::{Backup, PartitionBackup, TableBackup};
@@ -318,8 +318,8 @@ pub(crate) fn without_unfilled(table: &mut Table) -> Vec<Index> {
 
 #[cfg(test)]
 mod tests {
-    use stela_common::ids::TableId;
-    use stela_common::level::Level;
+    use stela_types::ids::TableId;
+    use stela_types::level::Level;
 
     use super::*;
     use crate::manifest::tests::backup;

@@ -302,7 +302,7 @@ pub async fn read<T: Send + 'static>(
     take: impl FnOnce(&mut dyn Read) -> io::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
     if !piece.is_in_a_backup() {
-        let text = format!("'{}' is no file of a backup: somebody has altered it", piece.path);
+        let text = format!("'{}' is not a file of a backup: somebody has altered it", piece.path);
         return Err(Error::Damaged(text));
     }
     let length = place.length(&piece.path).await?;
@@ -401,7 +401,7 @@ mod tests {
         for path in ["mine", "/etc/passwd", "../x", &format!("{NAME}/../mine"), "x/y"] {
             let piece = Piece { path: path.into(), bytes: 6, ..Piece::default() };
             let refused = all(&place, &piece).await.unwrap_err().to_string();
-            assert!(refused.contains("is no file of a backup"), "{refused}");
+            assert!(refused.contains("is not a file of a backup"), "{refused}");
         }
     }
 

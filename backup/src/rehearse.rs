@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use stela_client::Client;
 use stela_common::clock::wall_ms;
-use stela_common::schema::{Options, Table};
 use stela_proto::tablet as pb;
+use stela_types::schema::{Options, Table};
 
-use crate::create::{HISTORY, Progress};
+use crate::create::{BackupProgress, HISTORY};
 use crate::manifest::{Backup, TableBackup};
 use crate::noted::Proven;
 use crate::piece::Piece;
@@ -22,7 +22,7 @@ use crate::source;
 use crate::tablets::{Tablets, passes, waits};
 
 /// How long a tablet may be away.
-const PATIENCE: Duration = Duration::from_secs(30);
+const AWAY_LIMIT: Duration = Duration::from_secs(30);
 const AGAIN: Duration = Duration::from_millis(200);
 
 /// What a rehearsal has found.
@@ -43,7 +43,7 @@ pub fn rehearse<'a>(
     client: &'a Client,
     place: &'a Place,
     backup: &'a Backup,
-    progress: &'a (dyn Fn(Progress) + Sync),
+    progress: &'a (dyn Fn(BackupProgress) + Sync),
 ) -> BoxFuture<'a, Result<Rehearsed, Error>> {
     Box::pin(all(client, place, backup, progress))
 }
@@ -52,7 +52,7 @@ async fn all(
     client: &Client,
     place: &Place,
     backup: &Backup,
-    progress: &(dyn Fn(Progress) + Sync),
+    progress: &(dyn Fn(BackupProgress) + Sync),
 ) -> Result<Rehearsed, Error> {
     let tablets = Tablets::default();
     let partitions = backup.shown().map(|it| it.partitions.len()).sum();
@@ -82,7 +82,7 @@ async fn all(
             let coming = begin(client, alone).await?;
             let read = |more| {
                 let bytes = bytes.fetch_add(more, Ordering::Relaxed) + more;
-                progress(Progress { done: found.partitions, partitions, bytes });
+                progress(BackupProgress { done: found.partitions, partitions, bytes });
             };
             let rows = one(&tablets, place, &coming, (&pieces, partition.memory), &read).await;
             // If the cluster does not answer, it removes the copy later.
@@ -127,7 +127,7 @@ async fn one(
         match tablets.restore(endpoint, place, request.clone(), progress).await {
             Ok(reply) => return Ok(reply.rows),
             // The tablet may not know the new table yet.
-            Err(refusal) if passes(&refusal) && waits(&mut since, begun, PATIENCE) => {
+            Err(refusal) if passes(&refusal) && waits(&mut since, begun, AWAY_LIMIT) => {
                 tokio::time::sleep(AGAIN).await;
             }
             Err(refusal) => return Err(refusal.text),

@@ -5,13 +5,13 @@ use std::io::Write as _;
 
 use stela_common::fs::{self, Disk};
 use stela_common::golden::{alike, since};
-use stela_common::level::Level;
-use stela_common::schema::{Hidden, Table};
+use stela_types::level::Level;
+use stela_types::schema::{Hidden, Table};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 use crate::begun::{Begun, Part};
-use crate::keep::{self, Found};
+use crate::keep::{self, BackupFolder};
 use crate::manifest::{Backup, PartitionBackup, TableBackup};
 use crate::piece::{self, Piece};
 use crate::place::{Error, Place};
@@ -46,7 +46,7 @@ impl Scene {
     }
 
     /// The only backup there.
-    fn found(&self) -> Result<Found, Error> {
+    fn found(&self) -> Result<BackupFolder, Error> {
         let mut found = self.runtime.block_on(keep::list(&self.place))?;
         found.pop().ok_or_else(|| Error::Missing("there is no backup".into()))
     }
@@ -108,9 +108,9 @@ fn the_description_of_a_complete_backup() {
         scene.file("backup.json")
     };
     let read = |bytes: &[u8]| match Scene::with("backup.json", bytes).found()? {
-        Found::Complete(backup) => Ok(*backup),
-        Found::Damaged(_, why) => Err(why),
-        Found::Unfinished(_) => Err(Error::Missing("it is not complete".into())),
+        BackupFolder::Complete(backup) => Ok(*backup),
+        BackupFolder::Damaged(_, why) => Err(why),
+        BackupFolder::Unfinished(_) => Err(Error::Missing("it is not complete".into())),
     };
     alike(FILE, "backup.json", since(2, |level| vec![("file".into(), backup(level))]), write, read);
 }
@@ -131,7 +131,7 @@ fn a_backup_that_was_begun() {
         scene.file("token")
     };
     let read = |bytes: &[u8]| match Scene::with("token", bytes).found()? {
-        Found::Unfinished(begun) => Ok(begun),
+        BackupFolder::Unfinished(begun) => Ok(begun),
         other => Err(Error::Missing(format!("{other:?}"))),
     };
     alike(FILE, "token", since(2, |_| vec![("file".into(), begun())]), write, read);

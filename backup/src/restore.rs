@@ -15,15 +15,15 @@ use std::time::{Duration, Instant};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use stela_client::Client;
-use stela_common::code::{Code, Refusal};
-use stela_common::schema::{Index, Table, Ttl};
 use stela_proto::common::Member;
 use stela_proto::nameserver as ns;
 use stela_proto::nameserver::alter_table_request::Change;
 use stela_proto::tablet as pb;
+use stela_types::code::{Code, Refusal};
+use stela_types::schema::{Index, Table, Ttl};
 
-use crate::create::{HISTORY, Progress, SCHEDULE};
-use crate::keep::{self, Found};
+use crate::create::{BackupProgress, HISTORY, SCHEDULE};
+use crate::keep::{self, BackupFolder};
 use crate::manifest::{Backup, PartitionBackup, TableBackup};
 use crate::moment::{self, Moment, without_unfilled};
 use crate::place::{Error, Place};
@@ -31,7 +31,7 @@ use crate::tablets::{Tablets, passes, waits};
 use crate::{source, users};
 
 /// How long a tablet may be away before the others go on without it.
-const PATIENCE: Duration = Duration::from_secs(30);
+const AWAY_LIMIT: Duration = Duration::from_secs(30);
 const AGAIN: Duration = Duration::from_millis(200);
 /// The replicas that are worked on at a time, in the whole cluster.
 const AT_ONCE: usize = 64;
@@ -94,7 +94,7 @@ struct Run<'a> {
     done: AtomicUsize,
     partitions: usize,
     bytes: AtomicU64,
-    progress: &'a (dyn Fn(Progress) + Sync),
+    progress: &'a (dyn Fn(BackupProgress) + Sync),
 }
 
 /// Restores tables. They appear together when all of them have their rows.
@@ -106,7 +106,7 @@ pub fn restore<'a>(
     client: &'a Client,
     place: &'a Place,
     wanted: &'a Wanted,
-    progress: &'a (dyn Fn(Progress) + Sync),
+    progress: &'a (dyn Fn(BackupProgress) + Sync),
 ) -> BoxFuture<'a, Result<Restored, Error>> {
     Box::pin(bring_back(client, place, wanted, progress))
 }
@@ -115,10 +115,12 @@ async fn bring_back(
     client: &Client,
     place: &Place,
     wanted: &Wanted,
-    progress: &(dyn Fn(Progress) + Sync),
+    progress: &(dyn Fn(BackupProgress) + Sync),
 ) -> Result<Restored, Error> {
     let found = keep::list(place).await?;
-    if let Some(Found::Damaged(name, why)) = found.iter().find(|it| it.name() == wanted.backup) {
+    if let Some(BackupFolder::Damaged(name, why)) =
+        found.iter().find(|it| it.name() == wanted.backup)
+    {
         return Err(Error::Refused(format!("backup {name} cannot be read: {why}")));
     }
     let own = source::identity(client).await.unwrap_or_default();
@@ -218,7 +220,7 @@ async fn add_index(client: &Client, db: &str, table: &str, index: &Index) -> Res
         let table = ns::TableName { db: db.into(), name: table.into(), tid: 0 };
         match client.admin().alter_table(table, Change::AddIndex(index.into())).await {
             // Another one is being filled.
-            Err(e) if e.code == Code::OpExists && since.elapsed() < PATIENCE => {
+            Err(e) if e.code == Code::OpExists && since.elapsed() < AWAY_LIMIT => {
                 tokio::time::sleep(AGAIN).await;
             }
             added => return added.map(drop),
@@ -290,7 +292,7 @@ pub(crate) async fn begin(client: &Client, it: TableBackup) -> Result<Coming, Er
         match client.admin().begin_restore(&table).await {
             Ok(reply) => break reply.tid,
             // A tablet has just failed: the next attempt goes without it. Or the cluster has just been started.
-            Err(e) if is_early(&e) && since.elapsed() < PATIENCE / 6 => {
+            Err(e) if is_early(&e) && since.elapsed() < AWAY_LIMIT / 6 => {
                 tokio::time::sleep(AGAIN).await;
             }
             Err(e) => return Err(refused(e)),
@@ -377,7 +379,7 @@ impl Run<'_> {
     }
 
     fn report(&self) {
-        (self.progress)(Progress {
+        (self.progress)(BackupProgress {
             done: self.done.load(Ordering::Relaxed),
             partitions: self.partitions,
             bytes: self.bytes.load(Ordering::Relaxed),
@@ -389,7 +391,7 @@ impl Run<'_> {
         loop {
             let begun = Instant::now();
             match self.attempt(table, pid, endpoint).await {
-                Err(refusal) if passes(&refusal) && waits(&mut since, begun, PATIENCE) => {
+                Err(refusal) if passes(&refusal) && waits(&mut since, begun, AWAY_LIMIT) => {
                     tokio::time::sleep(AGAIN).await;
                 }
                 outcome => return outcome,

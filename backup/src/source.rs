@@ -3,18 +3,18 @@
 use std::time::{Duration, Instant};
 
 use stela_client::Client;
-use stela_common::code::{Code, Refusal};
-use stela_common::level::Level;
-use stela_common::schema::{Hidden, Table};
 use stela_proto::common as pb;
 use stela_proto::nameserver::ShowTableReply;
+use stela_types::code::{Code, Refusal};
+use stela_types::level::Level;
+use stela_types::schema::{Hidden, Table};
 
 use crate::place::Error;
 
 /// The setting with the identity of a cluster.
 const IDENTITY: &str = "backup_id";
 /// How long a cluster may be without a leading nameserver.
-const PATIENCE: Duration = Duration::from_secs(6);
+const NO_LEADER_LIMIT: Duration = Duration::from_secs(6);
 const AGAIN: Duration = Duration::from_millis(200);
 
 /// The format level of the cluster. Backups need level 2.
@@ -26,7 +26,7 @@ pub(crate) async fn level(client: &Client) -> Result<Level, Error> {
         match known.max() {
             Some(level) if level >= 2 => return Ok(Level(level)),
             // The one that answers may know no leader at the moment.
-            level if since.elapsed() > PATIENCE => {
+            level if since.elapsed() > NO_LEADER_LIMIT => {
                 let text = match level {
                     Some(1..) => {
                         "backups need format level 2: it rises once every server has this version"

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use stela_common::code::{Code, Refusal};
-use stela_common::secure::{self, Channel};
-use stela_common::wire;
+use stela_client::secure::{self, Channel};
 use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_client::TabletClient;
+use stela_types::code::{Code, Refusal};
+use stela_types::wire;
 use tokio::sync::Semaphore;
 use tonic::transport::Endpoint;
 

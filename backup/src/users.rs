@@ -3,14 +3,14 @@
 //! Invariant: nobody who can write to the place gets into a cluster that has users or tables of its own.
 
 use stela_client::Client;
-use stela_common::code::Code;
 use stela_common::guard::Access;
+use stela_types::code::Code;
 
 use crate::create::ACCESS;
 use crate::manifest::Backup;
 use crate::place::{Error, Place};
 
-const OPEN: &str = "this cluster is open: everybody who reaches it can read and change everything (docs/security.md)";
+const OPEN: &str = "this cluster is open: anyone who can reach it can read and change everything (docs/security.md)";
 
 /// Gives the users of a backup to a new cluster, and lets everybody log in again if that was so. Returns what an operator
 /// must know.

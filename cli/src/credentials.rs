@@ -5,9 +5,9 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use stela_client::secure::{Credentials, Security};
 use stela_common::fs;
 use stela_common::guard::{Files, Guard};
-use stela_common::secure::{Credentials, Security};
 
 /// The flags for commands; servers have more of them.
 const NAMES: [&str; 9] = [

@@ -6,12 +6,12 @@ use std::process::ExitCode;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _, FromArgMatches, Subcommand};
-use stela_common::level::Level;
+use stela_types::level::Level;
 
 use crate::flags::{self, Flags, Parsed, Role};
 use crate::{
-    COMMIT, USAGE, VERSION, admin, bench, credentials, demo, export, fail, import, ns, say, server,
-    sql, tablet,
+    COMMIT, USAGE, VERSION, admin, bench, credentials, demo, export, fail, import, ns, openmldb,
+    say, server, sql, tablet,
 };
 
 /// A command of `stela`.
@@ -77,6 +77,12 @@ pub(crate) const COMMANDS: &[Command] = &[
     own("export", "all rows of a table into a file", export::Args::augment_args, |m| {
         Ok(export::run(&read(m)?))
     }),
+    own(
+        "openmldb",
+        "tables of OpenMLDB: look at its files, import them, follow a running cluster",
+        group::<openmldb::Command>,
+        |m| Ok(openmldb::run(read(m)?)),
+    ),
     role(Role::Nameserver, "run a nameserver"),
     role(Role::Tablet, "run a tablet"),
     role(Role::NsClient, "commands for a cluster"),

@@ -31,6 +31,7 @@ mod invocation;
 mod local;
 mod ns;
 mod of_table;
+mod openmldb;
 mod options;
 mod print;
 mod schema;
@@ -43,6 +44,7 @@ use std::io::Write as _;
 use std::process::ExitCode;
 
 pub use invocation::main_with;
+pub use local::process;
 
 /// The version, as `--version` prints it.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

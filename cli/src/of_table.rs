@@ -1,10 +1,10 @@
-//! The arguments that name a table of a running cluster.
+//! The arguments that name a running cluster, and a table of it.
 
 use stela_client::Options;
 
-/// A table, and the cluster that has it.
+/// A cluster.
 #[derive(clap::Args, Clone, Debug)]
-pub(crate) struct OfTable {
+pub(crate) struct OfCluster {
     /// The cluster's nameservers; one that answers is enough
     #[arg(
         long,
@@ -17,6 +17,13 @@ pub(crate) struct OfTable {
     /// The name of the cluster (default: the one that answers)
     #[arg(long, alias = "zk_root_path", value_name = "NAME")]
     pub(crate) cluster: Option<String>,
+}
+
+/// A table, and the cluster that has it.
+#[derive(clap::Args, Clone, Debug)]
+pub(crate) struct OfTable {
+    #[command(flatten)]
+    pub(crate) at: OfCluster,
     /// The table's database
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     pub(crate) db: String,
@@ -25,10 +32,17 @@ pub(crate) struct OfTable {
     pub(crate) table: String,
 }
 
-impl OfTable {
+impl OfCluster {
     /// How a client connects to the cluster.
     pub(crate) fn options(&self) -> Options {
         let cluster = self.cluster.as_deref().map(|name| name.trim_start_matches('/').to_owned());
         Options { cluster, ..Options::new(self.nameservers.clone()) }
+    }
+}
+
+impl OfTable {
+    /// How a client connects to the cluster.
+    pub(crate) fn options(&self) -> Options {
+        self.at.options()
     }
 }

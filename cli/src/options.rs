@@ -1,6 +1,7 @@
-//! A table's options as text: `ack=all|leader`, `sync=commit|interval:MS`, `min_insync=N`, `read=permit|confirm`.
+//! A table's options as text: `ack=all|leader`, `sync=commit|interval:MS`, `min_insync=N`, `read=permit|confirm`, and
+//! for a new table `replace=nothing|time`.
 
-use stela_common::schema::{Ack, OptionChanges, Options, Read, Sync};
+use stela_types::schema::{Ack, OptionChanges, Options, Read, Replace, Sync};
 
 use crate::print::{Cell, Table};
 
@@ -13,16 +14,39 @@ sync=interval:MS  each replica syncs every MS ms: a power cut of all may lose th
 min_insync=N      writes are refused while fewer than N replicas are in sync
 read=permit       a leader reads while the in-sync set permits it, 300 ms at a time (the default)
 read=confirm      it asks the set for each batch of reads: for clocks that cannot be trusted
+replace=time      is fixed when the table is created: a row takes the place of the one with its key and time
 
 Example: stela table set db1.orders sync=interval:100 min_insync=2 --nameservers 10.0.0.1:6527";
 
 /// Whether the word is an option.
 pub(crate) fn is(word: &str) -> bool {
     word.split_once('=')
-        .is_some_and(|(name, _)| ["ack", "sync", "min_insync", "read"].contains(&name))
+        .is_some_and(|(name, _)| ["ack", "sync", "min_insync", "read", "replace"].contains(&name))
 }
 
-/// Parses the options.
+/// Parses the options of a new table.
+///
+/// # Errors
+/// The wrong word, and what it should be.
+pub(crate) fn read_new(words: &[impl AsRef<str>]) -> Result<Options, String> {
+    let words = words.iter().map(AsRef::as_ref);
+    let (fixed, others): (Vec<&str>, Vec<&str>) =
+        words.partition(|word| word.starts_with("replace="));
+    let mut replace = None;
+    for word in fixed {
+        match word.split_once('=').and_then(|(_, value)| Replace::parse(value)) {
+            Some(value) => set(&mut replace, value, word)?,
+            None => {
+                let want = "replace=nothing or replace=time";
+                return Err(format!("'{word}' is wrong: it takes {want}"));
+            }
+        }
+    }
+    let options = read(&others)?.apply(Options::default());
+    Ok(Options { replace: replace.unwrap_or_default(), ..options })
+}
+
+/// Parses changes of options.
 ///
 /// # Errors
 /// The wrong word, and what it should be.
@@ -48,6 +72,12 @@ pub(crate) fn read(words: &[impl AsRef<str>]) -> Result<OptionChanges, String> {
             ("read", "permit", _) => set(&mut read.read, Read::Permit, word)?,
             ("read", "confirm", _) => set(&mut read.read, Read::Confirm, word)?,
             ("read", ..) => return wrong("read=permit or read=confirm"),
+            ("replace", ..) => {
+                return Err(format!(
+                    "'{word}' is not possible here: it is fixed when the table is created, so create another one with \
+                     it and import the rows"
+                ));
+            }
             _ => {
                 return wrong(
                     "ack=all|leader, sync=commit|interval:MS, min_insync=N or read=permit|confirm",
@@ -77,6 +107,9 @@ pub(crate) fn shown(options: &Options) -> Table {
     table.push(vec![Cell::text("sync"), Cell::text(sync)]);
     table.push(vec![Cell::text("min_insync"), Cell::number(options.min_insync)]);
     table.push(vec![Cell::text("read"), Cell::text(read)]);
+    if options.replace == Replace::Time {
+        table.push(vec![Cell::text("replace"), Cell::text("time")]);
+    }
     table
 }
 
@@ -96,9 +129,33 @@ mod tests {
         let words = read(&["sync=interval:100", "min_insync=2", "read=confirm"]).unwrap();
         let changed = words.apply(Options { ack: Ack::Leader, ..Options::default() });
         let sync = Sync::Interval(100);
-        let wanted = Options { ack: Ack::Leader, sync, min_insync: 2, read: Read::Confirm };
+        let wanted = Options {
+            ack: Ack::Leader,
+            sync,
+            min_insync: 2,
+            read: Read::Confirm,
+            ..Options::default()
+        };
         assert_eq!(changed, wanted);
         assert_eq!(read(&[""; 0]).unwrap(), OptionChanges::default());
+    }
+
+    #[test]
+    fn a_new_table_can_replace_rows() {
+        let made = read_new(&["min_insync=2", "replace=time"]).unwrap();
+        assert_eq!(made, Options { min_insync: 2, replace: Replace::Time, ..Options::default() });
+        assert_eq!(read_new(&["replace=nothing"]), Ok(Options::default()));
+        for (words, text) in [
+            (
+                &["replace=key"][..],
+                "'replace=key' is wrong: it takes replace=nothing or replace=time",
+            ),
+            (&["replace=time", "replace=time"], "gives an option twice"),
+            (&["replace=time", "x"], "ack=all|leader"),
+        ] {
+            let error = read_new(words).unwrap_err();
+            assert!(error.contains(text), "{words:?}: {error}");
+        }
     }
 
     #[test]
@@ -111,6 +168,7 @@ mod tests {
             ("min_insync=0", "a number of replicas from 1"),
             ("min_insync=many", "a number of replicas from 1"),
             ("read=maybe", "read=permit or read=confirm"),
+            ("replace=time", "it is fixed when the table is created"),
             ("ttl=4", "ack=all|leader"),
             ("x", "ack=all|leader"),
         ] {

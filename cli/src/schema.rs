@@ -1,6 +1,6 @@
 //! The columns and indexes of a table, as `showschema` of both clients prints them.
 
-use stela_common::schema::{Index, Table as Definition, TtlKind};
+use stela_types::schema::{Index, Table as Definition, TtlKind};
 
 use crate::print::{Answer, Cell, Part, Table};
 

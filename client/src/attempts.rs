@@ -129,6 +129,19 @@ impl<'a> Attempts<'a> {
         link.call(driver.handle(), driver.cluster(), kind, size, deadline).await
     }
 
+    /// How the request goes on after a refusal. `index`: the one that it reads; `None`: it changes all.
+    pub(super) async fn advice(&self, code: Code, index: Option<u32>) -> Advice {
+        // The nameservers may have confirmed that the index is filled, and the tablet has not heard of it yet.
+        if code == Code::IndexFilling && self.table.routes.ask(self.shared).await.is_ok() {
+            let definition = self.table.routes.definition();
+            let filling = definition.filling().map(|(at, _)| at);
+            if filling.is_none_or(|at| index.is_some_and(|index| index as usize != at)) {
+                return Advice::Again;
+            }
+        }
+        advice(code)
+    }
+
     /// Records an attempt without an answer, and pauses. `false`: the deadline has passed, or the table was dropped.
     pub(super) async fn lost(&mut self, lost: &Lost) -> bool {
         self.astray += 1;

@@ -2,6 +2,9 @@
 //!
 //! A partition deletes its own entries of a row. The entries in other partitions are deleted first, by key and value.
 //! The entry that the row was found by is deleted last, so an interrupted delete can be repeated.
+//!
+//! If an index without escapes has rows of other columns under the same key, the rows that are meant are deleted one by
+//! one, each by its time and its bytes. So no other row is, whatever is written meanwhile.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -10,6 +13,8 @@ use bytes::Bytes;
 use stela_proto::tablet as pb;
 
 use super::attempts::backoff;
+use super::key::Only;
+use super::read::Way;
 use super::write::Part;
 use super::{Client, PutOutcome, Range, ReadFrom, TableHandle, WriteError};
 use stela_types::code::Code;
@@ -49,12 +54,28 @@ impl Client {
         key: &[u8],
         which: Deletion,
     ) -> Result<PutOutcome, WriteError> {
+        self.delete_only(table, index, key, None, which).await
+    }
+
+    /// The same for the rows of the key that are meant; `None`: for all.
+    pub(super) async fn delete_only(
+        &self,
+        table: &TableHandle,
+        index: u32,
+        key: &[u8],
+        only: Option<&Only>,
+        which: Deletion,
+    ) -> Result<PutOutcome, WriteError> {
         let deadline = Instant::now() + self.0.timeout;
         let mut tries = 0;
         loop {
             // Rows are also deleted from indexes that were added since the table was opened: the leader knows them.
             let definition = table.routes.definition();
-            match self.delete_by(table, &definition, index, key, which).await {
+            let deleted = match only {
+                None => self.delete_by(table, &definition, index, key, which).await,
+                Some(_) => self.delete_each(table, &definition, index, key, only, which).await,
+            };
+            match deleted {
                 Err(WriteError::Refused(e))
                     if e.code == Code::StaleTable && Instant::now() < deadline =>
                 {
@@ -109,25 +130,65 @@ impl Client {
         if !definition.has_schema() || !several {
             return Ok(());
         }
-        let (newest, et) = (which.newest.unwrap_or(0), which.oldest.unwrap_or(0));
-        if which.newest == Some(0) || (newest != 0 && newest < et) {
+        if which.newest == Some(0) || which.newest.zip(which.oldest).is_some_and(|(n, o)| n < o) {
             return Ok(()); // the range is empty, or the partition refuses it
         }
-        let mut range = Range::default().newest(newest).oldest(et);
+        self.delete_each(table, definition, index, key, None, which).await.map(drop)
+    }
+
+    /// Goes through the rows of a key, and deletes the entries that they have in other partitions. If only some of the
+    /// rows are meant, also those in this one.
+    async fn delete_each(
+        &self,
+        table: &TableHandle,
+        definition: &Table,
+        index: u32,
+        key: &[u8],
+        only: Option<&Only>,
+        which: Deletion,
+    ) -> Result<PutOutcome, WriteError> {
+        let own = table.partition_of(key);
+        let et = which.oldest.unwrap_or(0);
+        let mut range = Range::default().newest(which.newest.unwrap_or(0)).oldest(et);
+        if which.oldest.is_none() {
+            // Tablets leave out rows of the time 0, unless there must be so many.
+            range.at_least = u32::MAX;
+        }
+        let (mut outcome, mut way) = (PutOutcome::default(), Way::default());
         loop {
-            let page = self.scan(table, index, key, range, ReadFrom::Leader).await;
-            let page = page.map_err(WriteError::Refused)?;
-            let mut parts: BTreeMap<u32, Vec<pb::DeletedRow>> = BTreeMap::new();
+            let page = self.scan_page(table, index, key, range, way, ReadFrom::Leader).await;
+            let (page, end) = page.map_err(WriteError::Refused)?;
+            let (mut parts, mut last) = (Parts::new(), Parts::new());
             for (ts, value) in &page.rows {
-                for (pid, row) in elsewhere(definition, index, key, *ts, value) {
-                    parts.entry(pid).or_default().push(row);
+                if only
+                    .is_some_and(|only| !only.has(value) || which.newest.is_some_and(|n| *ts > n))
+                {
+                    continue;
+                }
+                for (pid, row) in entries(definition, index, *ts, value) {
+                    let found_by = row.index == index;
+                    if only.is_some() && found_by {
+                        last.entry(pid).or_default().push(row);
+                    } else if !which.only_there && (only.is_some() || pid != own) {
+                        parts.entry(pid).or_default().push(row);
+                    }
                 }
             }
-            self.delete_rows(table, definition.version(), parts).await?;
-            match page.rows.last() {
-                // A page never ends between rows of the same time.
-                Some((ts, _)) if !page.finished && *ts > et.max(1) => range.st = *ts - 1,
-                _ => return Ok(()),
+            for parts in [parts, last] {
+                outcome.add(self.delete_rows(table, definition.version(), parts).await?);
+            }
+            let last = page.rows.last().filter(|_| !page.finished).map(|(ts, _)| *ts);
+            match (last, end.left) {
+                (None, _) => return Ok(outcome),
+                // For a tablet, that time is no bound.
+                (Some(0), _) => {
+                    let text = "the key has too many rows with the time 0: delete them again";
+                    return Err(WriteError::Unknown(text.to_owned()));
+                }
+                (Some(ts), Some(left)) => (range.st, way.left) = (ts, Some(left)),
+                // A tablet of an earlier version ends a page between rows of one time only if they are very large.
+                (Some(ts), None) if ts > et.max(1) => range.st = ts - 1,
+                _ => return Ok(outcome),
             }
         }
     }
@@ -136,9 +197,12 @@ impl Client {
         &self,
         table: &TableHandle,
         table_version: u32,
-        parts: BTreeMap<u32, Vec<pb::DeletedRow>>,
-    ) -> Result<(), WriteError> {
-        for (pid, rows) in parts {
+        parts: Parts,
+    ) -> Result<PutOutcome, WriteError> {
+        let mut outcome = PutOutcome::default();
+        for (pid, mut rows) in parts {
+            // A tablet looks for those of one key and time together.
+            rows.sort_by(|a, b| (a.index, &a.key, a.ts).cmp(&(b.index, &b.key, b.ts)));
             let mut rows = rows.into_iter().peekable();
             while rows.peek().is_some() {
                 let (mut some, mut size) = (Vec::new(), 0);
@@ -147,31 +211,27 @@ impl Client {
                     some.push(row);
                 }
                 let request = pb::DeleteRequest { rows: some, table_version, ..Default::default() };
-                self.write(table, vec![(pid, Part::Delete(request))], size).await?;
+                outcome.add(self.write(table, vec![(pid, Part::Delete(request))], size).await?);
             }
         }
-        Ok(())
+        Ok(outcome)
     }
 }
 
-/// The entries of a row in other partitions than that of `key`.
-fn elsewhere(
-    description: &Table,
-    index: u32,
-    key: &[u8],
-    ts: u64,
-    value: &Bytes,
-) -> Vec<(u32, pb::DeletedRow)> {
-    let partition_of = |key: &[u8]| partition_of(key, description.partition_num).0;
-    let own = partition_of(key);
+/// Entries of rows, by partition.
+type Parts = BTreeMap<u32, Vec<pb::DeletedRow>>;
+
+/// The entries of a row in all indexes, each with its partition.
+fn entries(description: &Table, index: u32, ts: u64, value: &Bytes) -> Vec<(u32, pb::DeletedRow)> {
     // Bytes that do not match the columns have no keys in other indexes.
     let Ok(values) = row::decode(&description.columns, value) else { return Vec::new() };
     let Some(found_by) = description.indexes.get(index as usize) else { return Vec::new() };
-    let others = description.live_indexes().filter_map(|(at, definition)| {
+    let entries = description.live_indexes().filter_map(|(at, definition)| {
         let index = u32::try_from(at).ok()?;
         let key = description.key(definition, &values);
         let ts = description.time_beside(definition, &values, (found_by, ts));
-        Some((partition_of(&key), pb::DeletedRow { index, key, ts, value: value.clone() }))
+        let partition = partition_of(&key, description.partition_num).0;
+        Some((partition, pb::DeletedRow { index, key, ts, value: value.clone() }))
     });
-    others.filter(|(pid, _)| *pid != own).collect()
+    entries.collect()
 }

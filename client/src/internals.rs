@@ -5,29 +5,75 @@ use std::time::Instant;
 use bytes::Bytes;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
+use stela_types::schema::Table;
 
 use super::read::{
-    Answer, Get, Question, Range, ReadFrom, Scanned, Traversed, common, found, get_request,
-    question, scan_request, scanned, something_else,
+    Answer, Get, Question, Range, ReadFrom, Scanned, Selection, Traversed, Way, common, found,
+    get_request, question, scan_request, scanned, something_else,
 };
 use super::write::When;
-use super::{Client, PutOutcome, Row, TableHandle, WriteError};
+use super::{AggregateRows, Client, PutOutcome, Row, ScanRows, TableHandle, WriteError};
 
-impl Client {
-    /// Like [`traverse`](Self::traverse), but returns only the newest row of each key. Tablets of the first release
-    /// return all rows.
+impl TableHandle {
+    /// Like [`put_if_newest`](Self::put_if_newest), for rows in JSON. `rounded`: the columns whose integers JavaScript may
+    /// have rounded to 53 bits. They match what they stand for, and change nothing if they are the same in both rows.
     ///
     /// # Errors
     /// The same.
-    pub async fn traverse_newest(
+    pub async fn put_if_newest_rounded<T: serde::Serialize + ?Sized>(
+        &self,
+        expected: Option<&T>,
+        row: &T,
+        rounded: &[&str],
+    ) -> Result<bool, WriteError> {
+        super::requests::exchange::put_if_newest(self, expected, row, rounded).await
+    }
+}
+
+impl<T> ScanRows<'_, T> {
+    /// Reads the time and the stored bytes of all rows.
+    ///
+    /// # Errors
+    /// The refusal of the cluster.
+    pub async fn stored(self) -> Result<Vec<(u64, Bytes)>, Refusal> {
+        let (mut rows, mut rest) = (Vec::new(), Some(self));
+        while let Some(scan) = rest {
+            let (page, more) = scan.fetch().await?;
+            rows.extend(page);
+            rest = more;
+        }
+        Ok(rows)
+    }
+}
+
+impl<T> AggregateRows<'_, T> {
+    /// The columns of the answer as those of a table, and the time and the bytes of each of its rows.
+    ///
+    /// # Errors
+    /// The refusal of the cluster.
+    pub async fn stored(self) -> Result<(Table, Vec<(u64, Bytes)>), Refusal> {
+        self.ask().await
+    }
+}
+
+impl Client {
+    /// Like [`traverse`](Self::traverse) of the first index, but only the rows that meet all conditions. With `newest`, only the newest row of
+    /// each key is looked at; tablets of the first release ignore that.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn traverse_where(
         &self,
         table: &TableHandle,
         pid: u32,
-        index: u32,
         limit: u32,
         cursor: Bytes,
+        newest: bool,
+        conditions: &[String],
     ) -> Result<Traversed, Refusal> {
-        self.page(table, pid, index, limit, cursor, true).await
+        let filter = table.row_filter(conditions, None).await?;
+        let selection = Selection { newest, filter: filter.as_ref() };
+        self.page(table, pid, table.first_index(), limit, cursor, selection).await
     }
 
     /// Adds existing rows to an index that is being filled, like [`put_if_absent`](Self::put_if_absent). Each row has
@@ -57,7 +103,7 @@ impl Client {
         key: &[u8],
         ts: u64,
     ) -> Result<Option<(u64, Bytes)>, Refusal> {
-        let q = question(table, key);
+        let q = question(table, index, key);
         let get = Get { ts, ..Get::default() };
         let request = get_request(&q, index, key, get, ReadFrom::Any);
         found(self.ask_at(&q, endpoint, pb::call::Kind::Get(request)).await)
@@ -76,8 +122,8 @@ impl Client {
         key: &[u8],
         range: Range,
     ) -> Result<Scanned, Refusal> {
-        let q = question(table, key);
-        let request = scan_request(&q, index, key, range, ReadFrom::Any);
+        let q = question(table, index, key);
+        let request = scan_request(&q, index, key, range, Way::default(), ReadFrom::Any);
         scanned(self.ask_at(&q, endpoint, pb::call::Kind::Scan(request)).await)
     }
 

@@ -1,11 +1,100 @@
-//! Keys as programs have them.
+//! Keys as programs have them, and as an index stores them.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
+use stela_types::key;
+use stela_types::row;
+use stela_types::schema::Table;
 
-/// A key of an index, as its bytes. Several columns are a tuple: `("lisbon", 7)`. A null is `None::<&str>`.
+/// A key of an index. Several columns are a tuple: `("lisbon", 7)`, or a list if their number is not known before. A null
+/// is `None::<&str>`. Bytes are a key as it is stored.
 pub trait Key {
-    /// The bytes of the key.
+    /// The bytes of the key, as indexes store it that were created before format level 3.
     fn to_key(&self) -> Bytes;
+
+    /// The key with what is known of its columns, so that it can be written as its index does. By default it is a text.
+    fn given(&self) -> GivenKey {
+        GivenKey::Text(self.to_key())
+    }
+}
+
+/// A key as a program gives it, before its index is known.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum GivenKey {
+    /// As it is stored.
+    Stored(Bytes),
+    /// The value of the only column. If there are several, as it is stored.
+    Text(Bytes),
+    /// The value of each column; `None`: null.
+    Columns(Vec<Option<Bytes>>),
+}
+
+impl Key for GivenKey {
+    fn to_key(&self) -> Bytes {
+        match self {
+            Self::Stored(key) | Self::Text(key) => key.clone(),
+            Self::Columns(columns) => key::join(columns.iter().map(Option::as_ref)),
+        }
+    }
+
+    fn given(&self) -> GivenKey {
+        self.clone()
+    }
+}
+
+impl GivenKey {
+    /// The columns, if this is one of them or several.
+    fn into_columns(self) -> Vec<Option<Bytes>> {
+        match self {
+            Self::Stored(key) | Self::Text(key) => vec![Some(key)],
+            Self::Columns(columns) => columns,
+        }
+    }
+
+    /// The key as an index stores it. If rows with other columns can have it too, also what tells them apart.
+    pub(super) fn stored(&self, table: &Arc<Table>, index: u32) -> (Bytes, Option<Only>) {
+        let index = index as usize;
+        let definition = table.indexes.get(index).filter(|index| !index.columns.is_empty());
+        let Some(definition) = definition else { return (self.to_key(), None) };
+        let (key, exact) = match self {
+            Self::Text(text) if definition.escaped && definition.columns.len() == 1 => {
+                table.key_of(definition, &[Some(text)])
+            }
+            Self::Columns(columns) if columns.len() == definition.columns.len() => {
+                table.key_of(definition, columns)
+            }
+            _ => (self.to_key(), None),
+        };
+        (key, exact.map(|key| Only { table: table.clone(), index, key }))
+    }
+}
+
+/// Tells the rows of a key from those of other columns that an index without escapes stores under the same key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Only {
+    table: Arc<Table>,
+    index: usize,
+    /// The key with escapes.
+    key: Bytes,
+}
+
+impl Only {
+    /// The rows with the same columns as this one; `None`: no others can have its key.
+    pub(super) fn like(table: &Arc<Table>, index: u32, value: &[u8]) -> Option<Self> {
+        let definition = table.indexes.get(index as usize)?;
+        let values = row::decode(&table.columns, value).ok()?;
+        let texts = table.key_texts(definition, &values);
+        let key = table.key_of(definition, &texts).1?;
+        Some(Self { table: table.clone(), index: index as usize, key })
+    }
+
+    /// Whether a row is one of them.
+    pub(super) fn has(&self, value: &[u8]) -> bool {
+        let values = row::decode(&self.table.columns, value);
+        values.is_ok_and(|v| self.table.exact_key(&self.table.indexes[self.index], &v) == self.key)
+    }
 }
 
 macro_rules! text {
@@ -18,7 +107,7 @@ macro_rules! text {
     };
 }
 
-text!(bool, i8, i16, i32, i64, u8, u16, u32, u64);
+text!(bool, i8, i16, i32, i64, u8, u16, u32, u64, str, String);
 
 macro_rules! bytes {
     ($($kind:ty),*) => {
@@ -26,15 +115,23 @@ macro_rules! bytes {
             fn to_key(&self) -> Bytes {
                 Bytes::copy_from_slice(self.as_ref())
             }
+
+            fn given(&self) -> GivenKey {
+                GivenKey::Stored(self.to_key())
+            }
         })*
     };
 }
 
-bytes!(str, String, [u8], Vec<u8>);
+bytes!([u8], Vec<u8>);
 
 impl Key for Bytes {
     fn to_key(&self) -> Bytes {
         self.clone()
+    }
+
+    fn given(&self) -> GivenKey {
+        GivenKey::Stored(self.clone())
     }
 }
 
@@ -42,25 +139,57 @@ impl<const N: usize> Key for [u8; N] {
     fn to_key(&self) -> Bytes {
         Bytes::copy_from_slice(self)
     }
+
+    fn given(&self) -> GivenKey {
+        GivenKey::Stored(self.to_key())
+    }
 }
 
 impl<K: Key + ?Sized> Key for &K {
     fn to_key(&self) -> Bytes {
         (**self).to_key()
     }
+
+    fn given(&self) -> GivenKey {
+        (**self).given()
+    }
 }
 
 impl<K: Key> Key for Option<K> {
     fn to_key(&self) -> Bytes {
-        self.as_ref().map_or(Bytes::from_static(b"-"), Key::to_key)
+        self.given().to_key()
+    }
+
+    fn given(&self) -> GivenKey {
+        self.as_ref().map_or(GivenKey::Columns(vec![None]), Key::given)
     }
 }
+
+macro_rules! lists {
+    ($($kind:ty),*) => {
+        $(impl<K: Key> Key for $kind {
+            fn to_key(&self) -> Bytes {
+                self.given().to_key()
+            }
+
+            fn given(&self) -> GivenKey {
+                GivenKey::Columns(self.iter().flat_map(|key| key.given().into_columns()).collect())
+            }
+        })*
+    };
+}
+
+lists!([Option<K>], Vec<Option<K>>);
 
 macro_rules! tuples {
     ($(($($name:ident $at:tt),*))*) => {
         $(impl<$($name: Key),*> Key for ($($name,)*) {
             fn to_key(&self) -> Bytes {
-                [$(self.$at.to_key()),*].join(&b"|"[..]).into()
+                self.given().to_key()
+            }
+
+            fn given(&self) -> GivenKey {
+                GivenKey::Columns([$(self.$at.given().into_columns()),*].concat())
             }
         })*
     };
@@ -75,25 +204,80 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_tuple_is_the_key_that_rows_have_in_an_index_of_several_columns() {
+    /// A table with an index of these columns, and one of the first alone.
+    fn table(escaped: bool) -> Arc<Table> {
         let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
-        let table = Table {
+        let index = |name, columns: &[&str]| Index { escaped, ..Index::new(name, columns) };
+        Arc::new(Table {
             columns: vec![
                 column("city", ColumnType::Varchar),
                 column("line", ColumnType::SmallInt),
                 column("open", ColumnType::Bool),
             ],
-            indexes: vec![Index::new("i", &["city", "line", "open"])],
+            indexes: vec![index("i", &["city", "line", "open"]), index("one", &["city"])],
             ..Table::new("t", 1, 1)
+        })
+    }
+
+    fn row(city: &str, line: i16) -> [Value; 3] {
+        [Value::Varchar(city.into()), Value::SmallInt(line), Value::Bool(true)]
+    }
+
+    #[test]
+    fn a_tuple_is_the_key_that_rows_have_in_an_index_of_several_columns() {
+        for table in [table(false), table(true)] {
+            let stored = |values: &[Value]| table.key(&table.indexes[0], values);
+            let given = |key: &dyn Key| key.given().stored(&table, 0).0;
+            assert_eq!(given(&("são|paulo", -7, true)), stored(&row("são|paulo", -7)));
+            let null = [Value::Null, Value::SmallInt(-7), Value::Bool(false)];
+            assert_eq!(given(&(None::<String>, -7i16, false)), stored(&null));
+            assert_eq!(given(&vec![None, Some("-7"), Some("false")]), stored(&null));
+            assert_eq!(given(&(Some("-"), (-7i16, true))), stored(&row("-", -7)));
+        }
+        // What programs of released versions call is as it was.
+        assert_eq!(("são|paulo", -7, true).to_key(), "são|paulo|-7|true");
+        assert_eq!((None::<String>, -7i16, false).to_key(), "-|-7|false");
+    }
+
+    #[test]
+    fn a_text_alone_is_a_value_and_bytes_are_as_stored() {
+        let (old, new) = (table(false), table(true));
+        let stored = |key: &dyn Key, table, index| {
+            let (key, only) = key.given().stored(table, index);
+            (String::from_utf8(key.to_vec()).unwrap(), only.is_some())
         };
-        let stored = |city, open| {
-            table.key(&table.indexes[0], &[city, Value::SmallInt(-7), Value::Bool(open)])
+        assert_eq!(stored(&"-", &new, 1), (r"\-".into(), false));
+        assert_eq!(stored(&b"-", &new, 1), ("-".into(), false));
+        assert_eq!(stored(&None::<&str>, &new, 1), ("-".into(), false));
+        // Released programs read both with it.
+        assert_eq!(stored(&"-", &old, 1), ("-".into(), false));
+        assert_eq!(stored(&None::<&str>, &old, 1), ("-".into(), true));
+        // They also join the columns of an index themselves.
+        assert_eq!(stored(&"a|7|true", &new, 0), ("a|7|true".into(), false));
+        assert_eq!(stored(&("a|7", true), &new, 0), ("a|7|true".into(), false));
+        // The key of a table without a schema has no columns.
+        let plain = Arc::new(Table::new("t", 1, 1));
+        assert_eq!(stored(&("a|b", None::<&str>), &plain, 0), ("a|b|-".into(), false));
+    }
+
+    #[test]
+    fn rows_of_other_columns_are_told_from_those_of_a_key() {
+        let column =
+            |name: &str| Column { name: name.into(), kind: ColumnType::Varchar, not_null: false };
+        let table = Arc::new(Table {
+            columns: vec![column("site"), column("sensor")],
+            indexes: vec![Index::new("both", &["site", "sensor"])],
+            ..Table::new("t", 1, 1)
+        });
+        let row = |site: &str, sensor: &str| {
+            let values = [site, sensor].map(|text| Value::Varchar(text.into()));
+            row::encode(&table.columns, &values).unwrap()
         };
-        assert_eq!(
-            ("são|paulo", -7, true).to_key(),
-            stored(Value::Varchar("são|paulo".into()), true)
-        );
-        assert_eq!((None::<String>, -7i16, false).to_key(), stored(Value::Null, false));
+        let (key, only) = ("a|b", "c").given().stored(&table, 0);
+        let only = only.unwrap();
+        assert_eq!(key, "a|b|c");
+        assert!(only.has(&row("a|b", "c")) && !only.has(&row("a", "b|c")) && !only.has(b"no row"));
+        assert_eq!(Only::like(&table, 0, &row("a|b", "c")), Some(only));
+        assert_eq!(Only::like(&table, 0, &row("a", "c")), None);
     }
 }

@@ -45,6 +45,8 @@
 
 mod admin;
 mod attempts;
+mod change;
+mod conditions;
 mod delete;
 mod driver;
 mod error;
@@ -61,7 +63,9 @@ mod routing;
 pub mod secure;
 mod session;
 mod table;
+mod token;
 mod unary;
+mod versions;
 mod watch;
 mod write;
 
@@ -84,16 +88,17 @@ use stela_proto::nameserver::RequestId;
 pub use self::admin::{Admin, TableOptions};
 pub use self::delete::Deletion;
 pub use self::error::{ConnectError, WriteError};
-pub use self::key::Key;
+pub use self::key::{GivenKey, Key};
 pub use self::manage::{NewTable, PartitionInfo, TableInfo, TabletInfo};
 pub use self::read::{Filter, Get, Range, ReadFrom, Scanned, TimeMatch, Traversed};
-pub use self::requests::{CountRows, DeleteRows, FindRow, Page, PutRows, ScanRows};
+pub use self::requests::{AggregateRows, CountRows, DeleteRows, FindRow, Page, PutRows, ScanRows};
 pub use self::table::{Row, TableHandle};
 pub use self::watch::{NewRow, Watch, WatchRows, WatchToken};
 pub use self::write::{PutOutcome, WriteToken};
+pub use stela_query::{Function, QuestionText};
 pub use stela_types::code::{Code, Refusal};
 pub use stela_types::row::Value;
-pub use stela_types::schema::{Ack, ColumnType, Ttl, TtlKind};
+pub use stela_types::schema::{Ack, ColumnType, Replace, Ttl, TtlKind};
 
 /// The former name of [`WriteToken`].
 #[deprecated(note = "use `WriteToken`")]

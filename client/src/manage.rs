@@ -2,7 +2,7 @@
 
 use stela_proto::nameserver as pb;
 use stela_types::code::{Code, Refusal};
-use stela_types::schema::{Column, ColumnType, Index, Table, Ttl};
+use stela_types::schema::{Column, ColumnType, Index, Replace, Table, Ttl};
 use stela_types::wire::Malformed;
 
 use super::Client;
@@ -19,6 +19,7 @@ const REPLICAS: u32 = 3;
 #[must_use]
 pub struct NewTable {
     table: Table,
+    partitions: Option<u32>,
     ttl: Ttl,
     exist_ok: bool,
 }
@@ -28,11 +29,11 @@ impl NewTable {
     /// not expire.
     pub fn new(name: &str) -> Self {
         let table = Table { indexes: Vec::new(), ..Table::new(name, PARTITIONS, 0) };
-        Self { table, ttl: Ttl::default(), exist_ok: false }
+        Self { table, partitions: None, ttl: Ttl::default(), exist_ok: false }
     }
 
-    /// It is no error if the table exists, as long as it has these columns and indexes. It may have more, and keeps its
-    /// ttl, partitions and replicas.
+    /// It is no error if the table exists, as long as it has these columns and indexes, and replaces rows alike. It may
+    /// have more, and keeps its ttl, partitions and replicas.
     pub fn exist_ok(mut self) -> Self {
         self.exist_ok = true;
         self
@@ -71,9 +72,17 @@ impl NewTable {
         self
     }
 
+    /// What a row does to an earlier one with the same key and time: with [`Replace::Time`] it takes its place. The key is
+    /// that of the first index. This never changes. Then a table with several indexes has one partition. The default is to
+    /// keep all rows.
+    pub fn replace(mut self, replace: Replace) -> Self {
+        self.table.options.replace = replace;
+        self
+    }
+
     /// The number of partitions that keys are distributed over. It never changes.
     pub fn partitions(mut self, number: u32) -> Self {
-        self.table.partition_num = number;
+        self.partitions = Some(number);
         self
     }
 
@@ -84,7 +93,9 @@ impl NewTable {
     }
 
     fn finish(self, tablets: impl FnOnce() -> u32) -> Table {
-        let Self { mut table, ttl, .. } = self;
+        let Self { mut table, partitions, ttl, .. } = self;
+        let has_one = !table.options.replace.is_nothing() && table.indexes.len() > 1;
+        table.partition_num = partitions.unwrap_or(if has_one { 1 } else { PARTITIONS });
         if table.columns.is_empty() && table.indexes.is_empty() {
             table.indexes = Table::new("", 1, 1).indexes;
         }
@@ -215,6 +226,13 @@ impl Client {
 
 /// What an existing table lacks of a wanted one.
 fn difference(wanted: &Table, existing: &Table) -> Option<String> {
+    if wanted.options.replace != existing.options.replace {
+        let keeps = match existing.options.replace {
+            Replace::Nothing => "keeps all rows of a key and time",
+            Replace::Time => "keeps one row of a key and time",
+        };
+        return Some(keeps.to_owned());
+    }
     if wanted.has_schema() != existing.has_schema() {
         let has = if existing.has_schema() { "has columns" } else { "has no columns" };
         return Some(has.to_owned());
@@ -304,5 +322,17 @@ mod tests {
             "its column city is a varchar that may be null, not a varchar that may not be null";
         assert_eq!(lacks, text);
         assert_eq!(difference(&wanted, &Table::new("t", 1, 1)).unwrap(), "has no columns");
+        let replacing = NewTable::new("t").replace(Replace::Time).finish(|| 1);
+        let plain = Table::new("t", 1, 1);
+        let keeps = "keeps all rows of a key and time";
+        assert_eq!(difference(&replacing, &plain).unwrap(), keeps);
+        let keeps = "keeps one row of a key and time";
+        assert_eq!(difference(&plain, &replacing).unwrap(), keeps);
+        assert_eq!(difference(&replacing, &replacing), None);
+        let two = NewTable::new("t").index("a", &["a"], None).index("b", &["b"], None);
+        let partitions = |table: &NewTable| table.clone().finish(|| 1).partition_num;
+        let replacing = two.clone().replace(Replace::Time);
+        assert_eq!((partitions(&two), partitions(&replacing)), (8, 1));
+        assert_eq!(partitions(&replacing.partitions(4)), 4, "it is refused");
     }
 }

@@ -5,10 +5,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use stela_proto::tablet as pb;
+use stela_query::RowFilter;
 
-use super::attempts::{Advice, Attempts, advice};
+use super::attempts::{Advice, Attempts};
 use super::link::Link;
-use super::requests::Sending;
+use super::requests::{Sending, apart, may_share};
 use super::write::WriteToken;
 use super::{Client, TableHandle};
 use stela_types::code::{Code, Refusal};
@@ -92,6 +93,26 @@ impl Range {
     }
 }
 
+/// How a scan goes through its range.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Way<'a> {
+    /// Of the rows with exactly the time `st`, at most the last so many are returned.
+    pub(super) left: Option<u32>,
+    /// The oldest rows come first. Then `et` is inclusive, and `skip` is about rows with that time.
+    pub(super) oldest_first: bool,
+    /// Only rows that pass are returned.
+    pub(super) filter: Option<&'a RowFilter>,
+}
+
+/// Where a page of a scan ends, as far as the tablet says it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct PageEnd {
+    /// How many rows follow that have the time of the last one.
+    pub(super) left: Option<u32>,
+    /// The last row that a filter has examined.
+    pub(super) last_examined: Option<pb::Examined>,
+}
+
 /// The result of a scan: rows of one key, newest first.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Scanned {
@@ -110,6 +131,15 @@ pub struct Traversed {
     pub rows: Vec<(Bytes, u64, Bytes)>,
     /// The cursor of the next page. `None`: this was the last one.
     pub next: Option<Bytes>,
+}
+
+/// Which rows of an index are read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Selection<'a> {
+    /// Only the newest row of each key. Tablets of the first release ignore that.
+    pub(super) newest: bool,
+    /// Of those, only the rows that pass.
+    pub(super) filter: Option<&'a RowFilter>,
 }
 
 /// Which replicas may answer a read.
@@ -134,10 +164,11 @@ impl ReadFrom {
     }
 }
 
-/// The partition that a read goes to, and the size of the request in bytes.
+/// The partition and the index that a read goes to, and the size of the request in bytes.
 pub(super) struct Question<'a> {
     pub(super) table: &'a TableHandle,
     pub(super) pid: u32,
+    pub(super) index: u32,
     pub(super) size: usize,
 }
 
@@ -174,7 +205,8 @@ answer!(
     Scan(ScanReply),
     Count(CountReply),
     Traverse(TraverseReply),
-    Changes(ChangesReply)
+    Changes(ChangesReply),
+    Aggregate(AggregateReply)
 );
 
 impl Client {
@@ -207,7 +239,7 @@ impl Client {
         get: Get,
         from: ReadFrom,
     ) -> Result<Option<(u64, Bytes)>, Refusal> {
-        let q = question(table, key);
+        let q = question(table, index, key);
         let request = get_request(&q, index, key, get, from);
         found(
             self.ask(&q, from, |epoch| {
@@ -229,14 +261,34 @@ impl Client {
         range: Range,
         from: ReadFrom,
     ) -> Result<Scanned, Refusal> {
-        let q = question(table, key);
-        let request = scan_request(&q, index, key, range, from);
-        scanned(
-            self.ask(&q, from, |epoch| {
-                pb::call::Kind::Scan(aimed(&request, epoch, |r| &mut r.target))
-            })
-            .await,
-        )
+        let page = self.scan_page(table, index, key, range, Way::default(), from).await?;
+        Ok(page.0)
+    }
+
+    /// Reads a page of a scan.
+    pub(super) async fn scan_page(
+        &self,
+        table: &TableHandle,
+        index: u32,
+        key: &[u8],
+        range: Range,
+        way: Way<'_>,
+        from: ReadFrom,
+    ) -> Result<(Scanned, PageEnd), Refusal> {
+        let q = question(table, index, key);
+        let request = scan_request(&q, index, key, range, way, from);
+        let reply: Result<pb::ScanReply, _> = self
+            .ask(&q, from, |epoch| pb::call::Kind::Scan(aimed(&request, epoch, |r| &mut r.target)))
+            .await;
+        let end = match &reply {
+            Ok(reply) if way.oldest_first && !reply.oldest_first => {
+                let text = "a tablet of an earlier version cannot read the oldest rows first";
+                return Err(Refusal::new(Code::LevelTooLow, text));
+            }
+            Ok(reply) => PageEnd { left: reply.left, last_examined: reply.last_examined },
+            Err(_) => PageEnd::default(),
+        };
+        Ok((scanned(reply)?, end))
     }
 
     /// Counts the rows of a key. Without a filter, all stored rows count; with one, the rows that match it and have not
@@ -252,7 +304,7 @@ impl Client {
         filter: Option<Filter>,
         from: ReadFrom,
     ) -> Result<u64, Refusal> {
-        let q = question(table, key);
+        let q = question(table, index, key);
         let key = Bytes::copy_from_slice(key);
         let (who, at_least, at_least_uncleans) = from.asked();
         let Filter { st, st_kind, et, et_kind, distinct } = filter.unwrap_or_default();
@@ -294,11 +346,10 @@ impl Client {
         limit: u32,
         cursor: Bytes,
     ) -> Result<Traversed, Refusal> {
-        self.page(table, pid, index, limit, cursor, false).await
+        self.page(table, pid, index, limit, cursor, Selection::default()).await
     }
 
-    /// Like [`traverse`](Self::traverse). With `newest`, only the newest row of each key; tablets of the first release
-    /// ignore that.
+    /// Like [`traverse`](Self::traverse). It returns only the rows that are selected.
     pub(super) async fn page(
         &self,
         table: &TableHandle,
@@ -306,19 +357,35 @@ impl Client {
         index: u32,
         limit: u32,
         cursor: Bytes,
-        newest: bool,
+        Selection { newest, filter }: Selection<'_>,
     ) -> Result<Traversed, Refusal> {
-        let q = Question { table, pid, size: cursor.len() };
+        let q = Question { table, pid, index, size: cursor.len() };
         let target = Some(q.target());
-        let request =
-            pb::TraverseRequest { target, index, limit, cursor, newest, ..Default::default() };
+        // Where one stored key has several newest rows, these are found first.
+        let afterwards =
+            filter.filter(|_| newest && may_share(&table.routes.definition(), index as usize));
+        let filter = filter.filter(|_| afterwards.is_none()).map(RowFilter::write);
+        let request = pb::TraverseRequest {
+            target,
+            index,
+            limit,
+            cursor,
+            newest,
+            filter,
+            ..Default::default()
+        };
         let reply: pb::TraverseReply = self
             .ask(&q, ReadFrom::Leader, |epoch| {
                 pb::call::Kind::Traverse(aimed(&request, epoch, |r| &mut r.target))
             })
             .await?;
         let rows = reply.rows.into_iter().map(|r| (r.key, r.ts, r.value)).collect();
-        Ok(Traversed { rows, next: (!reply.finished).then_some(reply.cursor) })
+        let page = Traversed { rows, next: (!reply.finished).then_some(reply.cursor) };
+        let mut page = if newest { Box::pin(apart(table, index, page)).await? } else { page };
+        if let Some(filter) = afterwards {
+            page.rows.retain(|(_, _, value)| filter.passes(value));
+        }
+        Ok(page)
     }
 
     async fn ask<R: Answer>(
@@ -375,12 +442,11 @@ impl Client {
                             Ok(kind) => match common(&kind) {
                                 None => return Err(something_else(link.endpoint())),
                                 Some((Ok(()), ..)) => return Ok((link, kind)),
-                                Some((Err(refusal), ..))
-                                    if advice(refusal.code) == Advice::Final =>
-                                {
-                                    return Err(refusal);
-                                }
                                 Some((Err(refusal), leader, epoch)) => {
+                                    let advice = attempts.advice(refusal.code, Some(q.index));
+                                    if advice.await == Advice::Final {
+                                        return Err(refusal);
+                                    }
                                     attempts.refused(refusal, leader, epoch).await
                                 }
                             },
@@ -406,8 +472,8 @@ impl Question<'_> {
     }
 }
 
-pub(super) fn question<'a>(table: &'a TableHandle, key: &[u8]) -> Question<'a> {
-    Question { table, pid: table.partition_of(key), size: key.len() }
+pub(super) fn question<'a>(table: &'a TableHandle, index: u32, key: &[u8]) -> Question<'a> {
+    Question { table, pid: table.partition_of(key), index, size: key.len() }
 }
 
 pub(super) fn get_request(
@@ -438,6 +504,7 @@ pub(super) fn scan_request(
     index: u32,
     key: &[u8],
     range: Range,
+    way: Way<'_>,
     from: ReadFrom,
 ) -> pb::ScanRequest {
     let Range { st, et, limit, at_least: min_rows, skip, distinct } = range;
@@ -456,7 +523,16 @@ pub(super) fn scan_request(
         min_rows,
         skip,
         distinct,
+        left: way.left,
+        oldest_first: way.oldest_first,
+        filter: way.filter.map(RowFilter::write),
     }
+}
+
+/// A question whose replicas are chosen, and nothing else.
+pub(super) fn aggregate_request(from: ReadFrom) -> pb::AggregateRequest {
+    let (from, at_least, at_least_uncleans) = from.asked();
+    pb::AggregateRequest { from, at_least, at_least_uncleans, ..Default::default() }
 }
 
 /// The request for one attempt, with the epoch of the route.

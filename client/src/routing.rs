@@ -17,6 +17,7 @@ use super::Shared;
 use super::driver::Driver;
 use super::link::Link;
 use stela_types::code::{Code, Refusal};
+use stela_types::level::Level;
 use stela_types::schema::Table;
 
 /// How long a refresh is retried.
@@ -24,6 +25,9 @@ const REFRESH: Duration = Duration::from_secs(3);
 
 /// The shortest time between two refreshes while an index is being filled.
 const WHILE_FILLING: Duration = Duration::from_secs(2);
+
+/// The shortest time between two questions of a program.
+const PAUSE: Duration = Duration::from_millis(100);
 
 /// The route of one partition, as far as it is known.
 #[derive(Clone, Default)]
@@ -48,8 +52,12 @@ pub(super) struct Routes {
     definition: Mutex<Arc<Table>>,
     /// The time of the last refresh.
     asked: Mutex<Instant>,
+    /// When the last question began that had an answer. One caller asks for all that wait.
+    answered: tokio::sync::Mutex<Option<Instant>>,
     /// The error of the last refresh: the table was dropped, or no nameserver answered.
     trouble: Mutex<Option<Refusal>>,
+    /// The format level of the cluster is at least this.
+    level: Mutex<Level>,
     refreshing: AtomicBool,
     changed: watch::Sender<u64>,
 }
@@ -63,12 +71,20 @@ impl Routes {
             routes: Mutex::new(vec![Arc::default(); table.partition_num as usize]),
             definition: Mutex::new(Arc::new(table.clone())),
             asked: Mutex::new(Instant::now()),
+            answered: tokio::sync::Mutex::default(),
             trouble: Mutex::new(None),
+            // Tables have that time from level 3 on.
+            level: Mutex::new(if table.created > 0 { Level(3) } else { Level::FIRST }),
             refreshing: AtomicBool::new(false),
             changed: watch::Sender::new(0),
         };
         routes.update(driver, &row.partitions);
         routes
+    }
+
+    /// The format level of the cluster, as far as it is known.
+    pub(super) fn level(&self) -> Level {
+        *self.level.lock()
     }
 
     /// The route of a partition.
@@ -167,6 +183,25 @@ impl Routes {
         });
     }
 
+    /// Asks the nameservers now. So that errors of a program do not become a flood of requests, there is a pause between
+    /// two of them.
+    pub(super) async fn ask(&self, shared: &Shared) -> Result<(), Refusal> {
+        let called = Instant::now();
+        let mut answered = self.answered.lock().await;
+        if answered.is_some_and(|begun| begun > called) {
+            return Ok(());
+        }
+        let since = std::mem::replace(&mut *self.asked.lock(), Instant::now()).elapsed();
+        if let Some(pause) = PAUSE.checked_sub(since) {
+            shared.driver.sleep(pause).await;
+        }
+        let begun = Instant::now();
+        let partitions = self.fetch(shared).await?;
+        self.update(&shared.driver, &partitions);
+        *answered = Some(begun);
+        Ok(())
+    }
+
     fn learn(&self, table: Table) {
         let mut definition = self.definition.lock();
         let newer = table.version() > definition.version();
@@ -189,6 +224,9 @@ impl Routes {
         let deadline = Instant::now() + REFRESH;
         let reply: pb::ShowTableReply =
             shared.nameservers.ask(false, deadline, "show_table", &request).await?;
+        if Level(reply.level) > self.level() {
+            *self.level.lock() = Level(reply.level);
+        }
         let ours = |row: &pb::TableRow| row.table.as_ref().is_some_and(|t| t.tid == self.tid);
         match reply.tables.into_iter().find(ours) {
             Some(row) => {

@@ -1,12 +1,17 @@
 //! A table as a client uses it: its definition, the leaders of its partitions, and the request ids in use.
 
+use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use tokio::sync::Mutex;
 
 use super::routing::Routes;
 use super::session::Session;
+use super::versions::Versions;
 use super::{Client, Shared};
+use stela_types::code::Refusal;
 use stela_types::route::partition_of;
 use stela_types::row::{self, RowError, Value};
 use stela_types::schema::{Index, Table};
@@ -41,17 +46,24 @@ impl Row {
 pub struct TableHandle {
     /// The client that opened the table, without its open tables: they would hold each other.
     pub(super) client: Client,
-    schema: Table,
+    schema: Versions,
     table: table::Table,
     pub(super) routes: Arc<Routes>,
     pub(super) sessions: Vec<Session>,
+    /// When the nameservers were asked in vain for the columns of a row.
+    not_refreshed: Mutex<Option<Instant>>,
 }
+
+/// How long rows with unknown columns are read without them before the nameservers are asked again.
+const PAUSE: Duration = Duration::from_secs(5);
 
 impl TableHandle {
     pub(super) fn new(shared: Arc<Shared>, schema: Table, routes: Routes) -> Self {
         let client = Client(shared, Arc::default());
         let sessions = (0..schema.partition_num).map(|_| Session::new()).collect();
-        Self { client, table: (&schema).into(), schema, routes: Arc::new(routes), sessions }
+        let (table, schema) = ((&schema).into(), Versions::new(schema));
+        let not_refreshed = Mutex::default();
+        Self { client, table, schema, routes: Arc::new(routes), sessions, not_refreshed }
     }
 
     /// The definition that the table had when it was opened, with the fields of the first release.
@@ -60,34 +72,62 @@ impl TableHandle {
         &self.table
     }
 
-    /// The definition that the table had when it was opened.
+    /// The definition of the table, as far as it is known here. It follows when columns or indexes are added.
     #[must_use]
     pub fn schema(&self) -> &Table {
-        &self.schema
+        self.schema.newest()
+    }
+
+    /// Asks the nameservers for columns and indexes that were added. Returns whether there are any. This happens by itself
+    /// when a row that is read has more columns, and when a row to be stored does not fit.
+    ///
+    /// # Errors
+    /// The table was dropped, or no nameserver answers.
+    pub async fn refresh(&self) -> Result<bool, Refusal> {
+        self.routes.ask(&self.client.0).await?;
+        Ok(self.schema.add(&self.routes.definition()))
+    }
+
+    /// Looks for columns that were added, if these rows have more than are known.
+    pub(super) async fn keep_up(&self, rows: impl IntoIterator<Item = &Bytes>) {
+        let known = || self.schema().columns.len();
+        let most = match known() {
+            0 => None,
+            _ => rows.into_iter().filter_map(|row| row::columns_of(row)).max(),
+        };
+        let Some(most) = most.filter(|most| *most > known()) else { return };
+        // Many reads may find such rows at a time: one of them asks.
+        let mut failed = self.not_refreshed.lock().await;
+        if most <= known() || failed.is_some_and(|at: Instant| at.elapsed() < PAUSE) {
+            return;
+        }
+        // Without an answer the row is read as far as its columns are known.
+        let _ = self.refresh().await;
+        *failed = (most > known()).then(Instant::now);
     }
 
     /// The name of the table.
     #[must_use]
     pub fn name(&self) -> &str {
-        &self.schema.name
+        &self.schema().name
     }
 
     /// The database of the table, or an empty string if it has none.
     #[must_use]
     pub fn db(&self) -> &str {
-        &self.schema.db
+        &self.schema().db
     }
 
     /// The number of the table in its cluster.
     #[must_use]
     pub fn tid(&self) -> u32 {
-        self.schema.tid.0
+        self.schema().tid.0
     }
 
     /// The number of the partition that has a key.
     #[must_use]
     pub fn partition_of(&self, key: &[u8]) -> u32 {
-        partition_of(key, self.schema.partition_num).0
+        partition_of(key, self.schema().partition_num).0
     }
 
     /// The endpoint (`host:port`) of the last known leader of a partition.
@@ -108,10 +148,21 @@ impl TableHandle {
     /// # Errors
     /// The number or the types of the values do not match the columns.
     pub fn row(&self, values: &[Value], time: u64) -> Result<Row, RowError> {
-        let value = Bytes::from(row::encode(&self.schema.columns, values)?);
-        let dimensions = self.schema.live_indexes().filter_map(|(at, index)| {
-            Some((u32::try_from(at).ok()?, self.schema.key(index, values)))
-        });
+        let schema = self.schema();
+        // The program may not know of columns that were added since.
+        let added = schema.columns.len().checked_sub(values.len());
+        let values = match added {
+            Some(1..) if values.len() >= schema.first_columns() => {
+                let mut all = values.to_vec();
+                all.resize(schema.columns.len(), Value::Null);
+                Cow::Owned(all)
+            }
+            _ => Cow::Borrowed(values),
+        };
+        let value = Bytes::from(row::encode(&schema.columns, &values)?);
+        let dimensions = schema
+            .live_indexes()
+            .filter_map(|(at, index)| Some((u32::try_from(at).ok()?, schema.key(index, &values))));
         Ok(Row { time, dimensions: dimensions.collect(), value })
     }
 
@@ -120,7 +171,7 @@ impl TableHandle {
     /// # Errors
     /// The bytes of a row do not match the columns of the table.
     pub(super) fn complete(&self, newest: &Table, rows: &mut [Row]) -> Result<(), RowError> {
-        let added: Vec<_> = added_since(newest, self.schema.version()).collect();
+        let added: Vec<_> = added_since(newest, self.schema.first().version()).collect();
         for row in rows.iter_mut().filter(|_| !added.is_empty()) {
             let values = row::decode(&newest.columns, &row.value)?;
             row.dimensions.retain(|(at, _)| !added.iter().any(|(new, _)| new == at));
@@ -149,7 +200,7 @@ impl TableHandle {
     /// The number of the default index: the first that is not deleted.
     #[must_use]
     pub fn first_index(&self) -> u32 {
-        self.schema.first_index().and_then(|at| u32::try_from(at).ok()).unwrap_or(0)
+        self.schema().first_index().and_then(|at| u32::try_from(at).ok()).unwrap_or(0)
     }
 
     /// Decodes the bytes of a stored row into one value per column.
@@ -157,6 +208,6 @@ impl TableHandle {
     /// # Errors
     /// The bytes do not match the columns of the table.
     pub fn decode(&self, value: &[u8]) -> Result<Vec<Value>, RowError> {
-        row::decode(&self.schema.columns, value)
+        row::decode(&self.schema().columns, value)
     }
 }

@@ -5,12 +5,10 @@
 //!   meanwhile.
 //! * A token says what was returned. A watch that goes on from it returns all rows behind that, and no other.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::future::IntoFuture;
 use std::marker::PhantomData;
 use std::pin::Pin;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -20,65 +18,23 @@ use futures::stream::{self, BoxStream, FuturesUnordered, SelectAll};
 use futures::{Stream, StreamExt, TryStreamExt as _};
 use serde::de::DeserializeOwned;
 use stela_proto::tablet as pb;
+use stela_query::RowFilter;
 use stela_types::code::{Code, Refusal};
 
 use super::attempts::{Advice, advice};
 use super::fields;
+use super::key::Only;
 use super::read::{Question, ReadFrom, aimed};
 use super::requests::Sending;
-use super::{Key, TableHandle};
+use super::token::Position;
+pub use super::token::WatchToken;
+use super::{GivenKey, Key, TableHandle};
 
 /// How long a tablet waits for new rows before it answers that there are none.
 const WAIT: Duration = Duration::from_secs(5);
 
-/// A place in the rows that are written to a partition.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-struct Position {
-    /// All requests up to there were returned completely.
-    offset: u64,
-    /// Of the next request, the rows before this one were returned.
-    rows: u64,
-    uncleans: u64,
-}
-
-/// Says which rows a watch has returned. As text it can be stored, and parsed again.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct WatchToken {
-    tid: u32,
-    positions: BTreeMap<u32, Position>,
-}
-
-impl fmt::Display for WatchToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.tid)?;
-        for (pid, Position { offset, rows, uncleans }) in &self.positions {
-            write!(f, "_{pid}.{offset}.{rows}.{uncleans}")?;
-        }
-        Ok(())
-    }
-}
-
-impl FromStr for WatchToken {
-    type Err = Refusal;
-
-    fn from_str(text: &str) -> Result<Self, Refusal> {
-        let parse = || {
-            let (tid, rest) = text.split_once('_')?;
-            let position = |part: &str| {
-                let mut numbers = part.split('.').map(|n| n.parse::<u64>().ok());
-                let mut next = || numbers.next().flatten();
-                let pid = u32::try_from(next()?).ok()?;
-                let position = Position { offset: next()?, rows: next()?, uncleans: next()? };
-                numbers.next().is_none().then_some((pid, position))
-            };
-            let positions = rest.split('_').map(position).collect::<Option<_>>()?;
-            Some(Self { tid: tid.parse().ok()?, positions })
-        };
-        parse().ok_or_else(|| {
-            Refusal::new(Code::InvalidParameter, format!("'{text}' is no token of a watch"))
-        })
-    }
-}
+/// For keys that rows with other columns can have too, which of their rows are watched.
+type Meant = HashMap<Bytes, Vec<Option<Only>>>;
 
 /// A new row, and the token from which a watch goes on behind it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -94,26 +50,40 @@ pub struct NewRow<T> {
 #[must_use = "nothing is watched until it is awaited"]
 pub struct WatchRows<'a, T> {
     table: &'a TableHandle,
-    keys: Vec<Bytes>,
+    keys: Vec<GivenKey>,
     index: Option<String>,
+    conditions: Vec<String>,
     after: Option<WatchToken>,
     of: PhantomData<fn() -> T>,
 }
 
 impl<'a, T> WatchRows<'a, T> {
     pub(super) fn new(table: &'a TableHandle) -> Self {
-        Self { table, keys: Vec::new(), index: None, after: None, of: PhantomData }
+        Self {
+            table,
+            keys: Vec::new(),
+            index: None,
+            conditions: Vec::new(),
+            after: None,
+            of: PhantomData,
+        }
     }
 
     /// Only rows of this key, and of others that are given in the same way.
     pub fn key(mut self, key: impl Key) -> Self {
-        self.keys.push(key.to_key());
+        self.keys.push(key.given());
         self
     }
 
     /// The name of the index that has the keys. The default is the first one.
     pub fn index(mut self, name: &str) -> Self {
         self.index = Some(name.to_owned());
+        self
+    }
+
+    /// Only rows that meet a condition, such as `celsius > 20`. If there are several, rows must meet all.
+    pub fn filter(mut self, condition: impl Into<String>) -> Self {
+        self.conditions.push(condition.into());
         self
     }
 
@@ -125,13 +95,19 @@ impl<'a, T> WatchRows<'a, T> {
     async fn start(self) -> Result<Watch<'a, T>, Refusal> {
         let (table, index) = (self.table, self.table.index(self.index.as_deref())?);
         let mut keys: BTreeMap<u32, Vec<Bytes>> = BTreeMap::new();
-        for key in &self.keys {
-            keys.entry(table.partition_of(key)).or_default().push(key.clone());
+        let (mut meant, definition) = (Meant::new(), table.routes.definition());
+        for given in &self.keys {
+            let (key, only) = given.stored(&definition, index);
+            keys.entry(table.partition_of(&key)).or_default().push(key.clone());
+            meant.entry(key).or_default().push(only);
         }
+        meant.retain(|_, only| only.iter().all(Option::is_some));
         if keys.is_empty() {
             keys = (0..table.schema().partition_num).map(|pid| (pid, Vec::new())).collect();
         }
-        let watched = keys.into_iter().map(|(pid, keys)| Partition { table, pid, index, keys });
+        let filter = table.row_filter(&self.conditions, None).await?.map(Arc::new);
+        let partition = |(pid, keys)| Partition { table, pid, index, keys, filter: filter.clone() };
+        let watched = keys.into_iter().map(partition);
         let watched: Vec<Partition<'a>> = watched.collect();
         let token = match self.after {
             Some(token)
@@ -148,9 +124,11 @@ impl<'a, T> WatchRows<'a, T> {
                 let asking = FuturesUnordered::new();
                 watched.iter().for_each(|partition| asking.push(partition.present()));
                 let positions = asking.try_collect().await?;
-                WatchToken { tid: table.tid(), positions }
+                WatchToken { tid: table.tid(), positions, packed: false }
             }
         };
+        // Servers that cannot read packed ones may belong to the cluster of an older table.
+        let token = WatchToken { packed: table.schema().created > 0, ..token };
         let mut batches = SelectAll::new();
         for partition in watched {
             let position = token.positions.get(&partition.pid).copied().unwrap_or_default();
@@ -158,6 +136,7 @@ impl<'a, T> WatchRows<'a, T> {
         }
         Ok(Watch {
             table,
+            meant,
             batches,
             ready: VecDeque::new(),
             token: Arc::new(token),
@@ -181,6 +160,7 @@ struct Partition<'a> {
     pid: u32,
     index: u32,
     keys: Vec<Bytes>,
+    filter: Option<Arc<RowFilter>>,
 }
 
 /// Rows of a partition.
@@ -194,7 +174,7 @@ struct Batch {
 
 impl<'a> Partition<'a> {
     async fn ask(&self, after: Option<Position>) -> Result<pb::ChangesReply, Refusal> {
-        let q = Question { table: self.table, pid: self.pid, size: 0 };
+        let q = Question { table: self.table, pid: self.pid, index: self.index, size: 0 };
         let Position { offset, uncleans, .. } = after.unwrap_or_default();
         let request = pb::ChangesRequest {
             target: Some(q.target()),
@@ -202,6 +182,7 @@ impl<'a> Partition<'a> {
             after: after.map(|_| offset),
             uncleans,
             keys: self.keys.clone(),
+            filter: self.filter.as_deref().map(RowFilter::write),
             wait_ms: u32::try_from(WAIT.as_millis()).unwrap_or(0),
         };
         let call = |epoch| pb::call::Kind::Changes(aimed(&request, epoch, |r| &mut r.target));
@@ -228,6 +209,7 @@ impl<'a> Partition<'a> {
             loop {
                 match this.ask(Some(from)).await {
                     Ok(reply) => {
+                        this.table.keep_up(reply.rows.iter().map(|row| &row.value)).await;
                         let batch = Batch::new(this.pid, from, reply);
                         if batch.end != from {
                             let end = batch.end;
@@ -281,6 +263,7 @@ impl Batch {
 /// other error there is nothing more.
 pub struct Watch<'a, T> {
     table: &'a TableHandle,
+    meant: Meant,
     batches: SelectAll<BoxStream<'a, Result<Batch, Refusal>>>,
     /// Rows that were received.
     ready: VecDeque<(u32, Position, Option<pb::NewRow>)>,
@@ -311,6 +294,10 @@ impl<T: DeserializeOwned> Stream for Watch<'_, T> {
                 // Copied only while the program still has the last one.
                 Arc::make_mut(&mut this.token).positions.insert(pid, behind);
                 let Some(pb::NewRow { key, ts, value, .. }) = row else { continue };
+                let only = this.meant.get(&key);
+                if only.is_some_and(|only| !only.iter().flatten().any(|only| only.has(&value))) {
+                    continue;
+                }
                 let row = fields::write(this.table.schema(), &key, ts, &value);
                 let new = |row| NewRow { row, token: this.token.clone() };
                 return Poll::Ready(Some(row.map(new).map_err(Refusal::from)));
@@ -345,7 +332,7 @@ mod tests {
     #[test]
     fn a_token_is_text_and_comes_back() {
         let positions = BTreeMap::from([(0, at(17, 0)), (7, at(u64::MAX, 3))]);
-        let token = WatchToken { tid: 5, positions };
+        let token = WatchToken { tid: 5, positions, packed: false };
         assert_eq!(token.to_string(), "5_0.17.0.2_7.18446744073709551615.3.2");
         assert_eq!(token.to_string().parse(), Ok(token));
         for bad in [

@@ -10,7 +10,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use stela_proto::tablet as pb;
 
-use super::attempts::{Advice, Attempts, advice};
+use super::attempts::{Advice, Attempts};
 use super::requests::Sending;
 use super::session::Slot;
 use super::table::added_since;
@@ -157,6 +157,21 @@ impl Client {
         ack: Option<Ack>,
     ) -> Result<PutOutcome, WriteError> {
         self.put_rows(table, rows, How { ack, ..When::Always.into() }).await
+    }
+
+    /// Like [`put`](Self::put), for rows that may be put again later, also by another process: with the same `id` and the
+    /// same rows in the same order, nothing is stored twice. See [`PutRows::once`](super::PutRows::once).
+    ///
+    /// # Errors
+    /// The same as [`put`](Self::put).
+    pub async fn put_once(
+        &self,
+        table: &TableHandle,
+        rows: Vec<Row>,
+        id: impl Into<String>,
+    ) -> Result<PutOutcome, WriteError> {
+        let how = How { once: Some(id.into()), ..When::Always.into() };
+        self.put_rows(table, rows, how).await
     }
 
     /// Stores the rows that do not exist yet. A row exists if the same bytes are stored with the same time under the
@@ -442,6 +457,7 @@ fn request(
                 table_version: *version,
                 filling: *when == When::Filling,
                 once: matches!(id, Id::Once(_)),
+                escapes: true,
             };
             match newest.clone() {
                 None => pb::call::Kind::Put(put),
@@ -532,13 +548,14 @@ async fn write_part(
                 if let Id::Slot(slot) = &mut id {
                     slot.acknowledged();
                 }
-                let existed = reply.status.is_some_and(|s| s.msg == wire::EXISTED);
+                // Servers of earlier versions say it in the text alone.
+                let existed = reply.existed || reply.status.is_some_and(|s| s.msg == wire::EXISTED);
                 let (offset, epoch, uncleans) = (reply.offset, reply.epoch, reply.uncleans);
                 return Ok((WriteToken { pid, offset, epoch, uncleans }, existed));
             }
             Err(refusal) => refusal,
         };
-        match (refusal.code, advice(refusal.code)) {
+        match (refusal.code, attempts.advice(refusal.code, None).await) {
             (Code::UnknownOutcome, _) => {
                 let Id::Slot(slot) = &id else { return Err(WriteError::Unknown(refusal.text)) };
                 slot.forgotten();

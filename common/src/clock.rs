@@ -26,17 +26,23 @@ impl Millis {
         Self(skewed(|skewed| skewed.boot_ns(real)).unwrap_or(real) / 1_000_000)
     }
 
-    /// `ms` milliseconds later.
+    /// The time after that duration.
     #[must_use]
-    pub fn plus(self, ms: u64) -> Self {
-        Self(self.0.saturating_add(ms))
+    pub fn plus(self, after: Duration) -> Self {
+        Self(self.0.saturating_add(u64::try_from(after.as_millis()).unwrap_or(u64::MAX)))
     }
 
-    /// The milliseconds from `earlier` to this time, or 0 if `earlier` is later.
+    /// The time from `earlier` to this one; zero: `earlier` is later.
     #[must_use]
-    pub fn since(self, earlier: Self) -> u64 {
-        self.0.saturating_sub(earlier.0)
+    pub fn since(self, earlier: Self) -> Duration {
+        ms(self.0.saturating_sub(earlier.0))
     }
+}
+
+/// So many milliseconds.
+#[must_use]
+pub const fn ms(ms: u64) -> Duration {
+    Duration::from_millis(ms)
 }
 
 /// The processor time that this process has used.

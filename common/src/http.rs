@@ -32,7 +32,7 @@ use crate::logging;
 /// The longest body, in bytes.
 const LONGEST: usize = 1 << 20;
 /// The time limit for a body to arrive.
-const PATIENCE: Duration = Duration::from_secs(10);
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An HTTP error: its status, and the refusal in its body.
 pub type Rejected = (StatusCode, Refusal);
@@ -59,7 +59,7 @@ fn pages_of_others(pages: &[HeaderValue]) -> CorsLayer {
     let headers = ["last-event-id", "idempotency-key"].map(HeaderName::from_static);
     CorsLayer::new()
         .allow_origin(AllowOrigin::list(pages.iter().cloned()))
-        .allow_methods([Method::GET, Method::POST, Method::PUT, Method::DELETE])
+        .allow_methods([Method::GET, Method::POST, Method::PUT, Method::PATCH, Method::DELETE])
         .allow_headers([AUTHORIZATION, CONTENT_TYPE].into_iter().chain(headers).collect::<Vec<_>>())
         .max_age(Duration::from_secs(600))
 }
@@ -79,12 +79,12 @@ pub async fn read<T: DeserializeOwned>(request: Request) -> Result<T, Rejected> 
     if body.size_hint().lower() > LONGEST as u64 {
         return long();
     }
-    match tokio::time::timeout(PATIENCE, to_bytes(body, LONGEST)).await {
+    match tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, LONGEST)).await {
         Ok(Ok(bytes)) => parse(&bytes).map_err(|r| (StatusCode::BAD_REQUEST, r)),
         // The only other errors are those of the connection, and then nobody reads the answer.
         Ok(Err(_)) => long(),
         Err(_) => {
-            let text = format!("the body has not arrived within {} s", PATIENCE.as_secs());
+            let text = format!("the body has not arrived within {} s", BODY_TIMEOUT.as_secs());
             reject(StatusCode::REQUEST_TIMEOUT, Code::Malformed, text)
         }
     }

@@ -10,6 +10,7 @@ pub mod fs;
 pub mod golden;
 pub mod guard;
 pub mod http;
+pub mod infinite;
 pub mod listen;
 pub mod log;
 pub mod logging;

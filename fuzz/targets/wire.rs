@@ -4,13 +4,16 @@
 
 use std::cell::OnceCell;
 
+use bytes::BytesMut;
 use prost::Message as _;
-use stela_common::row::{self, Value};
-use stela_common::schema::{Column, ColumnType, Table};
-use stela_common::wire::View;
-use stela_common::{endpoint, http, route};
+use stela_shard::frame;
+use stela_types::row::{self, Value};
+use stela_types::schema::{Column, ColumnType, Table};
+use stela_types::wire::View;
+use stela_common::http;
+use stela_types::{endpoint, route};
 use stela_fuzz::http::Http;
-use stela_proto::{common, heartbeat, tablet};
+use stela_proto::{common, heartbeat, replication, tablet};
 use stela_tablet::fuzz::Place;
 use stela_tablet::told::Definitions;
 
@@ -99,6 +102,35 @@ fn frames(input: &[u8]) {
             assert_eq!(again.expect("it was written").calls, calls.calls);
         }
     }
+    let mut link = Vec::from([0]);
+    link.extend_from_slice(&u32::try_from(input.len()).expect("a short input").to_be_bytes());
+    link.extend_from_slice(input);
+    for bytes in [input, &link] {
+        on_link(bytes);
+    }
+}
+
+/// What follows each other on a link between tablets is the same however the network cuts it.
+fn on_link(input: &[u8]) {
+    let read = |arrived: &mut BytesMut, heard: &mut Vec<replication::ToFollower>| loop {
+        match frame::take(arrived, 4096) {
+            Ok(Some(message)) => heard.push(message),
+            Ok(None) => break false,
+            Err(_) => break true,
+        }
+    };
+    let (mut whole, mut expected) = (BytesMut::from(input), Vec::new());
+    let fails = read(&mut whole, &mut expected);
+    let (mut arrived, mut heard) = (BytesMut::new(), Vec::new());
+    let failed = input.chunks(7).any(|bytes| {
+        arrived.extend_from_slice(bytes);
+        read(&mut arrived, &mut heard)
+    });
+    assert_eq!((failed, &heard), (fails, &expected));
+    let mut again = BytesMut::new();
+    expected.iter().for_each(|message| frame::put(message, &mut again));
+    let mut read_again = Vec::new();
+    assert!(!read(&mut again, &mut read_again) && read_again == expected);
 }
 
 /// Definitions of tables, and what a nameserver tells a tablet.

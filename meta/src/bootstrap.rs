@@ -19,8 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use stela_common::level::Level;
 use stela_proto::raft as pb;
+use stela_types::level::Level;
 use tokio::time::{Instant, timeout};
 
 use crate::config::Config;

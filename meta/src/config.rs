@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stela_common::endpoint;
 use stela_common::guard::Guard;
+use stela_types::endpoint;
 
 use crate::error::StartError;
 

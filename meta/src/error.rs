@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use stela_common::fs::LockError;
-use stela_common::level::Level;
+use stela_types::level::Level;
 
 /// The reason why a nameserver does not start, or stopped by itself.
 #[derive(Debug, thiserror::Error)]

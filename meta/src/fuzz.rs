@@ -29,7 +29,7 @@ pub fn message(input: &[u8]) {
         assert_eq!(again, entry);
     }
     if let Ok(request) = pb::AppendRequest::decode(bytes()) {
-        let level = stela_common::level::Level(request.level);
+        let level = stela_types::level::Level(request.level);
         let from = request.from.clone().unwrap_or_default();
         let sender = request.vote.as_ref().map_or(0, |vote| vote.node);
         if let Ok(append) = codec::append_of(request, sender) {
@@ -48,7 +48,7 @@ pub fn message(input: &[u8]) {
     if let Ok(reply) = pb::AppendReply::decode(bytes())
         && let Ok(read) = codec::append_reply_of(&reply)
     {
-        let said = Said { known: stela_common::level::Level(reply.level), holds: reply.holds };
+        let said = Said { known: stela_types::level::Level(reply.level), holds: reply.holds };
         assert_eq!(codec::append_reply_of(&codec::append_reply(&read, said)), Ok(read));
     }
     if let Ok(reply) = pb::VoteReply::decode(bytes())

@@ -20,9 +20,9 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use stela_common::http::{self, answer, outcome, rejected};
 use stela_common::metrics::Text;
-use stela_common::wire;
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_server::Nameserver as _;
+use stela_types::wire;
 
 use crate::console;
 use crate::service::NameserverService;
@@ -147,8 +147,8 @@ fn partition(row: &pb::PartitionRow) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use stela_common::code::{Code, Refusal};
     use stela_proto::common;
+    use stela_types::code::{Code, Refusal};
 
     use super::*;
 
@@ -189,6 +189,7 @@ mod tests {
             tables: vec![pb::TableRow { table: Some(table), partitions }],
             index: 1,
             more: false,
+            level: 3,
         };
         let want = json!({
             "code": 0,

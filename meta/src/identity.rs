@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use stela_common::fs::{self, Disk};
-use stela_common::level::Level;
+use stela_types::level::Level;
 
 use crate::config::Config;
 use crate::error::StartError;

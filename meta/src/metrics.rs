@@ -11,9 +11,9 @@ use stela_meta_state::state::State;
 
 use crate::console::Condition;
 use crate::control::backups;
-use crate::group::Group;
+use crate::raft::node::RaftNode;
 
-impl Group {
+impl RaftNode {
     /// Writes them.
     pub fn metrics(&self, text: &mut Text) {
         text.server("nameserver", self.guard());

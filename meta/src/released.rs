@@ -8,13 +8,13 @@ use openraft::EntryPayload;
 use openraft::testing::log_id;
 use stela_common::fs::{self, Disk};
 use stela_common::golden::{alike, since};
-use stela_common::level::Level;
-use stela_common::schema::{Hidden, Table};
 use stela_common::variants;
-use stela_common::wire::Malformed;
 use stela_meta_state::apply::BACKUP_SCHEDULE;
 use stela_meta_state::command::{Batch, Command, Proposal};
 use stela_meta_state::state::{Setting, State};
+use stela_types::level::Level;
+use stela_types::schema::{Hidden, Table};
+use stela_types::wire::Malformed;
 use tempfile::tempdir;
 
 use crate::control::backups::{Schedule, schedule};

@@ -15,11 +15,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use stela_client::secure;
+use stela_client::secure::SendsSecret;
 use stela_common::fs::{self, DirLock, Disk};
-use stela_common::level::PROOFS;
-use stela_common::secure::SendsSecret;
-use stela_common::{discovery, listen, secure};
+use stela_common::{discovery, listen};
 use stela_meta_state::command::Command;
+use stela_types::level::PROOFS;
 use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -148,7 +149,7 @@ async fn run_all(
     check_directory(&config)?;
     let stopping = stop.child_token();
     let (node, failed) = open(&config, lock, stopping.clone())?;
-    let group = Group::new(node.clone());
+    let group = node.clone();
     let mut routes = Routes::builder();
     routes.add_service(raft::service::server(node.clone()));
     attach(&group, &mut routes);
@@ -249,9 +250,12 @@ async fn serve(
         .http2_keepalive_interval(Some(Duration::from_secs(5)))
         .http2_keepalive_timeout(Some(Duration::from_secs(5)))
         .add_routes(routes.routes())
-        .serve_with_incoming_shutdown(listen::incoming(listener, config.guard.clone()), async {
-            let _ = draining.await; // either way: it ends
-        });
+        .serve_with_incoming_shutdown(
+            listen::incoming(listener, config.guard.clone(), None),
+            async {
+                let _ = draining.await; // either way: it ends
+            },
+        );
     let mut server = std::pin::pin!(server);
     let stop = group.stop();
     let life = async {

@@ -111,19 +111,21 @@ impl EncodedRows {
 
     /// Adds a row.
     pub fn push(&mut self, ts: u64, value: &[u8]) {
-        let field = |tag: u32, len: usize| key_len(tag) + encoded_len_varint(len as u64) + len;
-        let value_len = if value.is_empty() { 0 } else { field(ROW_VALUE, value.len()) };
-        let ts_len = if ts == 0 { 0 } else { uint64::encoded_len(ROW_TS, &ts) };
-        encode_key(ROWS, WireType::LengthDelimited, &mut self.0);
-        encode_varint((ts_len + value_len) as u64, &mut self.0);
+        let mut fields = Short::default();
         if ts != 0 {
-            uint64::encode(ROW_TS, &ts, &mut self.0);
+            fields.key(ROW_TS, WireType::Varint);
+            fields.varint(ts);
         }
         if !value.is_empty() {
-            encode_key(ROW_VALUE, WireType::LengthDelimited, &mut self.0);
-            encode_varint(value.len() as u64, &mut self.0);
-            self.0.extend_from_slice(value);
+            fields.key(ROW_VALUE, WireType::LengthDelimited);
+            fields.varint(value.len() as u64);
         }
+        let mut row = Short::default();
+        row.key(ROWS, WireType::LengthDelimited);
+        row.varint((fields.bytes().len() + value.len()) as u64);
+        self.0.extend_from_slice(row.bytes());
+        self.0.extend_from_slice(fields.bytes());
+        self.0.extend_from_slice(value);
     }
 
     /// Their bytes.
@@ -137,6 +139,39 @@ impl EncodedRows {
     /// None: they were encoded here.
     pub fn decode_into(self, reply: &mut ScanReply) -> Result<(), DecodeError> {
         reply.merge(Bytes::from(self.0))
+    }
+}
+
+/// Keys and numbers, encoded: at most two of each. It is written often, and this takes a third of the time of a vector.
+#[derive(Default)]
+struct Short {
+    encoded: [u8; 22],
+    len: usize,
+}
+
+impl Short {
+    /// The key of a field with a tag below 16.
+    #[allow(clippy::cast_possible_truncation)]
+    fn key(&mut self, tag: u32, wire_type: WireType) {
+        self.push((tag << 3) as u8 | wire_type as u8);
+    }
+
+    #[allow(clippy::cast_possible_truncation)]
+    fn varint(&mut self, mut number: u64) {
+        while number >= 0x80 {
+            self.push(number as u8 | 0x80);
+            number >>= 7;
+        }
+        self.push(number as u8);
+    }
+
+    fn push(&mut self, byte: u8) {
+        self.encoded[self.len] = byte;
+        self.len += 1;
+    }
+
+    fn bytes(&self) -> &[u8] {
+        &self.encoded[..self.len]
     }
 }
 

@@ -16,7 +16,7 @@ use pyo3::prelude::*;
 use pyo3::{create_exception, pymodule};
 use stela_client::secure::{Credentials, Security};
 use stela_client::{
-    Client, Code, ColumnType, ConnectError, NewTable, Options, Refusal, Ttl, TtlKind, WriteError,
+    Client, Code, ColumnType, ConnectError, NewTable, Options, Refusal, Replace, Ttl, WriteError,
 };
 
 use self::run::run;
@@ -34,6 +34,13 @@ create_exception!(
     UnknownOutcomeError,
     Error,
     "A write failed, and some of it may have been stored."
+);
+
+create_exception!(
+    stela,
+    RowError,
+    NotStoredError,
+    "A row does not fit the table. `number` is its place among those of the call, from 1, and `row` has its values."
 );
 
 fn numbered(error: PyErr, code: Code) -> PyErr {
@@ -55,6 +62,37 @@ fn not_written(error: WriteError) -> PyErr {
         if unknown { UnknownOutcomeError::new_err(text) } else { NotStoredError::new_err(text) },
         code,
     )
+}
+
+/// The error of a write. If a row does not fit, `row` returns it by its place, from 0.
+fn not_fitting<'py>(
+    py: Python<'py>,
+    error: WriteError,
+    row: impl FnOnce(usize) -> Option<Bound<'py, PyAny>>,
+) -> PyErr {
+    let codes = [Code::InvalidParameter, Code::PutFailed, Code::InvalidDimension, Code::TooLarge];
+    let WriteError::Refused(Refusal { code, text }) = &error else { return not_written(error) };
+    if !codes.contains(code) {
+        return not_written(error);
+    }
+    // With several rows, the text begins with the number.
+    let number = text.strip_prefix("row ").and_then(|rest| rest.split_once(':')?.0.parse().ok());
+    let number: usize = number.unwrap_or(1);
+    let refused = numbered(RowError::new_err(text.clone()), *code);
+    let object = refused.value(py);
+    // An exception always takes attributes.
+    let _ = object.setattr("number", number);
+    let _ = object.setattr("row", row(number.saturating_sub(1)));
+    refused
+}
+
+fn column_type(name: &str, kind: &str) -> PyResult<ColumnType> {
+    ColumnType::parse(kind).ok_or_else(|| {
+        let known = "bool, smallint, int, bigint, float, double, string, date, timestamp";
+        pyo3::exceptions::PyValueError::new_err(format!(
+            "column {name}: no type '{kind}': there are {known}"
+        ))
+    })
 }
 
 /// A client, and whether it can be used.
@@ -160,30 +198,27 @@ impl Connection {
         ttl: (u64, u64),
         partitions: Option<u32>,
         replicas: Option<u32>,
+        replace: Option<&str>,
         exist_ok: bool,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let mut table = NewTable::new(name).in_db(db);
         for (name, kind, not_null) in columns {
-            let kind = ColumnType::parse(&kind).ok_or_else(|| {
-                let known = "bool, smallint, int, bigint, float, double, string, date, timestamp";
-                pyo3::exceptions::PyValueError::new_err(format!(
-                    "column {name}: no type '{kind}': there are {known}"
-                ))
-            })?;
+            let kind = column_type(&name, &kind)?;
             table = if not_null { table.required(&name, kind) } else { table.column(&name, kind) };
         }
         for (name, columns, time) in &indexes {
             let columns: Vec<&str> = columns.iter().map(String::as_str).collect();
             table = table.index(name, &columns, time.as_deref());
         }
-        let (minutes, rows) = ttl;
-        let kind = match ttl {
-            (_, 0) => TtlKind::Absolute,
-            (0, _) => TtlKind::Latest,
-            _ => TtlKind::AbsOrLat,
-        };
-        table = table.ttl(Ttl { kind, abs: minutes, lat: rows });
+        table = table.ttl(Ttl::either(ttl.0, ttl.1));
+        if let Some(replace) = replace {
+            let replace = Replace::parse(replace).ok_or_else(|| {
+                let text = format!("replace is 'nothing' or 'time', not '{replace}'");
+                pyo3::exceptions::PyValueError::new_err(text)
+            })?;
+            table = table.replace(replace);
+        }
         if exist_ok {
             table = table.exist_ok();
         }
@@ -277,6 +312,7 @@ fn _stela(module: &Bound<'_, PyModule>) -> PyResult<()> {
     let py = module.py();
     module.add("Error", py.get_type::<Error>())?;
     module.add("NotStoredError", py.get_type::<NotStoredError>())?;
+    module.add("RowError", py.get_type::<RowError>())?;
     module.add("UnknownOutcomeError", py.get_type::<UnknownOutcomeError>())?;
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     module.add_class::<Connection>()?;

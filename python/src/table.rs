@@ -1,31 +1,98 @@
 //! An open table.
 
+use std::future::IntoFuture as _;
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 
-use futures::StreamExt as _;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyString};
-use stela_client::{ColumnType, Refusal, TableHandle, WatchToken};
+use stela_client::{
+    ColumnType, CountRows, GivenKey, QuestionText, Refusal, ScanRows, TableHandle, Ttl, WatchRows,
+    WatchToken, WriteError,
+};
 use tokio::sync::{Mutex, mpsc};
 
 use super::run::run;
 use super::threads::threads;
-use super::value::{Found, Given, Kind, Value, key, within};
-use super::{Life, none, not_written, object, refused};
+use super::value::{Given, Kind, ReadRow, Value, key, within};
+use super::{Life, column_type, none, not_fitting, not_written, object, refused};
 
 /// How many rows an iterator receives at a time, and how many such batches wait for the program.
 const BATCH: usize = 1000;
+/// How many keys are read at a time.
+const AT_ONCE: usize = 16;
 const WAITING: usize = 2;
 
 /// The names and the kinds of the fields of a row.
-type Fields = Arc<Vec<(Py<PyString>, Kind)>>;
+pub(crate) type Fields = Arc<Vec<(Py<PyString>, Kind)>>;
+
+/// The values of a row in the order of the fields. Of a row that was read before columns were added, those are `None`; the
+/// last field may be the time, which is no column.
+fn values<'a>(fields: &Fields, row: &'a ReadRow) -> impl Iterator<Item = Option<&'a Value>> {
+    let added = fields.len().saturating_sub(row.0.len());
+    let timed = fields.last().is_some_and(|(_, kind)| *kind == Kind::RowTime);
+    let (columns, time) = row.0.split_at(row.0.len() - usize::from(timed && !row.0.is_empty()));
+    let missing = std::iter::repeat_n(None, added);
+    columns.iter().map(Some).chain(missing).chain(time.iter().map(Some))
+}
+
+/// The fields of the rows of a table. There are more once a column was added.
+struct Names {
+    table: Arc<TableHandle>,
+    known: StdMutex<Fields>,
+}
+
+impl Names {
+    fn new(py: Python<'_>, table: Arc<TableHandle>) -> Arc<Self> {
+        let known = StdMutex::new(Self::read(py, &table));
+        Arc::new(Self { table, known })
+    }
+
+    fn read(py: Python<'_>, table: &TableHandle) -> Fields {
+        let schema = table.schema();
+        let kind = |name: &str| match schema.column(name).map(|at| schema.columns[at].kind) {
+            Some(ColumnType::Timestamp) => Kind::Time,
+            Some(ColumnType::Date) => Kind::Day,
+            Some(_) => Kind::Plain,
+            None if name == "time" => Kind::RowTime,
+            None => Kind::Bytes,
+        };
+        let field = |name: &str| (PyString::new(py, name).unbind(), kind(name));
+        Arc::new(table.fields().into_iter().map(field).collect())
+    }
+
+    /// The fields as they are now.
+    fn now(&self, py: Python<'_>) -> Fields {
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        if known.len() != self.table.fields().len() {
+            *known = Self::read(py, &self.table);
+        }
+        known.clone()
+    }
+}
+
+/// The fields of an answer with these columns.
+fn of_answer<'a>(py: Python<'_>, columns: impl Iterator<Item = (&'a str, ColumnType)>) -> Fields {
+    let kind = |kind| match kind {
+        ColumnType::Timestamp => Kind::Time,
+        ColumnType::Date => Kind::Day,
+        _ => Kind::Plain,
+    };
+    let fields = columns.map(|(name, of)| (name, kind(of))).chain([("time", Kind::RowTime)]);
+    Arc::new(fields.map(|(name, kind)| (PyString::new(py, name).unbind(), kind)).collect())
+}
+
+fn type_name(kind: ColumnType) -> String {
+    if kind == ColumnType::Varchar { "string".to_owned() } else { kind.to_string().to_lowercase() }
+}
 
 /// An open table.
 #[pyclass(frozen)]
 pub(crate) struct Table {
     table: Arc<TableHandle>,
-    fields: Fields,
+    names: Arc<Names>,
     life: Arc<Life>,
 }
 
@@ -35,24 +102,45 @@ pub(crate) struct Table {
 struct Which<'py> {
     key: Bound<'py, PyAny>,
     index: Option<String>,
+    /// Only rows that are not older than that, in ms.
+    start: Option<Bound<'py, PyAny>>,
+    /// Only rows that are older than that, in ms.
+    end: Option<Bound<'py, PyAny>>,
     /// Only rows that are newer than that, in ms.
     after: Option<Bound<'py, PyAny>>,
     /// Only rows that are not newer than that, in ms.
     until: Option<Bound<'py, PyAny>>,
+    /// What the values of a row must meet.
+    condition: Option<String>,
 }
 
 /// The same, as Rust has it.
 struct Place {
-    key: Vec<u8>,
+    key: GivenKey,
     index: Option<String>,
+    start: Option<u64>,
+    end: Option<u64>,
     after: Option<u64>,
     until: Option<u64>,
+    condition: Option<String>,
 }
 
 impl Which<'_> {
     fn place(self) -> PyResult<Place> {
-        let (after, until) = (millis(self.after)?, millis(self.until)?);
-        Ok(Place { key: key(&self.key)?, index: self.index, after, until })
+        let (start, after) = (millis(self.start)?, millis(self.after)?);
+        let (end, until) = (millis(self.end)?, millis(self.until)?);
+        if start.is_some() && after.is_some() || end.is_some() && until.is_some() {
+            return Err(PyValueError::new_err("give start and end, or after and until"));
+        }
+        Ok(Place {
+            key: key(&self.key)?,
+            index: self.index,
+            start,
+            end,
+            after,
+            until,
+            condition: self.condition,
+        })
     }
 }
 
@@ -76,6 +164,12 @@ macro_rules! within {
         if let Some(index) = &$place.index {
             request = request.index(index);
         }
+        if let Some(start) = $place.start {
+            request = request.start(start);
+        }
+        if let Some(end) = $place.end {
+            request = request.end(end);
+        }
         if let Some(after) = $place.after {
             request = request.after(after);
         }
@@ -86,19 +180,23 @@ macro_rules! within {
     }};
 }
 
+impl Place {
+    fn scan(
+        self,
+        table: &TableHandle,
+        limit: Option<usize>,
+        oldest_first: bool,
+    ) -> ScanRows<'_, ReadRow> {
+        let scan = within!(table.scan(self.key), self).limit(limit.unwrap_or(usize::MAX));
+        let scan = self.condition.into_iter().fold(scan, ScanRows::filter);
+        if oldest_first { scan.oldest_first() } else { scan }
+    }
+}
+
 impl Table {
     pub(crate) fn new(py: Python<'_>, table: Arc<TableHandle>, life: Arc<Life>) -> Self {
-        let schema = table.schema();
-        let kind = |name: &str| match schema.column(name).map(|at| schema.columns[at].kind) {
-            Some(ColumnType::Timestamp) => Kind::Time,
-            Some(ColumnType::Date) => Kind::Day,
-            Some(_) => Kind::Plain,
-            None if name == "time" => Kind::Time,
-            None => Kind::Bytes,
-        };
-        let field = |name: &str| (PyString::new(py, name).unbind(), kind(name));
-        let fields = table.fields().into_iter().map(field).collect();
-        Self { table, fields: Arc::new(fields), life }
+        let names = Names::new(py, Arc::clone(&table));
+        Self { table, names, life }
     }
 
     fn open(&self) -> PyResult<Arc<TableHandle>> {
@@ -107,29 +205,32 @@ impl Table {
     }
 }
 
-fn dict<'py>(py: Python<'py>, fields: &Fields, row: &Found) -> PyResult<Bound<'py, PyDict>> {
+fn dict<'py>(py: Python<'py>, fields: &Fields, row: &ReadRow) -> PyResult<Bound<'py, PyDict>> {
     let dict = PyDict::new(py);
-    for ((name, kind), value) in fields.iter().zip(&row.0) {
-        dict.set_item(name, value.object(py, *kind)?)?;
+    for ((name, kind), value) in fields.iter().zip(values(fields, row)) {
+        dict.set_item(name, value.map(|value| value.object(py, *kind)).transpose()?)?;
     }
     Ok(dict)
 }
 
-fn dicts(py: Python<'_>, fields: &Fields, rows: &[Found]) -> PyResult<Py<PyAny>> {
+fn dicts(py: Python<'_>, fields: &Fields, rows: &[ReadRow]) -> PyResult<Py<PyAny>> {
     let list = PyList::empty(py);
     rows.iter().try_for_each(|row| list.append(dict(py, fields, row)?))?;
     Ok(list.into_any().unbind())
 }
 
 /// One list for each field, with times in ms and days as text: what Arrow builds its columns of.
-fn columns(py: Python<'_>, fields: &Fields, rows: &[Found]) -> PyResult<Py<PyAny>> {
-    let lists = PyDict::new(py);
-    for (at, (name, kind)) in fields.iter().enumerate() {
-        let kind = if *kind == Kind::Bytes { Kind::Bytes } else { Kind::Plain };
-        let list = PyList::empty(py);
-        for value in rows.iter().filter_map(|row| row.0.get(at)) {
-            list.append(value.object(py, kind)?)?;
+fn columns(py: Python<'_>, fields: &Fields, rows: &[ReadRow]) -> PyResult<Py<PyAny>> {
+    let columns: Vec<_> = fields.iter().map(|_| PyList::empty(py)).collect();
+    for row in rows {
+        for ((list, (_, kind)), value) in columns.iter().zip(fields.iter()).zip(values(fields, row))
+        {
+            let kind = if *kind == Kind::Bytes { Kind::Bytes } else { Kind::Plain };
+            list.append(value.map(|value| value.object(py, kind)).transpose()?)?;
         }
+    }
+    let lists = PyDict::new(py);
+    for ((name, _), list) in fields.iter().zip(columns) {
         lists.set_item(name, list)?;
     }
     Ok(lists.into_any().unbind())
@@ -152,17 +253,12 @@ impl Table {
     fn fields(&self, py: Python<'_>) -> Vec<(Py<PyString>, String)> {
         let schema = self.table.schema();
         let kind = |name: &str| match schema.column(name).map(|at| schema.columns[at].kind) {
-            Some(ColumnType::Varchar) => "string".to_owned(),
-            Some(kind) => kind.to_string().to_lowercase(),
+            Some(kind) => type_name(kind),
             None if name == "time" => "timestamp".to_owned(),
             None => "bytes".to_owned(),
         };
-        let names = self.table.fields();
-        self.fields
-            .iter()
-            .zip(names)
-            .map(|((name, _), text)| (name.clone_ref(py), kind(text)))
-            .collect()
+        let (fields, names) = (self.names.now(py), self.table.fields());
+        fields.iter().zip(names).map(|((name, _), text)| (name.clone_ref(py), kind(text))).collect()
     }
 
     /// Stores rows, and returns how many they are.
@@ -223,12 +319,15 @@ impl Table {
         at: Option<Bound<'py, PyAny>>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (place, table, fields) = (which.place()?, self.open()?, self.fields.clone());
+        let (place, table, names) = (which.place()?, self.open()?, self.names.clone());
         let at = millis(at)?;
         let get = async move {
-            let mut get = table.get::<Found>(place.key);
+            let mut get = table.get::<ReadRow>(place.key);
             if let Some(index) = &place.index {
                 get = get.index(index);
+            }
+            if let Some(end) = place.end {
+                get = get.end(end);
             }
             if let Some(until) = place.until {
                 get = get.until(until);
@@ -239,7 +338,7 @@ impl Table {
             get.await.map_err(refused)
         };
         run(py, blocking, get, move |py, row| match row {
-            Some(row) => Ok(dict(py, &fields, &row)?.into_any().unbind()),
+            Some(row) => Ok(dict(py, &names.now(py), &row)?.into_any().unbind()),
             None => Ok(py.None()),
         })
     }
@@ -251,10 +350,10 @@ impl Table {
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let keys = keys.try_iter()?.map(|one| key(&one?)).collect::<PyResult<Vec<_>>>()?;
-        let (table, fields) = (self.open()?, self.fields.clone());
-        let get = async move { table.get_all::<Found>(keys).await.map_err(refused) };
+        let (table, names) = (self.open()?, self.names.clone());
+        let get = async move { table.get_all::<ReadRow>(keys).await.map_err(refused) };
         run(py, blocking, get, move |py, rows| {
-            let list = PyList::empty(py);
+            let (list, fields) = (PyList::empty(py), names.now(py));
             for row in rows {
                 match row {
                     Some(row) => list.append(dict(py, &fields, &row)?)?,
@@ -271,16 +370,46 @@ impl Table {
         py: Python<'py>,
         which: Which<'py>,
         limit: Option<usize>,
+        oldest_first: bool,
         as_columns: bool,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (place, table, fields) = (which.place()?, self.open()?, self.fields.clone());
-        let scan = async move {
-            let scan = within!(table.scan::<Found>(place.key), place);
-            scan.limit(limit.unwrap_or(usize::MAX)).await.map_err(refused)
-        };
+        let (place, table, names) = (which.place()?, self.open()?, self.names.clone());
+        let scan = async move { place.scan(&table, limit, oldest_first).await.map_err(refused) };
         run(py, blocking, scan, move |py, rows| {
+            let fields = names.now(py);
             if as_columns { columns(py, &fields, &rows) } else { dicts(py, &fields, &rows) }
+        })
+    }
+
+    /// Aggregates of the rows of some keys, or of the whole table. Returns the rows of the answer, and the types of their
+    /// fields.
+    fn aggregate<'py>(
+        &self,
+        py: Python<'py>,
+        which: Which<'py>,
+        keys: Option<Vec<Bound<'py, PyAny>>>,
+        words: Vec<(String, String)>,
+        blocking: bool,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (place, table) = (which.place()?, self.open()?);
+        let keys =
+            keys.map(|keys| keys.iter().map(key).collect::<PyResult<Vec<_>>>()).transpose()?;
+        let mut text = QuestionText::default();
+        words.iter().try_for_each(|(word, value)| text.set(word, value)).map_err(refused)?;
+        let ask = async move {
+            let question = match keys {
+                Some(keys) => table.aggregate_keys::<ReadRow>(keys),
+                None => table.aggregate_all(),
+            };
+            within!(question, place).asking(text).with_columns().await.map_err(refused)
+        };
+        run(py, blocking, ask, |py, (table, rows)| {
+            let columns = table.columns.iter().map(|column| (&*column.name, column.kind));
+            let fields = columns.clone().chain([("time", ColumnType::Timestamp)]);
+            let types: Vec<_> = fields.map(|(name, kind)| (name, type_name(kind))).collect();
+            let rows = dicts(py, &of_answer(py, columns), &rows)?;
+            Ok((rows, types).into_pyobject(py)?.into_any().unbind())
         })
     }
 
@@ -291,7 +420,10 @@ impl Table {
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let (place, table) = (which.place()?, self.open()?);
-        let count = async move { within!(table.count(place.key), place).await.map_err(refused) };
+        let count = async move {
+            let count = within!(table.count(place.key), place);
+            place.condition.into_iter().fold(count, CountRows::filter).await.map_err(refused)
+        };
         run(py, blocking, count, object)
     }
 
@@ -308,22 +440,116 @@ impl Table {
         run(py, blocking, delete, none)
     }
 
+    /// The rows of several keys: a list for each.
+    fn scan_all<'py>(
+        &self,
+        py: Python<'py>,
+        whiches: Vec<Which<'py>>,
+        limit: Option<usize>,
+        oldest_first: bool,
+        blocking: bool,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let places = whiches.into_iter().map(Which::place).collect::<PyResult<Vec<_>>>()?;
+        let (table, names) = (self.open()?, self.names.clone());
+        let scan = async move {
+            let each = places
+                .into_iter()
+                .map(|place| place.scan(&table, limit, oldest_first).into_future());
+            stream::iter(each).buffered(AT_ONCE).try_collect::<Vec<_>>().await.map_err(refused)
+        };
+        run(py, blocking, scan, move |py, keys| {
+            let (list, fields) = (PyList::empty(py), names.now(py));
+            keys.iter().try_for_each(|rows| list.append(dicts(py, &fields, rows)?))?;
+            Ok(list.into_any().unbind())
+        })
+    }
+
+    /// An iterator over the rows of a key.
+    fn stream(
+        &self,
+        py: Python<'_>,
+        which: Which<'_>,
+        limit: Option<usize>,
+        oldest_first: bool,
+    ) -> PyResult<Rows> {
+        let (place, table) = (which.place()?, self.open()?);
+        let (rows, ready) = mpsc::channel(WAITING);
+        threads(py)?.spawn(async move {
+            send(place.scan(&table, limit, oldest_first).stream(), rows).await;
+        });
+        Ok(Rows { ready: Ready::new(ready), names: self.names.clone(), as_columns: false })
+    }
+
+    fn add_column<'py>(
+        &self,
+        py: Python<'py>,
+        name: String,
+        kind: String,
+        blocking: bool,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (table, kind) = (self.open()?, column_type(&name, &kind)?);
+        let add = async move { table.add_column(&name, kind).await.map_err(refused) };
+        run(py, blocking, add, none)
+    }
+
+    fn add_index<'py>(
+        &self,
+        py: Python<'py>,
+        name: String,
+        columns: Vec<String>,
+        time: Option<String>,
+        blocking: bool,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let table = self.open()?;
+        let add = async move {
+            let columns: Vec<&str> = columns.iter().map(String::as_str).collect();
+            table.add_index(&name, &columns, time.as_deref()).await.map_err(refused)
+        };
+        run(py, blocking, add, none)
+    }
+
+    fn drop_index<'py>(
+        &self,
+        py: Python<'py>,
+        name: String,
+        blocking: bool,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let table = self.open()?;
+        run(py, blocking, async move { table.drop_index(&name).await.map_err(refused) }, none)
+    }
+
+    fn set_ttl<'py>(
+        &self,
+        py: Python<'py>,
+        limits: (u64, u64),
+        index: Option<String>,
+        blocking: bool,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (table, ttl) = (self.open()?, Ttl::either(limits.0, limits.1));
+        let set = async move { table.set_ttl(ttl, index.as_deref()).await.map_err(refused) };
+        run(py, blocking, set, none)
+    }
+
     /// An iterator over all rows, or over the newest row of each key.
-    fn rows(&self, py: Python<'_>, newest: bool, as_columns: bool) -> PyResult<Rows> {
+    fn rows(
+        &self,
+        py: Python<'_>,
+        newest: bool,
+        condition: Option<String>,
+        as_columns: bool,
+    ) -> PyResult<Rows> {
         let table = self.open()?;
         let (rows, ready) = mpsc::channel(WAITING);
         threads(py)?.spawn(async move {
-            let all = if newest { table.newest::<Found>() } else { table.rows::<Found>() };
-            let mut batches = all.ready_chunks(BATCH);
-            while let Some(batch) = batches.next().await {
-                // The program has dropped the iterator.
-                if rows.send(batch.into_iter().map(|row| Ok((row?, None))).collect()).await.is_err()
-                {
-                    return;
-                }
-            }
+            let all = match (newest, condition) {
+                (true, None) => table.newest::<ReadRow>(),
+                (true, Some(condition)) => table.newest_where(condition),
+                (false, None) => table.rows(),
+                (false, Some(condition)) => table.rows_where(condition),
+            };
+            send(all, rows).await;
         });
-        Ok(Rows { ready: Ready::new(ready), fields: self.fields.clone(), as_columns })
+        Ok(Rows { ready: Ready::new(ready), names: self.names.clone(), as_columns })
     }
 
     /// An iterator over new rows.
@@ -333,17 +559,19 @@ impl Table {
         keys: Vec<Bound<'py, PyAny>>,
         index: Option<String>,
         after: Option<String>,
+        condition: Option<String>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let keys = keys.iter().map(key).collect::<PyResult<Vec<_>>>()?;
         let after = after.map(|token| token.parse::<WatchToken>()).transpose().map_err(refused)?;
-        let (table, fields) = (self.open()?, self.fields.clone());
+        let (table, names) = (self.open()?, self.names.clone());
         let (rows, ready) = mpsc::channel(WAITING);
         let (began, begins) = tokio::sync::oneshot::channel();
         threads(py)?.spawn(async move {
             let gone = rows.clone();
             let watch = async {
-                let mut watch = table.watch::<Found>();
+                let mut watch =
+                    condition.into_iter().fold(table.watch::<ReadRow>(), WatchRows::filter);
                 for key in keys {
                     watch = watch.key(key);
                 }
@@ -385,7 +613,7 @@ impl Table {
             begins.await.unwrap_or_else(closed).map_err(refused)
         };
         run(py, blocking, begins, move |py, token| {
-            let rows = Rows { ready: Ready::new(ready), fields, as_columns: false };
+            let rows = Rows { ready: Ready::new(ready), names, as_columns: false };
             Ok((rows, token).into_pyobject(py)?.into_any().unbind())
         })
     }
@@ -400,24 +628,48 @@ impl Table {
         once: Option<String>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let table = self.open()?;
+        let (table, names) = (self.open()?, self.names.clone());
         let put = async move {
-            let mut put = table.put_all(&given);
-            if if_absent {
-                put = put.if_absent();
+            let put = async || {
+                let mut put = table.put_all(&given);
+                if if_absent {
+                    put = put.if_absent();
+                }
+                if let Some(once) = &once {
+                    put = put.once(once);
+                }
+                put.await
+            };
+            let columns = table.schema().columns.len();
+            let mut stored = put().await;
+            // A column may have been added since the table was opened.
+            let is_refused = matches!(stored, Err(WriteError::Refused(_)));
+            if is_refused && table.schema().columns.len() > columns {
+                stored = put().await;
             }
-            if let Some(once) = once {
-                put = put.once(once);
+            match stored {
+                Ok(_) => Ok(given.len()),
+                Err(e) => Err(Python::attach(|py| {
+                    not_fitting(py, e, |at| given.get(at)?.object(py, &names.now(py)).ok())
+                })),
             }
-            put.await.map_err(not_written)?;
-            Ok(given.len())
         };
         run(py, blocking, put, object)
     }
 }
 
+/// Gives rows to an iterator, until the program drops it.
+async fn send(found: BoxStream<'_, Result<ReadRow, Refusal>>, rows: mpsc::Sender<Batch>) {
+    let mut batches = found.ready_chunks(BATCH);
+    while let Some(batch) = batches.next().await {
+        if rows.send(batch.into_iter().map(|row| Ok((row?, None))).collect()).await.is_err() {
+            return;
+        }
+    }
+}
+
 /// Rows, each with the token of a watch behind it.
-type Batch = Vec<Result<(Found, Option<String>), Refusal>>;
+type Batch = Vec<Result<(ReadRow, Option<String>), Refusal>>;
 
 /// Batches of rows. The next one is taken in two steps, so that none is lost if the program stops waiting in between.
 struct Ready {
@@ -449,7 +701,7 @@ impl Ready {
 #[pyclass(frozen)]
 pub(crate) struct Rows {
     ready: Arc<Ready>,
-    fields: Fields,
+    names: Arc<Names>,
     as_columns: bool,
 }
 
@@ -464,14 +716,15 @@ impl Rows {
     /// Takes the rows that were waited for: a list of pairs of a row and a token, or a dict of columns.
     fn take(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let batch = self.ready.next().take().unwrap_or_default();
+        let fields = self.names.now(py);
         if self.as_columns {
             let rows = batch.into_iter().map(|row| Ok(row?.0)).collect::<Result<Vec<_>, _>>();
-            return columns(py, &self.fields, &rows.map_err(refused)?);
+            return columns(py, &fields, &rows.map_err(refused)?);
         }
         let list = PyList::empty(py);
         for row in batch {
             match row {
-                Ok((row, token)) => list.append((dict(py, &self.fields, &row)?, token))?,
+                Ok((row, token)) => list.append((dict(py, &fields, &row)?, token))?,
                 // Rows before an error are not lost: the error takes the place of a row.
                 Err(e) => list.append((py.None(), refused(e).into_value(py)))?,
             }

@@ -11,6 +11,9 @@ use pyo3::types::{
 };
 use serde::de::{Deserialize, Deserializer, Visitor};
 use serde::ser::{Serialize, Serializer};
+use stela_client::{GivenKey, Key as _};
+
+use super::table::Fields;
 
 /// The value of a column.
 #[derive(Clone, PartialEq, Debug)]
@@ -32,7 +35,7 @@ pub(crate) enum Given {
 }
 
 /// A row that was read: the values of its fields, in order.
-pub(crate) struct Found(pub(crate) Vec<Value>);
+pub(crate) struct ReadRow(pub(crate) Vec<Value>);
 
 impl Value {
     /// Converts a Python object.
@@ -75,13 +78,13 @@ impl Value {
         Err(PyTypeError::new_err(format!("no column takes a value of type {kind}")))
     }
 
-    /// The text of a value in a key.
-    fn key(self) -> PyResult<String> {
+    /// The text of a value in a key; `None`: null.
+    fn key(self) -> PyResult<Option<String>> {
         match self {
-            Self::Null => Ok("-".into()),
-            Self::Bool(yes) => Ok(yes.to_string()),
-            Self::Int(number) => Ok(number.to_string()),
-            Self::Text(text) => Ok(text),
+            Self::Null => Ok(None),
+            Self::Bool(yes) => Ok(Some(yes.to_string())),
+            Self::Int(number) => Ok(Some(number.to_string())),
+            Self::Text(text) => Ok(Some(text)),
             Self::Float(_) | Self::Bytes(_) => {
                 Err(PyTypeError::new_err("a key is text, an integer, a bool, a time or a day"))
             }
@@ -92,7 +95,7 @@ impl Value {
     pub(crate) fn object<'py>(&self, py: Python<'py>, kind: Kind) -> PyResult<Bound<'py, PyAny>> {
         Ok(match self {
             Self::Null => py.None().into_bound(py),
-            Self::Int(ms) if kind == Kind::Time => time(py, *ms)?,
+            Self::Int(ms) if matches!(kind, Kind::Time | Kind::RowTime) => time(py, *ms)?,
             Self::Text(text) if kind == Kind::Day => {
                 py.get_type::<PyDate>().call_method1("fromisoformat", (text,))?
             }
@@ -111,6 +114,8 @@ impl Value {
 pub(crate) enum Kind {
     /// A time in ms.
     Time,
+    /// The same, of a row whose time is in no column.
+    RowTime,
     /// A day.
     Day,
     /// Any bytes.
@@ -166,6 +171,32 @@ impl Given {
         values.map(|value| Value::of(&value?)).collect::<PyResult<_>>().map(Self::Listed)
     }
 
+    /// The row as a dict, with times as datetimes.
+    pub(crate) fn object<'py>(
+        &self,
+        py: Python<'py>,
+        fields: &Fields,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let (dict, is_field) = (PyDict::new(py), |name: &str, field: &Py<PyString>| {
+            field.bind(py).to_cow().is_ok_and(|field| field == name)
+        });
+        match self {
+            Self::Named(values) => {
+                for (name, value) in values {
+                    let kind = fields.iter().find(|(field, _)| is_field(name, field));
+                    let kind = kind.map_or(Kind::Plain, |(_, kind)| *kind);
+                    dict.set_item(name, value.object(py, kind)?)?;
+                }
+            }
+            Self::Listed(values) => {
+                for ((name, kind), value) in fields.iter().zip(values) {
+                    dict.set_item(name, value.object(py, *kind)?)?;
+                }
+            }
+        }
+        Ok(dict.into_any())
+    }
+
     /// Converts the rows of a request. If one of several cannot be converted, the error says which.
     pub(crate) fn all(rows: &Bound<'_, PyAny>) -> PyResult<Vec<Self>> {
         let (mut rows, mut done) = (rows.try_iter()?, Vec::new());
@@ -194,16 +225,16 @@ pub(crate) fn within(py: Python<'_>, place: &str, error: &PyErr) -> PyErr {
     PyErr::from_type(error.get_type(py), format!("{place}: {}", error.value(py)))
 }
 
-/// A key: one value, or a tuple with one for each column of the index.
-pub(crate) fn key(object: &Bound<'_, PyAny>) -> PyResult<Vec<u8>> {
+/// A key: one value, or a tuple with one for each column of the index. Bytes are a key as it is stored.
+pub(crate) fn key(object: &Bound<'_, PyAny>) -> PyResult<GivenKey> {
     if let Ok(bytes) = object.cast::<PyBytes>() {
-        return Ok(bytes.as_bytes().to_vec());
+        return Ok(bytes.as_bytes().given());
     }
     if let Ok(values) = object.cast::<pyo3::types::PyTuple>() {
-        let texts = values.iter().map(|value| Value::of(&value)?.key());
-        return Ok(texts.collect::<PyResult<Vec<_>>>()?.join("|").into());
+        let columns = values.iter().map(|value| Value::of(&value)?.key());
+        return Ok(columns.collect::<PyResult<Vec<_>>>()?.given());
     }
-    Ok(Value::of(object)?.key()?.into())
+    Ok(Value::of(object)?.key()?.given())
 }
 
 impl Serialize for Value {
@@ -261,7 +292,7 @@ impl<'de> Deserialize<'de> for Value {
     }
 }
 
-impl<'de> Deserialize<'de> for Found {
+impl<'de> Deserialize<'de> for ReadRow {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         Vec::deserialize(from).map(Self)
     }

@@ -16,8 +16,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import date, datetime
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from . import _frames
-from ._stela import Error, NotStoredError, UnknownOutcomeError, __version__
+from . import _frames, _questions
+from ._questions import Aggregates, Columns
+from ._stela import Error, NotStoredError, RowError, UnknownOutcomeError, __version__
 from ._stela import connect as _connect
 
 if TYPE_CHECKING:
@@ -29,11 +30,13 @@ if TYPE_CHECKING:
     from ._stela import Table as _Table
 
 __all__ = [
+    "Aggregates",
     "Client",
     "Error",
     "Index",
     "NewRow",
     "NotStoredError",
+    "RowError",
     "Table",
     "UnknownOutcomeError",
     "Watch",
@@ -96,16 +99,26 @@ def _definition(
 ) -> tuple[list[tuple[str, str, bool]], list[tuple[str, list[str], str | None]]]:
     """Check the columns and indexes of a new table. A type that ends with ``!`` is one that may not be null."""
     fields = [(name, kind.rstrip("!"), kind.endswith("!")) for name, kind in columns.items()]
-    found = []
-    for index in [indexes] if isinstance(indexes, Index | str) else indexes:
-        named = index if isinstance(index, Index) else Index(index)
-        keys = [named.columns] if isinstance(named.columns, str) else list(named.columns)
-        found.append((named.name or "_".join(keys), keys, named.time))
-    return fields, found
+    return fields, [_index(index) for index in ([indexes] if isinstance(indexes, Index | str) else indexes)]
 
 
-def _which(key: Key, index: str | None, after: Time | None, until: Time | None) -> dict[str, Any]:
-    return {"key": key, "index": index, "after": after, "until": until}
+def _which(
+    key: Key,
+    index: str | None,
+    start: Time | None = None,
+    end: Time | None = None,
+    after: Time | None = None,
+    until: Time | None = None,
+    where: str | None = None,
+) -> dict[str, Any]:
+    return {"key": key, "index": index, "start": start, "end": end, "after": after, "until": until, "condition": where}
+
+
+def _index(index: Index | str | Sequence[str]) -> tuple[str, list[str], str | None]:
+    """The name of an index, its columns, and the column of the time."""
+    named = index if isinstance(index, Index) else Index(index)
+    keys = [named.columns] if isinstance(named.columns, str) else list(named.columns)
+    return named.name or "_".join(keys), keys, named.time
 
 
 class Client:
@@ -147,6 +160,7 @@ class Client:
         ttl_rows: int = 0,
         partitions: int | None = None,
         replicas: int | None = None,
+        replace: str | None = None,
         exist_ok: bool = False,
     ) -> Table:
         """Create a table, and open it.
@@ -154,12 +168,13 @@ class Client:
         ``columns`` has the type of each column: ``bool``, ``smallint``, ``int``, ``bigint``, ``float``, ``double``,
         ``string``, ``date`` or ``timestamp``; with ``!`` behind it, it may not be null. Without columns, a row has a
         ``key`` and a ``value`` of any bytes. ``indexes`` is an index, the name of a column, or a list of them. Rows
-        expire after ``ttl_minutes``; a key keeps its newest ``ttl_rows``. With ``exist_ok``, a table that exists is
-        opened if it has these columns and indexes.
+        expire after ``ttl_minutes``; a key keeps its newest ``ttl_rows``. With ``replace="time"``, a row takes the
+        place of an earlier one with the same time and the same key in the first index. With ``exist_ok``, a table that
+        exists is opened if it has these columns and indexes.
         """
         fields, found = _definition(columns or {}, indexes)
         ttl = (ttl_minutes, ttl_rows)
-        self._connection.create_table(db, name, fields, found, ttl, partitions, replicas, exist_ok, True)
+        self._connection.create_table(db, name, fields, found, ttl, partitions, replicas, replace, exist_ok, True)
         return self.table(name, db=db)
 
     def drop_table(self, name: str, *, db: str = "") -> None:
@@ -183,8 +198,16 @@ class Client:
         return self._connection.databases(True)
 
 
+def _each(rows: _Rows) -> Iterator[dict[str, Any]]:
+    while rows.wait(True):
+        for row, error in rows.take():
+            if isinstance(error, Exception):
+                raise error
+            yield row
+
+
 class Table:
-    """An open table. It stays usable while its partitions move."""
+    """An open table. It stays usable while its partitions move, and when columns are added."""
 
     def __init__(self, table: _Table) -> None:
         """Use :meth:`Client.table`."""
@@ -210,7 +233,8 @@ class Table:
         ``if_absent`` skips rows that exist with the same key, time and content. ``once`` identifies the request: if it
         is repeated with the same rows in the same order, by any process, nothing is stored twice.
 
-        Raises :class:`NotStoredError` if nothing was stored, and :class:`UnknownOutcomeError` if some rows may be.
+        Raises :class:`NotStoredError` if nothing was stored (:class:`RowError` if a row does not fit), and
+        :class:`UnknownOutcomeError` if some rows may be stored.
         """
         if not _frames.is_frame(rows):
             return self._table.put(rows, if_absent, once, True)
@@ -229,10 +253,16 @@ class Table:
         return self._table.put_if_newest(expected, row, True)
 
     def get(
-        self, key: Key, *, at: Time | None = None, until: Time | None = None, index: str | None = None
+        self,
+        key: Key,
+        *,
+        at: Time | None = None,
+        end: Time | None = None,
+        until: Time | None = None,
+        index: str | None = None,
     ) -> dict[str, Any] | None:
-        """Read the newest row of a key: the one ``at`` a time, or the newest that is not newer than ``until``."""
-        return self._table.get(_which(key, index, None, until), at, True)
+        """Read the newest row of a key: the one ``at`` a time, or the newest that is older than ``end``."""
+        return self._table.get(_which(key, index, end=end, until=until), at, True)
 
     def get_all(self, keys: Iterable[Key]) -> list[dict[str, Any] | None]:
         """Read the newest row of each of these keys, in their order."""
@@ -242,75 +272,179 @@ class Table:
         self,
         key: Key,
         *,
+        start: Time | None = None,
+        end: Time | None = None,
+        where: str | None = None,
+        limit: int | None = None,
+        oldest_first: bool = False,
+        index: str | None = None,
         after: Time | None = None,
         until: Time | None = None,
-        limit: int | None = None,
-        index: str | None = None,
     ) -> list[dict[str, Any]]:
-        """Read the rows of a key, newest first: those newer than ``after`` and not newer than ``until``."""
-        return self._table.scan(_which(key, index, after, until), limit, False, True)
+        """Read the rows of a key, newest first: those from ``start`` on that are older than ``end``.
 
-    def count(self, key: Key, *, after: Time | None = None, until: Time | None = None, index: str | None = None) -> int:
-        """Count the rows of a key."""
-        return self._table.count(_which(key, index, after, until), True)
+        Instead of ``start``, ``after`` excludes its own time; instead of ``end``, ``until`` includes it. ``where`` is
+        a condition, such as ``celsius > 20 and room in ('hall', 'attic')``; ``limit`` counts the rows that meet it.
+        """
+        which = _which(key, index, start, end, after, until, where=where)
+        return self._table.scan(which, limit, oldest_first, False, True)
+
+    def scan_all(
+        self,
+        keys: Iterable[Key],
+        *,
+        start: Time | None = None,
+        end: Time | None = None,
+        where: str | None = None,
+        limit: int | None = None,
+        oldest_first: bool = False,
+        index: str | None = None,
+    ) -> list[list[dict[str, Any]]]:
+        """Read the rows of each of these keys, in their order: see :meth:`scan`. ``limit`` is that of each key."""
+        whiches = [_which(key, index, start, end, where=where) for key in keys]
+        return self._table.scan_all(whiches, limit, oldest_first, True)
+
+    def stream(
+        self,
+        key: Key,
+        *,
+        start: Time | None = None,
+        end: Time | None = None,
+        where: str | None = None,
+        limit: int | None = None,
+        oldest_first: bool = False,
+        index: str | None = None,
+    ) -> Iterator[dict[str, Any]]:
+        """Read the rows of a key as they are taken, for more than fit into memory: see :meth:`scan`."""
+        return _each(self._table.stream(_which(key, index, start, end, where=where), limit, oldest_first))
+
+    def aggregate(
+        self,
+        key: Key = _questions.ALL,
+        *,
+        keys: Iterable[Key] | None = None,
+        start: Time | None = None,
+        end: Time | None = None,
+        where: str | None = None,
+        every: str | None = None,
+        window: str | None = None,
+        zone: str | None = None,
+        fill: bool = False,
+        by: Columns = (),
+        index: str | None = None,
+        **functions: bool | Columns,
+    ) -> Aggregates:
+        """Ask about the rows of a key, of several ``keys``, or of the whole table: one answer for each bucket of time.
+
+        The functions are ``count``, ``sum``, ``avg``, ``min``, ``max``, ``first``, ``last``, ``distinct``, ``median``,
+        and percentiles such as ``p95`` or ``p99_9``. Each takes the name of a column, or several: ``avg="celsius"``
+        gives the field ``avg_celsius``. ``count=True`` counts rows.
+
+        ``every`` is the length of a bucket, such as ``15m``, ``1h``, ``1d`` or ``1mo``, in a ``zone`` such as
+        ``Europe/Lisbon``. ``fill`` adds buckets without rows. With ``window="24h"``, each answer is about that time
+        before the end of its bucket. With ``by``, each value of a column has answers of its own. ``where`` is a
+        condition as in :meth:`scan`. The result is a list with ``to_pandas()``.
+        """
+        words = _questions.words(where=where, every=every, window=window, zone=zone, fill=fill, by=by, **functions)
+        which = _which("", index, start, end)
+        return Aggregates(*self._table.aggregate(which, _questions.keys_of(key, keys), words, True))
+
+    def count(
+        self,
+        key: Key,
+        *,
+        start: Time | None = None,
+        end: Time | None = None,
+        where: str | None = None,
+        index: str | None = None,
+        after: Time | None = None,
+        until: Time | None = None,
+    ) -> int:
+        """Count the rows of a key: see :meth:`scan`."""
+        return self._table.count(_which(key, index, start, end, after, until, where=where), True)
 
     def delete(
-        self, key: Key, *, after: Time | None = None, until: Time | None = None, index: str | None = None
+        self,
+        key: Key,
+        *,
+        start: Time | None = None,
+        end: Time | None = None,
+        index: str | None = None,
+        after: Time | None = None,
+        until: Time | None = None,
     ) -> None:
-        """Delete rows of a key from all indexes."""
-        self._table.delete(_which(key, index, after, until), True)
+        """Delete rows of a key from all indexes: all of them, or those of a range as in :meth:`scan`."""
+        self._table.delete(_which(key, index, start, end, after, until), True)
 
-    def rows(self) -> Iterator[dict[str, Any]]:
-        """Read every row of the table, in no particular order."""
-        return self._all(newest=False)
+    def add_column(self, name: str, kind: str) -> None:
+        """Add a column, which is null in the rows that are there. The types are those of a new table."""
+        self._table.add_column(name, kind, True)
 
-    def newest(self) -> Iterator[dict[str, Any]]:
-        """Read the newest row of every key, in no particular order."""
-        return self._all(newest=True)
+    def add_index(self, index: Index | str | Sequence[str]) -> None:
+        """Add an index, and wait until it has all rows."""
+        self._table.add_index(*_index(index), True)
 
-    def _all(self, newest: bool) -> Iterator[dict[str, Any]]:
-        rows = self._table.rows(newest, False)
-        while rows.wait(True):
-            for row, error in rows.take():
-                if isinstance(error, Exception):
-                    raise error
-                yield row
+    def drop_index(self, name: str) -> None:
+        """Delete an index. The rows stay in the others."""
+        self._table.drop_index(name, True)
 
-    def watch(self, *keys: Key, after: str | None = None, index: str | None = None) -> Watch:
+    def set_ttl(self, *, minutes: int = 0, rows: int = 0, index: str | None = None) -> None:
+        """Say when rows expire: after so many minutes, or when so many rows of their key are newer. 0 is no limit."""
+        self._table.set_ttl((minutes, rows), index, True)
+
+    def rows(self, *, where: str | None = None) -> Iterator[dict[str, Any]]:
+        """Read every row of the table, or those that meet a condition, in no particular order."""
+        return _each(self._table.rows(False, where, False))
+
+    def newest(self, *, where: str | None = None) -> Iterator[dict[str, Any]]:
+        """Read the newest row of every key, in no particular order. With ``where``, only if that row meets it."""
+        return _each(self._table.rows(True, where, False))
+
+    def watch(self, *keys: Key, after: str | None = None, index: str | None = None, where: str | None = None) -> Watch:
         """Watch for new rows of these keys, or of the whole table.
 
         Rows that are stored once this returns are reported, each of them once. Those of a partition that has no leader
-        come later. ``after`` is the token of an earlier watch of the same keys, to go on behind it.
+        come later. ``after`` is the token of an earlier watch of the same keys, to go on behind it. ``where`` is a
+        condition as in :meth:`scan`.
         """
-        rows, token = self._table.watch(list(keys), index, after, True)
+        rows, token = self._table.watch(list(keys), index, after, where, True)
         return Watch(rows, token)
 
     def to_arrow(
         self,
         key: Key = None,
         *,
+        start: Time | None = None,
+        end: Time | None = None,
+        where: str | None = None,
+        index: str | None = None,
         after: Time | None = None,
         until: Time | None = None,
-        index: str | None = None,
     ) -> pyarrow.Table:
         """Read the rows of a key, or of the whole table, as an Arrow table."""
         if key is None:
-            if (after, until, index) != (None, None, None):
-                raise ValueError("after, until and index need a key")
-            rows = self._table.rows(False, True)
+            if (start, end, index, after, until) != (None, None, None, None, None):
+                raise ValueError("start, end and index need a key")
+            rows = self._table.rows(False, where, True)
             return _frames.table(self._table, (rows.take() for _ in iter(lambda: rows.wait(True), False)))
-        return _frames.table(self._table, [self._table.scan(_which(key, index, after, until), None, True, True)])
+        which = _which(key, index, start, end, after, until, where=where)
+        return _frames.table(self._table, [self._table.scan(which, None, False, True, True)])
 
     def to_pandas(
         self,
         key: Key = None,
         *,
+        start: Time | None = None,
+        end: Time | None = None,
+        where: str | None = None,
+        index: str | None = None,
         after: Time | None = None,
         until: Time | None = None,
-        index: str | None = None,
     ) -> pandas.DataFrame:
         """Read the rows of a key, or of the whole table, as a pandas DataFrame."""
-        return _frames.frame(self.to_arrow(key, after=after, until=until, index=index))
+        return _frames.frame(
+            self.to_arrow(key, start=start, end=end, where=where, index=index, after=after, until=until)
+        )
 
 
 class Watch(Iterator[NewRow]):

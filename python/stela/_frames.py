@@ -13,7 +13,9 @@ if TYPE_CHECKING:
     import pandas
     import pyarrow
 
+    from ._questions import Aggregates
     from ._stela import Table as _Table
+
 
 #: How many rows are converted at a time. It never changes, since requests with an id have as many.
 ROWS = 20_000
@@ -136,20 +138,19 @@ _TYPES = {
 }
 
 
-def table(of: _Table, parts: Iterable[dict[str, list[Any]]]) -> pyarrow.Table:
-    """Build an Arrow table of lists."""
+def table(of: _Table | Aggregates, parts: Iterable[dict[str, list[Any]]]) -> pyarrow.Table:
+    """Build an Arrow table of lists. A column that is added meanwhile is null in the earlier ones."""
     pa = _arrow()
-    kinds = dict(of.fields)
 
     def column(name: str, values: list[Any]) -> Any:
-        kind = kinds[name]
+        kind = dict(of.fields)[name]
         if kind == "timestamp":
             return pa.array(values, pa.timestamp("ms", tz="UTC"))
         if kind == "date":
-            return pa.array(values, pa.string()).cast(pa.date32())
+            return pa.array(values).cast(pa.date32())
         return pa.array(values, getattr(pa, _TYPES[kind])())
 
+    tables = [pa.table({name: column(name, values) for name, values in part.items()}) for part in parts]
     # Without rows, the columns still have their types.
-    tables = [pa.table({name: column(name, []) for name in kinds})]
-    tables += [pa.table({name: column(name, values) for name, values in part.items()}) for part in parts]
-    return pa.concat_tables(tables)
+    empty = pa.table({name: column(name, []) for name in dict(of.fields)})
+    return pa.concat_tables([empty, *tables], promote_options="default")

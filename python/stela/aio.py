@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from . import Index, Key, NewRow, Row, Time, _definition, _frames, _list, _which
+from . import Index, Key, NewRow, Row, Time, _definition, _frames, _index, _list, _questions, _which
+from ._questions import Aggregates, Columns
 from ._stela import connect as _connect
 
 if TYPE_CHECKING:
@@ -74,12 +75,15 @@ class Client:
         ttl_rows: int = 0,
         partitions: int | None = None,
         replicas: int | None = None,
+        replace: str | None = None,
         exist_ok: bool = False,
     ) -> Table:
         """Create a table, and open it: see :meth:`stela.Client.create_table`."""
         fields, found = _definition(columns or {}, indexes)
         ttl = (ttl_minutes, ttl_rows)
-        await self._connection.create_table(db, name, fields, found, ttl, partitions, replicas, exist_ok, False)
+        await self._connection.create_table(
+            db, name, fields, found, ttl, partitions, replicas, replace, exist_ok, False
+        )
         return await self.table(name, db=db)
 
     async def drop_table(self, name: str, *, db: str = "") -> None:
@@ -101,6 +105,14 @@ class Client:
     async def databases(self) -> list[str]:
         """The names of all databases."""
         return await self._connection.databases(False)
+
+
+async def _each(rows: _Rows) -> AsyncIterator[dict[str, Any]]:
+    while await rows.wait(False):
+        for row, error in rows.take():
+            if isinstance(error, Exception):
+                raise error
+            yield row
 
 
 class Table:
@@ -135,10 +147,16 @@ class Table:
         return await self._table.put_if_newest(expected, row, False)
 
     async def get(
-        self, key: Key, *, at: Time | None = None, until: Time | None = None, index: str | None = None
+        self,
+        key: Key,
+        *,
+        at: Time | None = None,
+        end: Time | None = None,
+        until: Time | None = None,
+        index: str | None = None,
     ) -> dict[str, Any] | None:
-        """Read the newest row of a key: see :meth:`stela.Table.get`."""
-        return await self._table.get(_which(key, index, None, until), at, False)
+        """Read the newest row of a key: the one ``at`` a time, or the newest that is older than ``end``."""
+        return await self._table.get(_which(key, index, end=end, until=until), at, False)
 
     async def get_all(self, keys: Iterable[Key]) -> list[dict[str, Any] | None]:
         """Read the newest row of each of these keys, in their order."""
@@ -148,50 +166,134 @@ class Table:
         self,
         key: Key,
         *,
+        start: Time | None = None,
+        end: Time | None = None,
+        where: str | None = None,
+        limit: int | None = None,
+        oldest_first: bool = False,
+        index: str | None = None,
         after: Time | None = None,
         until: Time | None = None,
-        limit: int | None = None,
-        index: str | None = None,
     ) -> list[dict[str, Any]]:
-        """Read the rows of a key, newest first: see :meth:`stela.Table.scan`."""
-        return await self._table.scan(_which(key, index, after, until), limit, False, False)
+        """Read the rows of a key, newest first: those from ``start`` on that are older than ``end``.
+
+        Instead of ``start``, ``after`` excludes its own time; instead of ``end``, ``until`` includes it. ``where`` is
+        a condition, such as ``celsius > 20 and room in ('hall', 'attic')``; ``limit`` counts the rows that meet it.
+        """
+        which = _which(key, index, start, end, after, until, where=where)
+        return await self._table.scan(which, limit, oldest_first, False, False)
+
+    async def scan_all(
+        self,
+        keys: Iterable[Key],
+        *,
+        start: Time | None = None,
+        end: Time | None = None,
+        where: str | None = None,
+        limit: int | None = None,
+        oldest_first: bool = False,
+        index: str | None = None,
+    ) -> list[list[dict[str, Any]]]:
+        """Read the rows of each of these keys: see :meth:`stela.Table.scan_all`."""
+        whiches = [_which(key, index, start, end, where=where) for key in keys]
+        return await self._table.scan_all(whiches, limit, oldest_first, False)
+
+    def stream(
+        self,
+        key: Key,
+        *,
+        start: Time | None = None,
+        end: Time | None = None,
+        where: str | None = None,
+        limit: int | None = None,
+        oldest_first: bool = False,
+        index: str | None = None,
+    ) -> AsyncIterator[dict[str, Any]]:
+        """Read the rows of a key as they are taken: see :meth:`stela.Table.stream`."""
+        return _each(self._table.stream(_which(key, index, start, end, where=where), limit, oldest_first))
+
+    async def aggregate(
+        self,
+        key: Key = _questions.ALL,
+        *,
+        keys: Iterable[Key] | None = None,
+        start: Time | None = None,
+        end: Time | None = None,
+        where: str | None = None,
+        every: str | None = None,
+        window: str | None = None,
+        zone: str | None = None,
+        fill: bool = False,
+        by: Columns = (),
+        index: str | None = None,
+        **functions: bool | Columns,
+    ) -> Aggregates:
+        """Ask about the rows of some keys, or of the whole table: see :meth:`stela.Table.aggregate`."""
+        words = _questions.words(where=where, every=every, window=window, zone=zone, fill=fill, by=by, **functions)
+        which = _which("", index, start, end)
+        return Aggregates(*await self._table.aggregate(which, _questions.keys_of(key, keys), words, False))
 
     async def count(
-        self, key: Key, *, after: Time | None = None, until: Time | None = None, index: str | None = None
+        self,
+        key: Key,
+        *,
+        start: Time | None = None,
+        end: Time | None = None,
+        where: str | None = None,
+        index: str | None = None,
+        after: Time | None = None,
+        until: Time | None = None,
     ) -> int:
-        """Count the rows of a key."""
-        return await self._table.count(_which(key, index, after, until), False)
+        """Count the rows of a key: see :meth:`stela.Table.scan`."""
+        return await self._table.count(_which(key, index, start, end, after, until, where=where), False)
 
     async def delete(
-        self, key: Key, *, after: Time | None = None, until: Time | None = None, index: str | None = None
+        self,
+        key: Key,
+        *,
+        start: Time | None = None,
+        end: Time | None = None,
+        index: str | None = None,
+        after: Time | None = None,
+        until: Time | None = None,
     ) -> None:
-        """Delete rows of a key from all indexes."""
-        await self._table.delete(_which(key, index, after, until), False)
+        """Delete rows of a key from all indexes: all of them, or those of a range as in :meth:`stela.Table.scan`."""
+        await self._table.delete(_which(key, index, start, end, after, until), False)
 
-    def rows(self) -> AsyncIterator[dict[str, Any]]:
-        """Read every row of the table, in no particular order."""
-        return self._all(newest=False)
+    async def add_column(self, name: str, kind: str) -> None:
+        """Add a column, which is null in the rows that are there. The types are those of a new table."""
+        await self._table.add_column(name, kind, False)
 
-    def newest(self) -> AsyncIterator[dict[str, Any]]:
-        """Read the newest row of every key, in no particular order."""
-        return self._all(newest=True)
+    async def add_index(self, index: Index | str | Sequence[str]) -> None:
+        """Add an index, and wait until it has all rows."""
+        await self._table.add_index(*_index(index), False)
 
-    async def _all(self, newest: bool) -> AsyncIterator[dict[str, Any]]:
-        rows = self._table.rows(newest, False)
-        while await rows.wait(False):
-            for row, error in rows.take():
-                if isinstance(error, Exception):
-                    raise error
-                yield row
+    async def drop_index(self, name: str) -> None:
+        """Delete an index. The rows stay in the others."""
+        await self._table.drop_index(name, False)
 
-    async def watch(self, *keys: Key, after: str | None = None, index: str | None = None) -> Watch:
+    async def set_ttl(self, *, minutes: int = 0, rows: int = 0, index: str | None = None) -> None:
+        """Say when rows expire: after so many minutes, or when so many rows of their key are newer. 0 is no limit."""
+        await self._table.set_ttl((minutes, rows), index, False)
+
+    def rows(self, *, where: str | None = None) -> AsyncIterator[dict[str, Any]]:
+        """Read every row of the table, or those that meet a condition, in no particular order."""
+        return _each(self._table.rows(False, where, False))
+
+    def newest(self, *, where: str | None = None) -> AsyncIterator[dict[str, Any]]:
+        """Read the newest row of every key, in no particular order. With ``where``, only if that row meets it."""
+        return _each(self._table.rows(True, where, False))
+
+    async def watch(
+        self, *keys: Key, after: str | None = None, index: str | None = None, where: str | None = None
+    ) -> Watch:
         """Watch for new rows: see :meth:`stela.Table.watch`."""
-        rows, token = await self._table.watch(list(keys), index, after, False)
+        rows, token = await self._table.watch(list(keys), index, after, where, False)
         return Watch(rows, token)
 
-    async def to_arrow(self) -> pyarrow.Table:
-        """Read the whole table as an Arrow table."""
-        rows, parts = self._table.rows(False, True), []
+    async def to_arrow(self, *, where: str | None = None) -> pyarrow.Table:
+        """Read the whole table, or the rows that meet a condition, as an Arrow table."""
+        rows, parts = self._table.rows(False, where, True), []
         while await rows.wait(False):
             parts.append(rows.take())
         return _frames.table(self._table, parts)

@@ -1,7 +1,7 @@
 //! The bodies of requests.
 
-use std::borrow::Cow;
 use std::convert::Infallible;
+use std::io::Read as _;
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
@@ -11,6 +11,7 @@ use http_body_util::BodyExt as _;
 use serde_json::Value;
 use stela_client::{Code, Refusal};
 use stela_common::guard::{Caller, Origin};
+use stela_common::infinite::Infinite;
 use tokio::time::{Instant, timeout_at};
 
 use super::Gateway;
@@ -24,7 +25,7 @@ const VALUES: usize = 2_000_000;
 /// The size of all bodies together.
 pub(crate) const ALL: usize = 64 << 20;
 /// The time limit for a body to arrive.
-const PATIENCE: Duration = Duration::from_secs(30);
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A body, and who sends it.
 pub(crate) struct Sent {
@@ -67,13 +68,13 @@ pub(crate) async fn read<T>(
         return long();
     }
     let (mut room, mut all) = (gateway.room.part_of(by), BytesMut::new());
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + BODY_TIMEOUT;
     // The room for a known length is taken with the first bytes.
     let size = body.size_hint().exact().map(|bytes| usize::try_from(bytes).unwrap_or(LONGEST));
     let mut known = size;
     loop {
         let Ok(frame) = timeout_at(until, body.frame()).await else {
-            let text = format!("the body has not arrived within {} s", PATIENCE.as_secs());
+            let text = format!("the body has not arrived within {} s", BODY_TIMEOUT.as_secs());
             return refuse(Code::Malformed, text);
         };
         let data = match frame {
@@ -110,44 +111,6 @@ fn count(json: &[u8]) -> (usize, usize) {
     (nested, all)
 }
 
-/// Quotes the numbers that JSON does not have. OpenMLDB takes them as they are.
-fn quote_numbers(json: &[u8]) -> Cow<'_, [u8]> {
-    const NAMES: [(&[u8], &[u8]); 6] = [
-        (b"NaN", b"\"NaN\""),
-        (b"Infinity", b"\"Infinity\""),
-        (b"Inf", b"\"Infinity\""),
-        (b"-Infinity", b"\"-Infinity\""),
-        (b"-Inf", b"\"-Infinity\""),
-        (b"-NaN", b"\"NaN\""),
-    ];
-    let (mut quoted, mut escaped, mut done, mut at) = (false, false, Vec::new(), 0);
-    let mut kept = 0;
-    while let Some(byte) = json.get(at) {
-        let name = match byte {
-            _ if escaped => None,
-            b'N' | b'I' | b'-' if !quoted => {
-                NAMES.iter().find(|(name, _)| json[at..].starts_with(name))
-            }
-            _ => None,
-        };
-        if let Some((name, text)) = name {
-            done.extend_from_slice(&json[kept..at]);
-            done.extend_from_slice(text);
-            at += name.len();
-            kept = at;
-            continue;
-        }
-        quoted ^= *byte == b'"' && !escaped;
-        escaped = quoted && *byte == b'\\' && !escaped;
-        at += 1;
-    }
-    if kept == 0 {
-        return Cow::Borrowed(json);
-    }
-    done.extend_from_slice(&json[kept..]);
-    Cow::Owned(done)
-}
-
 /// Parses a body as JSON: one value, or several after each other, as in lines of JSON.
 pub(crate) fn values(bytes: &[u8]) -> Result<Vec<Value>> {
     // Small values take many times their length in memory.
@@ -163,12 +126,13 @@ pub(crate) fn values(bytes: &[u8]) -> Result<Vec<Value>> {
         let values = serde_json::Deserializer::from_slice(bytes).into_iter();
         values.collect::<std::result::Result<Vec<Value>, _>>()
     };
-    let parsed = parse(bytes).or_else(|e| match quote_numbers(bytes) {
-        Cow::Owned(quoted) => parse(&quoted),
-        Cow::Borrowed(_) => Err(e),
+    let parsed = parse(bytes).or_else(|e| {
+        let mut quoted = Vec::new();
+        let read = Infinite::new(bytes).read_to_end(&mut quoted);
+        if read.is_ok() && quoted != bytes { parse(&quoted) } else { Err(e) }
     });
     parsed.map_err(|e| {
-        let text = format!("the body is no JSON: {e}");
+        let text = format!("the body is not JSON: {e}");
         Failure::before(Refusal::new(Code::Malformed, text))
     })
 }

@@ -8,7 +8,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde::ser::{Error as _, Serialize, SerializeMap as _, SerializeSeq as _, Serializer};
 use serde_json::{Value, json};
-use stela_common::schema::{ColumnType, Table};
+use stela_types::schema::{ColumnType, Table};
 
 const BASE64: &str = "base64";
 
@@ -86,11 +86,33 @@ impl Serialize for Field<'_> {
     }
 }
 
+/// The columns of a row whose numbers JavaScript may have rounded: integers of 64 bits beyond 2^53.
+pub(crate) fn rounded<'a>(row: &Value, table: &'a Table) -> Vec<&'a str> {
+    let is_long = |value: &Value| value.as_i64().is_some_and(|n| n.unsigned_abs() >= 1 << 53);
+    let columns = table.columns.iter().enumerate();
+    let value = |at: usize, name: &str| row.get(name).or_else(|| row.get(at));
+    columns
+        .filter(|(at, column)| {
+            column.kind == ColumnType::BigInt && value(*at, &column.name).is_some_and(is_long)
+        })
+        .map(|(_, column)| column.name.as_str())
+        .collect()
+}
+
 /// A row that was read: its columns in their order.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) struct Found(Vec<(String, Value)>);
+pub(crate) struct ReadRow(Vec<(String, Value)>);
 
-impl Found {
+impl ReadRow {
+    /// About how many bytes its values have.
+    pub(crate) fn size(&self) -> usize {
+        let size = |(name, value): &(String, Value)| match value {
+            Value::String(text) => name.len() + text.len(),
+            _ => name.len() + 8,
+        };
+        self.0.iter().map(size).sum()
+    }
+
     /// Writes the integers of 64 bits as text.
     pub(crate) fn with_numbers_as_text(mut self, table: &Table) -> Self {
         for (name, value) in &mut self.0 {
@@ -103,28 +125,28 @@ impl Found {
     }
 }
 
-impl Serialize for Found {
+impl Serialize for ReadRow {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.collect_map(self.0.iter().map(|(name, value)| (name, value)))
     }
 }
 
-impl<'de> Deserialize<'de> for Found {
+impl<'de> Deserialize<'de> for ReadRow {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         struct Fields;
         impl<'de> Visitor<'de> for Fields {
-            type Value = Found;
+            type Value = ReadRow;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a row")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Found, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<ReadRow, A::Error> {
                 let mut fields = Vec::new();
                 while let Some((name, Stored(value))) = map.next_entry()? {
                     fields.push((name, value));
                 }
-                Ok(Found(fields))
+                Ok(ReadRow(fields))
             }
         }
         from.deserialize_map(Fields)

@@ -12,6 +12,7 @@
 //!   known.
 
 mod body;
+mod change;
 mod json;
 mod manage;
 mod openmldb;
@@ -34,7 +35,7 @@ use axum::middleware::from_fn_with_state;
 use axum::routing::get;
 use parking_lot::Mutex;
 use stela_client::{Client, Code, Options, Refusal, TableHandle};
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, Semaphore};
 
 use self::body::ALL;
 use self::reply::Failure;
@@ -50,6 +51,8 @@ const FRESH: Duration = Duration::from_secs(1);
 const ANSWERS: Duration = Duration::from_millis(500);
 /// The most open tables.
 const TABLES: usize = 10_000;
+/// The most questions that are answered at a time. Others wait, since each answer may take much memory.
+const QUESTIONS: usize = 8;
 
 /// The way from a server to its cluster.
 pub struct Gateway {
@@ -59,6 +62,7 @@ pub struct Gateway {
     tables: Mutex<HashMap<Name, (Instant, Arc<TableHandle>)>>,
     /// Room for bodies.
     room: Arc<Room>,
+    questions: Semaphore,
     threads: Threads,
 }
 
@@ -71,6 +75,7 @@ impl Gateway {
             client: OnceCell::new(),
             tables: Mutex::default(),
             room: Room::new(ALL),
+            questions: Semaphore::new(QUESTIONS),
             threads: Threads::default(),
         })
     }
@@ -101,20 +106,23 @@ impl Gateway {
         }
     }
 
-    /// Calls `with` with a table. If that fails since it was dropped and another one has its name now, calls it with that
-    /// one: what a command has confirmed is so for every client.
+    /// Calls `with` with a table. If that fails since it has another column now, or was dropped and another one has its
+    /// name, calls it again: what a command has confirmed is so for every client.
     async fn on<T, F: Future<Output = reply::Result<T>>>(
         self: &Arc<Self>,
         name: &Name,
         with: impl Fn(Arc<TableHandle>) -> F,
     ) -> reply::Result<T> {
         let table = self.table(name).await?;
+        let columns = table.schema().columns.len();
         let done = with(table.clone()).await;
         if !done.as_ref().is_err_and(Failure::may_be_of_an_old_table) {
             return done;
         }
         match self.open(name).await {
-            Ok(new) if new.tid() != table.tid() => with(new).await,
+            Ok(new) if new.tid() != table.tid() || new.schema().columns.len() != columns => {
+                with(new).await
+            }
             _ => done,
         }
     }
@@ -160,7 +168,13 @@ pub fn router(gateway: Arc<Gateway>) -> Router {
     let tables = || {
         Router::new()
             .route("/", get(openmldb::tables).post(manage::create_table))
-            .route("/{table}", get(openmldb::table).put(openmldb::put).delete(manage::drop_table))
+            .route(
+                "/{table}",
+                get(openmldb::table)
+                    .put(openmldb::put)
+                    .patch(change::change)
+                    .delete(manage::drop_table),
+            )
             .route(
                 "/{table}/rows",
                 get(rows::read).post(rows::write).put(rows::replace).delete(rows::delete),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use serde::Deserialize;
-use stela_client::{ColumnType, NewTable, Ttl, TtlKind};
+use stela_client::{ColumnType, NewTable, Replace, Ttl};
 
 use super::body::Sent;
 use super::reply::{Failure, Result, ok};
@@ -26,6 +26,8 @@ struct Table {
     ttl_rows: u64,
     partitions: Option<u32>,
     replicas: Option<u32>,
+    /// `time`: a row takes the place of the one with its key and time.
+    replace: Option<String>,
     /// It may be there already.
     #[serde(default)]
     exist_ok: bool,
@@ -33,46 +35,58 @@ struct Table {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Column {
-    name: String,
+pub(super) struct Column {
+    pub(super) name: String,
     #[serde(rename = "type")]
     kind: String,
     #[serde(default)]
-    not_null: bool,
+    pub(super) not_null: bool,
+}
+
+impl Column {
+    pub(super) fn kind(&self) -> Result<ColumnType> {
+        ColumnType::parse(&self.kind).ok_or_else(|| {
+            let known = "bool, smallint, int, bigint, float, double, string, date, timestamp";
+            let (name, kind) = (&self.name, &self.kind);
+            Failure::invalid(format!("column {name}: no type '{kind}': there are {known}"))
+        })
+    }
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Index {
+pub(super) struct Index {
     name: Option<String>,
-    columns: Vec<String>,
+    pub(super) columns: Vec<String>,
     /// The column with the time.
-    time: Option<String>,
+    pub(super) time: Option<String>,
+}
+
+impl Index {
+    pub(super) fn name(&self) -> String {
+        self.name.clone().unwrap_or_else(|| self.columns.join("_"))
+    }
 }
 
 impl Table {
     fn definition(self, db: &str) -> Result<NewTable> {
         let mut table = NewTable::new(&self.name).in_db(db);
-        for Column { name, kind, not_null } in &self.columns {
-            let Some(kind) = ColumnType::parse(kind) else {
-                let known = "bool, smallint, int, bigint, float, double, string, date, timestamp";
-                return Err(Failure::invalid(format!(
-                    "column {name}: no type '{kind}': there are {known}"
-                )));
-            };
-            table = if *not_null { table.required(name, kind) } else { table.column(name, kind) };
+        for column in &self.columns {
+            let (name, kind) = (&column.name, column.kind()?);
+            table =
+                if column.not_null { table.required(name, kind) } else { table.column(name, kind) };
         }
-        for Index { name, columns, time } in &self.indexes {
-            let names: Vec<&str> = columns.iter().map(String::as_str).collect();
-            let name = name.clone().unwrap_or_else(|| names.join("_"));
-            table = table.index(&name, &names, time.as_deref());
+        for index in &self.indexes {
+            let names: Vec<&str> = index.columns.iter().map(String::as_str).collect();
+            table = table.index(&index.name(), &names, index.time.as_deref());
         }
-        let kind = match (self.ttl_minutes, self.ttl_rows) {
-            (_, 0) => TtlKind::Absolute,
-            (0, _) => TtlKind::Latest,
-            _ => TtlKind::AbsOrLat,
-        };
-        table = table.ttl(Ttl { kind, abs: self.ttl_minutes, lat: self.ttl_rows });
+        table = table.ttl(Ttl::either(self.ttl_minutes, self.ttl_rows));
+        if let Some(replace) = &self.replace {
+            let replace = Replace::parse(replace).ok_or_else(|| {
+                Failure::invalid(format!("replace is 'nothing' or 'time', not '{replace}'"))
+            })?;
+            table = table.replace(replace);
+        }
         if self.exist_ok {
             table = table.exist_ok();
         }
@@ -131,11 +145,11 @@ pub(super) async fn drop_db(State(gateway): State<Arc<Gateway>>, Path(name): Pat
     done()
 }
 
-fn done() -> Result {
+pub(super) fn done() -> Result {
     Ok(ok(serde_json::Map::new()))
 }
 
 /// No rows are concerned.
-fn no_write(failure: Failure) -> Failure {
+pub(super) fn no_write(failure: Failure) -> Failure {
     Failure { stored: None, ..failure }
 }

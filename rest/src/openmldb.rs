@@ -9,7 +9,7 @@ use axum::response::{IntoResponse as _, Response};
 use serde_json::{Map, Value, json};
 use stela_client::{ColumnType, Refusal, TtlKind};
 use stela_common::guard::{Caller, may_read};
-use stela_common::schema::{Column, Index, Table};
+use stela_types::schema::{Column, Index, Table};
 
 use super::body::Sent;
 use super::reply::{Failure, Result, Stored, ok, response};

@@ -117,7 +117,7 @@ pub(crate) fn ok(rest: impl Serialize) -> Response {
     }
     match serde_json::to_string(&Answer { code: 0, msg: "ok", rest }) {
         Ok(body) => text(StatusCode::OK, format!("{body}\n")),
-        Err(e) => Failure::invalid(format!("the answer is no JSON: {e}")).into_response(),
+        Err(e) => Failure::invalid(format!("the answer is not JSON: {e}")).into_response(),
     }
 }
 

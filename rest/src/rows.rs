@@ -1,9 +1,10 @@
 //! Rows: read, written, replaced, counted, deleted.
 //!
 //! `?key=..` names a key of the first index, or of `index=..`. The names of the columns of an index do the same:
-//! `?city=lisbon&line=7`. `from` and `to` are times in ms since 1970, both inclusive. `next` of an answer is `page` of
-//! the request for the next page. Where a column has the name of a parameter, `/page` is certainly the parameter: no
-//! column has a slash in its name.
+//! `?city=lisbon&line=7`. `start` and `end` are times in ms since 1970, of which the end does not belong to the range;
+//! `from` and `to` are the same, and both belong to it. `?avg=celsius&every=1h` asks for aggregates instead of
+//! rows, and `where` is a condition. `next` of an answer is `page` of the request for the next page.
+//! Where a column has the name of a parameter, `/page` is certainly the parameter: no column has a slash in its name.
 
 use std::sync::Arc;
 
@@ -14,10 +15,10 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use serde::Serialize;
 use serde_json::Value;
-use stela_client::TableHandle;
+use stela_client::{CountRows, GivenKey, Key as _, QuestionText, ScanRows, TableHandle};
 
 use super::body::Sent;
-use super::json::{Found, Given};
+use super::json::{self, Given, ReadRow};
 use super::reply::{Failure, Result, ok};
 use super::{Gateway, Name, body};
 
@@ -30,17 +31,52 @@ const BYTES: usize = 4 << 20;
 
 type Words = Query<Vec<(String, String)>>;
 
+/// The end of a range of times.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum End {
+    Before(u64),
+    With(u64),
+}
+
+/// A request with the index and the range that are asked for.
+macro_rules! within {
+    ($request:expr, $asked:expr) => {{
+        let mut request = $request;
+        if let Some(index) = &$asked.index {
+            request = request.index(index);
+        }
+        if let Some(start) = $asked.start {
+            request = request.start(start);
+        }
+        match $asked.end {
+            None => request,
+            Some(End::Before(end)) => request.end(end),
+            Some(End::With(last)) => request.until(last),
+        }
+    }};
+}
+
+/// The parameters that select rows of a key.
+const RANGE: [&str; 6] = ["key", "index", "from", "to", "start", "end"];
+/// Those that came after the first release. Programs may compare the text that lists the others.
+const LATER: [&str; 6] = ["numbers", "start", "end", "oldest_first", "where", QUESTION];
+/// A request that takes this parameter takes all words of a question.
+const QUESTION: &str = "every";
+
 /// What a request asks for in its query.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Asked {
-    pub(super) keys: Vec<String>,
+    pub(super) keys: Vec<GivenKey>,
     pub(super) index: Option<String>,
-    from: Option<u64>,
-    to: Option<u64>,
+    start: Option<u64>,
+    end: Option<End>,
+    oldest_first: bool,
     limit: Option<usize>,
     page: Option<String>,
     newest: bool,
     if_absent: bool,
+    /// What is computed instead of returning rows. Its conditions also hold for rows that are returned.
+    pub(super) question: QuestionText,
     /// Integers of 64 bits are text.
     pub(super) numbers_as_text: bool,
     /// Of a watch.
@@ -57,13 +93,17 @@ impl Asked {
         let mut asked = Self::default();
         let mut columns: Vec<(&str, &str)> = Vec::new();
         let is_column = |name: &str| table.schema().column(name).is_some();
+        let is_taken = |name: &str| {
+            takes.contains(&name) || takes.contains(&QUESTION) && QuestionText::takes(name)
+        };
+        let mut named: Vec<&str> = Vec::new();
         // Who names a key names no columns.
         let has_key =
             words.iter().any(|(name, _)| name == "/key" || name == "key" && !is_column(name));
         for (word, value) in words {
             let value = value.as_str();
             let name = word.strip_prefix('/').unwrap_or(word);
-            let is_parameter = name.len() < word.len() || has_key && takes.contains(&name);
+            let is_parameter = name.len() < word.len() || has_key && is_taken(name);
             let wrong = |what: &str| Failure::invalid(format!("{name}={value} is {what}"));
             let number = || value.parse::<u64>().map_err(|_| wrong("no time in ms since 1970"));
             let flag = || value.parse().map_err(|_| wrong("neither true nor false"));
@@ -72,21 +112,23 @@ impl Asked {
                 columns.push((name, value));
                 continue;
             }
-            if !takes.contains(&name) {
+            if !is_taken(name) {
                 let columns = table.schema().columns.iter().map(|c| c.name.as_str());
-                // Released programs may compare this text.
-                let listed = takes.iter().copied().filter(|name| *name != "numbers");
+                let listed = takes.iter().copied().filter(|name| !LATER.contains(name));
                 let all: Vec<&str> = listed.chain(columns).collect();
                 return Err(Failure::invalid(format!(
                     "no parameter '{name}': there are {}",
                     all.join(", ")
                 )));
             }
+            named.push(name);
             match name {
-                "key" => asked.keys.push(value.to_owned()),
+                "key" => asked.keys.push(value.given()),
                 "index" => asked.index = Some(value.to_owned()),
-                "from" => asked.from = Some(number()?),
-                "to" => asked.to = Some(number()?),
+                "from" | "start" => asked.start = Some(number()?),
+                "to" => asked.end = Some(End::With(number()?)),
+                "end" => asked.end = Some(End::Before(number()?)),
+                "oldest_first" => asked.oldest_first = flag()?,
                 "limit" => {
                     let limit = value.parse().ok().filter(|limit| (1..=MOST).contains(limit));
                     asked.limit = Some(limit.ok_or_else(|| wrong("no number from 1 to 10000"))?);
@@ -94,33 +136,67 @@ impl Asked {
                 "page" => asked.page = Some(value.to_owned()),
                 "newest" => asked.newest = flag()?,
                 "if_absent" => asked.if_absent = flag()?,
+                name if QuestionText::takes(name) => asked.question.set(name, value)?,
                 "numbers" if value == "text" => asked.numbers_as_text = true,
                 "numbers" => return Err(wrong("not 'numbers=text'")),
                 _ => asked.after = Some(value.to_owned()),
             }
         }
+        for [one, other] in [["start", "from"], ["end", "to"], ["newest", "oldest_first"]] {
+            if named.contains(&one) && named.contains(&other) {
+                return Err(Failure::invalid(format!("give either {one} or {other}")));
+            }
+        }
+        let is_question = !asked.question.aggregates.is_empty();
+        let misfits = |name: &str| match is_question {
+            true => ["limit", "page", "newest", "oldest_first"].contains(&name),
+            false => name != "where" && QuestionText::takes(name),
+        };
+        if let Some(name) = named.iter().find(|name| misfits(name)) {
+            return Err(Failure::invalid(match is_question {
+                true => format!("{name} does not go with aggregates, such as count=true"),
+                false => format!("{name} needs an aggregate, such as count=true or avg=COLUMN"),
+            }));
+        }
+        // Otherwise `zone=UTC` would be a key without rows, where a column has that name.
+        let is_also_word = |(name, value): &&(&str, &str)| {
+            let mut other = asked.question.clone();
+            is_question
+                && other.set(name, value).is_ok()
+                && other.question(&table.schema().columns, None).is_ok()
+        };
+        if let Some((name, value)) = columns.iter().find(is_also_word) {
+            return Err(Failure::invalid(format!(
+                "{name} is a column and a parameter: write /{name}={value} for the parameter, or /key=.. for a key"
+            )));
+        }
         if !columns.is_empty() {
             if !asked.keys.is_empty() || asked.index.is_some() {
                 return Err(Failure::invalid("give either the key, or the columns of an index"));
             }
-            let (index, key) = table.key_by(&columns).map_err(|mut e| {
-                if let Some((name, _)) = columns.iter().find(|(name, _)| takes.contains(name)) {
-                    e.text += &format!("; for the parameter {name}, write /{name}=..");
-                }
-                e
-            })?;
-            (asked.index, asked.keys) = (Some(index), vec![key]);
+            // One column with several values names several keys.
+            let is_one = columns.iter().all(|(name, _)| *name == columns[0].0);
+            for columns in columns.chunks(if is_one { 1 } else { columns.len() }) {
+                let (index, key) = table.key_of(columns).map_err(|mut e| {
+                    if let Some((name, _)) = columns.iter().find(|(name, _)| is_taken(name)) {
+                        e.text += &format!("; for the parameter {name}, write /{name}=..");
+                    }
+                    e
+                })?;
+                asked.index = Some(index);
+                asked.keys.push(key);
+            }
         }
         Ok(asked)
     }
 
     /// A row in the form that is asked for.
-    pub(super) fn shown(&self, table: &TableHandle, row: Found) -> Found {
+    pub(super) fn shown(&self, table: &TableHandle, row: ReadRow) -> ReadRow {
         if self.numbers_as_text { row.with_numbers_as_text(table.schema()) } else { row }
     }
 
     /// The key, which the request must have.
-    fn key(&self, table: &TableHandle) -> Result<&str> {
+    fn key(&self, table: &TableHandle) -> Result<&GivenKey> {
         match &self.keys[..] {
             [key] => Ok(key),
             _ => {
@@ -141,7 +217,7 @@ impl Asked {
 
 #[derive(Serialize)]
 struct Rows {
-    rows: Vec<Found>,
+    rows: Vec<ReadRow>,
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<String>,
 }
@@ -157,36 +233,78 @@ pub(super) async fn read(
 }
 
 async fn read_from(gateway: &Gateway, table: &TableHandle, words: &[(String, String)]) -> Result {
-    let takes = ["key", "index", "from", "to", "limit", "page", "newest", "numbers"];
+    let others = ["limit", "page", "newest", "numbers", "oldest_first", QUESTION];
+    let takes = [&RANGE[..], &others].concat();
     let asked = Asked::parse(table, words, &takes)?;
+    if !asked.question.aggregates.is_empty() {
+        let _turn = gateway.questions.acquire().await;
+        return aggregates(table, &asked).await;
+    }
     if asked.keys.is_empty() {
         return all(gateway, table, &asked).await;
     }
-    let mut scan = table.scan::<Found>(asked.key(table)?).limit(asked.limit.unwrap_or(ROWS));
-    if let Some(index) = &asked.index {
-        scan = scan.index(index);
+    let conditions = &asked.question.conditions;
+    if asked.newest && !conditions.is_empty() {
+        let text = "newest and where go together only without a key: for the newest row that meets a condition, give limit=1";
+        return Err(Failure::invalid(text));
     }
-    if let Some(from) = asked.from {
-        scan = scan.start(from);
+    // With several keys, a page begins with the number of its key.
+    let several = asked.keys.len() > 1;
+    let mut page = asked.page.as_deref();
+    let mut at = 0;
+    if let Some((key, rest)) = page.filter(|_| several).and_then(|page| page.split_once('k')) {
+        let number = key.parse().ok().filter(|at| *at < asked.keys.len());
+        at = number.ok_or_else(|| Failure::invalid(format!("no such page: {key}k{rest}")))?;
+        page = Some(rest).filter(|rest| !rest.is_empty());
     }
-    if let Some(to) = asked.to {
-        scan = scan.until(to);
+    let (mut rows, limit) = (Vec::new(), asked.limit.unwrap_or(ROWS));
+    let (mut next, mut bytes) = (None, 0);
+    while at < asked.keys.len() && rows.len() < limit && bytes < BYTES {
+        let mut scan = within!(table.scan::<ReadRow>(&asked.keys[at]), asked);
+        scan = conditions.iter().fold(scan, ScanRows::filter);
+        scan = scan.limit(if asked.newest { 1 } else { limit - rows.len() });
+        if asked.oldest_first {
+            scan = scan.oldest_first();
+        }
+        if let Some(page) = page.take() {
+            scan = scan.from_page(page)?;
+        }
+        let found = scan.page().await?;
+        bytes += found.rows.iter().map(ReadRow::size).sum::<usize>();
+        rows.extend(found.rows.into_iter().map(|row| asked.shown(table, row)));
+        next = found.next.filter(|_| !asked.newest);
+        if !several || next.is_some() {
+            break;
+        }
+        at += 1;
     }
-    if asked.newest {
-        scan = scan.limit(1);
+    if several {
+        next = (at < asked.keys.len()).then(|| format!("{at}k{}", next.unwrap_or_default()));
     }
-    if let Some(page) = &asked.page {
-        scan = scan.from_page(page)?;
+    Ok(ok(Rows { rows, next }))
+}
+
+/// Aggregates of the rows of some keys, or of the whole table.
+async fn aggregates(table: &TableHandle, asked: &Asked) -> Result {
+    let question = match &asked.keys[..] {
+        [] => table.aggregate_all::<ReadRow>(),
+        keys => table.aggregate_keys(keys),
+    };
+    let question = within!(question, asked).asking(asked.question.clone());
+    let (columns, mut rows) = question.with_columns().await?;
+    if asked.numbers_as_text {
+        rows = rows.into_iter().map(|row| row.with_numbers_as_text(&columns)).collect();
     }
-    let page = scan.page().await?;
-    let rows = page.rows.into_iter().map(|row| asked.shown(table, row)).collect();
-    Ok(ok(Rows { rows, next: page.next.filter(|_| !asked.newest) }))
+    Ok(ok(Rows { rows, next: None }))
 }
 
 /// A page of the rows of all keys, partition by partition.
 async fn all(gateway: &Gateway, table: &TableHandle, asked: &Asked) -> Result {
-    if asked.from.is_some() || asked.to.is_some() || asked.index.is_some() {
+    if asked.start.is_some() || asked.end.is_some() || asked.index.is_some() {
         return Err(Failure::invalid("from, to and index need a key"));
+    }
+    if asked.oldest_first {
+        return Err(Failure::invalid("oldest_first needs a key"));
     }
     let wrong = || Failure::invalid("'page' is not from an answer to the same request");
     // The partition, the cursor in it, and the last key: tablets of the first release return its older rows as well.
@@ -199,17 +317,15 @@ async fn all(gateway: &Gateway, table: &TableHandle, asked: &Asked) -> Result {
             (pid.parse().map_err(|_| wrong())?, bytes(cursor)?.into(), bytes(last)?.into())
         }
     };
-    let (client, index) = (gateway.client().await?, table.first_index());
+    let client = gateway.client().await?;
     let limit = asked.limit.unwrap_or(ROWS);
     let (mut rows, partitions) = (Vec::new(), table.schema().partition_num);
     let mut bytes = 0;
     while rows.len() < limit && bytes < BYTES && pid < partitions {
         let left = u32::try_from(limit - rows.len()).unwrap_or(0).min(1000);
-        let page = if asked.newest {
-            client.traverse_newest(table, pid, index, left, cursor).await?
-        } else {
-            client.traverse(table, pid, index, left, cursor).await?
-        };
+        let conditions = &asked.question.conditions;
+        let page =
+            client.traverse_where(table, pid, left, cursor, asked.newest, conditions).await?;
         for (key, time, value) in page.rows {
             bytes += key.len() + value.len();
             if !(asked.newest && std::mem::replace(&mut last, key.clone()) == key) {
@@ -290,6 +406,7 @@ pub(super) async fn put(
 pub(super) async fn replace(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<Name>,
+    headers: HeaderMap,
     sent: Sent,
 ) -> Result {
     #[derive(serde::Deserialize)]
@@ -299,13 +416,18 @@ pub(super) async fn replace(
         row: Value,
     }
     gateway.table(&name).await.map_err(Failure::before)?;
+    // `fetch` of JavaScript sends it. Other programs have all digits of their numbers, and mean them.
+    let may_round = headers.contains_key("sec-fetch-mode");
     body::read(&gateway, sent, async |bytes| {
         let Exchange { expected, row } = body::value(&bytes)?;
         let (expected, row) = (&expected, &row);
         let put = |table: Arc<TableHandle>| async move {
             let given = |row| Given::new(row, table.schema());
+            let rounded =
+                if may_round { json::rounded(expected, table.schema()) } else { Vec::new() };
             let expected = Some(expected).filter(|row| !row.is_null()).map(given);
-            let stored = table.put_if_newest(expected.as_ref(), &given(row)).await?;
+            let (expected, row) = (expected.as_ref(), given(row));
+            let stored = table.put_if_newest_rounded(expected, &row, &rounded).await?;
             Ok(ok(Written { stored: stored.into(), existed: false }))
         };
         gateway.on(&name, put).await.map_err(Failure::of_write)
@@ -325,17 +447,9 @@ pub(super) async fn count(
     }
     let words = &words;
     let count = |table: Arc<TableHandle>| async move {
-        let asked = Asked::parse(&table, words, &["key", "index", "from", "to"])?;
-        let mut count = table.count(asked.key(&table)?);
-        if let Some(index) = &asked.index {
-            count = count.index(index);
-        }
-        if let Some(from) = asked.from {
-            count = count.start(from);
-        }
-        if let Some(to) = asked.to {
-            count = count.until(to);
-        }
+        let asked = Asked::parse(&table, words, &[&RANGE[..], &["where"]].concat())?;
+        let count = within!(table.count(asked.key(&table)?), asked);
+        let count = asked.question.conditions.iter().fold(count, CountRows::filter);
         Ok(ok(Count { count: count.await? }))
     };
     gateway.on(&name, count).await
@@ -349,17 +463,8 @@ pub(super) async fn delete(
 ) -> Result {
     let words = &words;
     let delete = |table: Arc<TableHandle>| async move {
-        let asked = Asked::parse(&table, words, &["key", "index", "from", "to"])?;
-        let mut delete = table.delete(asked.key(&table)?);
-        if let Some(index) = &asked.index {
-            delete = delete.index(index);
-        }
-        if let Some(from) = asked.from {
-            delete = delete.start(from);
-        }
-        if let Some(to) = asked.to {
-            delete = delete.until(to);
-        }
+        let asked = Asked::parse(&table, words, &RANGE)?;
+        let delete = within!(table.delete(asked.key(&table)?), asked);
         delete.await?;
         Ok(ok(serde_json::Map::new()))
     };

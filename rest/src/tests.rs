@@ -5,10 +5,10 @@ use axum::http::{Request, StatusCode};
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 use stela_client::Options;
-use stela_common::schema::{Column, ColumnType, Table};
+use stela_types::schema::{Column, ColumnType, Table};
 use tower::ServiceExt as _;
 
-use super::json::{Found, Given};
+use super::json::{Given, ReadRow};
 use super::*;
 
 mod released;
@@ -99,7 +99,7 @@ fn bytes_that_are_no_text_are_base64() {
     assert_eq!(seen["value"], json!([255, 0]), "JSON shows bytes as a list");
     let wrong = json!({"value": {"base64": "?"}});
     assert!(serde_json::to_value(Given::new(&wrong, &table)).is_err());
-    let found: Found = serde_json::from_value(json!({"b": 1, "a": null, "c": 2.5})).unwrap();
+    let found: ReadRow = serde_json::from_value(json!({"b": 1, "a": null, "c": 2.5})).unwrap();
     assert_eq!(serde_json::to_value(&found).unwrap(), json!({"a": null, "b": 1, "c": 2.5}));
 }
 
@@ -123,13 +123,13 @@ fn numbers_that_are_read_can_be_sent_back() {
     {
         let of = [("wind", number)].into_iter();
         let read = serde::de::value::MapDeserializer::<_, serde::de::value::Error>::new(of);
-        let found = Found::deserialize(read).unwrap();
+        let found = ReadRow::deserialize(read).unwrap();
         let row = serde_json::to_value(&found).unwrap();
         assert_eq!(row, json!({ "wind": name }));
         // JSON shows what is sent as null.
         assert_eq!(given(row), json!({ "wind": null }));
     }
-    let found: Found = serde_json::from_value(json!({"id": 7, "wind": 7, "text": "7"})).unwrap();
+    let found: ReadRow = serde_json::from_value(json!({"id": 7, "wind": 7, "text": "7"})).unwrap();
     let shown = serde_json::to_value(found.with_numbers_as_text(&table)).unwrap();
     assert_eq!(shown, json!({"id": "7", "wind": 7, "text": "7"}));
 }

@@ -4,10 +4,12 @@
 use std::sync::{Arc, OnceLock};
 
 use axum::extract::{Request, State};
+use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use stela_client::{Code, Refusal};
 use tokio::runtime::{Builder, Runtime};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::Gateway;
 use super::reply::Failure;
@@ -39,18 +41,18 @@ impl Drop for Threads {
     }
 }
 
-/// Handles a request on these threads.
+/// Handles a request on these threads. A read ends when its caller goes away; a write is finished.
 pub(crate) async fn elsewhere(
     State(gateway): State<Arc<Gateway>>,
     request: Request,
     next: Next,
 ) -> Response {
     let unable = |text: String| Failure::from(Refusal::new(Code::Busy, text)).into_response();
-    match gateway.threads.runtime() {
-        Ok(runtime) => runtime
-            .spawn(next.run(request))
-            .await
-            .unwrap_or_else(|e| unable(format!("the request was not finished: {e}"))),
-        Err(e) => unable(format!("cannot start threads: {e}")),
-    }
+    let is_read = request.method() == Method::GET;
+    let task = match gateway.threads.runtime() {
+        Ok(runtime) => runtime.spawn(next.run(request)),
+        Err(e) => return unable(format!("cannot start threads: {e}")),
+    };
+    let ended = if is_read { AbortOnDropHandle::new(task).await } else { task.await };
+    ended.unwrap_or_else(|e| unable(format!("the request was not finished: {e}")))
 }

@@ -14,7 +14,7 @@ use stela_client::{Refusal, TableHandle, WatchToken};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::json::Found;
+use super::json::ReadRow;
 use super::reply::{Result, status};
 use super::rows::Asked;
 use super::{Gateway, Name};
@@ -54,7 +54,7 @@ pub(super) async fn watch(
 }
 
 async fn begin(table: Arc<TableHandle>, words: &[(String, String)], headers: &HeaderMap) -> Result {
-    let mut asked = Asked::parse(&table, words, &["key", "index", "after", "numbers"])?;
+    let mut asked = Asked::parse(&table, words, &["key", "index", "after", "numbers", "where"])?;
     if let Some(last) = headers.get("last-event-id") {
         asked.after = Some(String::from_utf8_lossy(last.as_bytes()).into_owned());
     }
@@ -87,9 +87,12 @@ async fn send(
     began: tokio::sync::oneshot::Sender<std::result::Result<(), Refusal>>,
     events: &Events,
 ) {
-    let mut watch = table.watch::<Found>();
+    let mut watch = table.watch::<ReadRow>();
     for key in &asked.keys {
-        watch = watch.key(key.as_str());
+        watch = watch.key(key);
+    }
+    for condition in &asked.question.conditions {
+        watch = watch.filter(condition);
     }
     if let Some(index) = &asked.index {
         watch = watch.index(index);

@@ -7,20 +7,25 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_common::ids::{Offset, PartitionKey, TableId};
-use stela_common::schema::Table;
-use stela_common::wire::{Member, View};
 use stela_replica::message::Input;
+use stela_shard::batch::show_at_once;
+use stela_shard::outputs::commit;
+use stela_shard::restart::{decide, suspend};
+use stela_shard::step::step;
+use stela_types::ids::{Offset, PartitionKey, TableId};
+use stela_types::schema::Table;
+use stela_types::wire::{Member, View};
 
 use crate::disk::Held;
-use crate::node::{CONFIRM, Gone, Kept, Node, Shard, Work};
+use crate::node::{CONFIRM, Kept, Node, Section, discard};
 use crate::removal;
 use crate::told::Told;
 
-/// The longest time for which an order can stop a leader from admitting writes, ms.
-const LONGEST_DRAIN: u64 = 10_000;
+/// The longest time for which an order can stop a leader from admitting writes.
+const LONGEST_DRAIN: Duration = Duration::from_secs(10);
 
 /// How many partitions are changed in one critical section.
 const AT_ONCE: usize = 32;
@@ -56,9 +61,9 @@ pub fn apply(node: &Arc<Node>, told: Told) -> std::io::Result<()> {
     let views = node.by_shard(views.into_iter().map(|(table, view)| (view.key, (table, view))));
     for (at, mut views) in views.into_iter().enumerate() {
         while !views.is_empty() {
-            node.act_at(at, |shard, work| {
+            node.act_at(at, |section| {
                 for (_, view) in views.drain(..views.len().min(AT_ONCE)) {
-                    activated |= take(node, shard, work, view);
+                    activated |= take(node, section, view);
                 }
             });
         }
@@ -69,10 +74,8 @@ pub fn apply(node: &Arc<Node>, told: Told) -> std::io::Result<()> {
     }
     told.removals.into_iter().for_each(|removal| removal::ordered(node, removal));
     for (key, epoch, ms) in told.drains {
-        let deadline = Millis::now().plus(ms.min(LONGEST_DRAIN));
-        node.act(key, |shard, work| {
-            node.step(shard, work, key, Input::Drain { epoch, deadline }, &[]);
-        });
+        let deadline = Millis::now().plus(Duration::from_millis(ms).min(LONGEST_DRAIN));
+        node.act(key, |section| step(section, key, Input::Drain { epoch, deadline }, &[]));
     }
     drop(files);
     if moved {
@@ -116,17 +119,18 @@ fn set_apart(node: &Node, views: Vec<(Arc<Table>, View)>) -> Vec<(Arc<Table>, Vi
         }
     });
     for key in others.iter().map(|(_, view)| view.key) {
-        let mut shard = node.shard(key);
         // The leader of the new table has nothing that could replace this copy.
         let why = "it is of another table that had this number before; it is kept, and not served";
-        let known = shard.partitions.get_mut(&key);
-        if known.is_some_and(|p| p.health.set_aside_for_good(why)) {
-            tracing::error!(%key, %why, "replica is set aside");
-            node.suspend(&mut shard, key, 0);
-            node.report.notify_one();
-        } else {
-            tracing::warn!(%key, "not created: a copy of another table that had its number is here");
-        }
+        node.act(key, |section| {
+            let known = section.shard.partitions.get_mut(&key);
+            if known.is_some_and(|p| p.health.set_aside_for_good(why)) {
+                tracing::error!(%key, %why, "replica is set aside");
+                suspend(section, key, Duration::ZERO);
+                node.report.notify_one();
+            } else {
+                tracing::warn!(%key, "not created: a copy of another table that had its number is here");
+            }
+        });
     }
     ours
 }
@@ -169,40 +173,37 @@ fn redefine(node: &Node, table: &Arc<Table>) {
     for at in 0..node.shard_count() {
         let here = node.shard_at(at).of_table(table.tid);
         for some in here.chunks(AT_ONCE) {
-            node.act_at(at, |shard, work| {
-                some.iter().for_each(|key| define(node, shard, work, *key, table));
+            node.act_at(at, |section| {
+                some.iter().for_each(|key| define(section, *key, table));
             });
         }
     }
 }
 
 /// Updates the definition of a table for one replica.
-fn define(node: &Node, shard: &mut Shard, work: &mut Work, key: PartitionKey, table: &Arc<Table>) {
+fn define(section: &mut Section<'_>, key: PartitionKey, table: &Arc<Table>) {
     let same = |known: &Table| known.created_index == table.created_index && known != &**table;
-    let Some(p) = shard.partitions.get_mut(&key).filter(|p| same(p.store.table())) else { return };
+    let known = section.shard.partitions.get_mut(&key);
+    let Some(p) = known.filter(|p| same(p.store.table())) else { return };
     p.store.set_table(table.clone());
     // What an invalid core takes for committed may not be in the log.
     let committed = (!p.health.is_suspended()).then(|| p.core.commit());
-    node.step(shard, work, key, Input::Options(table.options), &[]);
+    step(section, key, Input::Options(table.options), &[]);
     // An entry may have waited for the definition of its index.
-    committed.into_iter().for_each(|to| node.commit(shard, key, to));
-    node.show_at_once(shard, key);
-    shard.touch(key);
+    committed.into_iter().for_each(|to| commit(section, key, to));
+    show_at_once(section, key);
+    section.shard.touch(key);
 }
 
 /// Carries out a decision about one partition. Returns whether this tablet becomes its leader.
-fn take(
-    node: &Arc<Node>,
-    shard: &mut Shard,
-    work: &mut Work,
-    (table, view): (Arc<Table>, View),
-) -> bool {
+fn take(node: &Arc<Node>, section: &mut Section<'_>, (table, view): (Arc<Table>, View)) -> bool {
     let key = view.key;
+    let shard = &mut *section.shard;
     let doubted = |m: &Member| m.tablet == node.tablet() && m.untrusted;
     if view.replicas.contains(&node.tablet()) && shard.leaving.remove(&key).is_some() {
         tracing::warn!(%key, "the copy is kept: it is a replica again");
         // One that is still loading resumes when it is loaded.
-        let loaded = shard.partitions.get_mut(&key).filter(|p| p.health.loading().is_none());
+        let loaded = shard.partitions.get_mut(&key).filter(|p| p.loading().is_none());
         if let Some(p) = loaded {
             p.health.end_suspension();
         }
@@ -213,7 +214,7 @@ fn take(
             p.reported.last = None;
             shard.touch(key);
         }
-        define(node, shard, work, key, &table);
+        define(section, key, &table);
     } else if view.replicas.contains(&node.tablet()) {
         let loaded = shard.orphans.remove(&key).unwrap_or_default();
         tracing::info!(%key, offset = %loaded.last, "replica is created");
@@ -225,7 +226,7 @@ fn take(
     } else {
         return false;
     }
-    node.decide(shard, work, view)
+    decide(section, view)
 }
 
 /// Drops the replicas of a table (R20), if it is the creation that the drop names: a later one with the same number is
@@ -250,11 +251,8 @@ fn drop_table(node: &Node, tid: TableId, created: u64) {
     for at in 0..node.shard_count() {
         let here = node.shard_at(at).of_table(tid);
         for some in here.chunks(AT_ONCE) {
-            node.act_at(at, |shard, work| {
-                for key in some {
-                    // It only fails where snapshots are removed.
-                    let _ = node.discard(*key, Gone::Copy(shard, work, Kept::Dropped));
-                }
+            node.act_at(at, |section| {
+                some.iter().for_each(|key| discard(section, *key, Kept::Dropped));
             });
         }
     }

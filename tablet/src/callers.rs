@@ -1,14 +1,13 @@
 //! Callers that wait for a write, and the replies that they get.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Epoch, Offset};
-use stela_common::metrics::Histogram;
-use stela_common::schema::Ack;
-use stela_common::wire;
+use stela_common::log::AppendError;
 use stela_proto::tablet as pb;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::Epoch;
+use stela_types::schema::Ack;
+use stela_types::wire;
 use tokio::sync::oneshot;
 
 use crate::batch_queue::{BatchQueue, Gather};
@@ -69,114 +68,46 @@ pub fn refusal_of_write(refusal: &Refusal, leader: &str, epoch: Epoch) -> pb::Pu
     }
 }
 
-/// The writes of one replica that wait for their acknowledgement, by offset.
-///
-/// **Invariant**: a waiter waits for an entry that is in the log, or is being written in the same critical section.
-#[derive(Default)]
-pub struct PendingWrites {
-    waiters: BTreeMap<Offset, Vec<Waiter>>,
-    /// The writes among them that stored nothing, because the rows were there already.
-    ignored: BTreeSet<Offset>,
-    /// How long writes took that were acknowledged since this was looked at.
-    pub took: Histogram,
+impl stela_shard::writes::Waiter for Waiter {
+    fn level(&self) -> Ack {
+        self.level
+    }
 }
 
-impl PendingWrites {
-    /// How many writes wait.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.waiters.len()
+/// Refuses writes that may have been applied or not. One with a request id gets the refusal, and may be repeated.
+pub fn refuse(
+    waiters: impl IntoIterator<Item = Waiter>,
+    refusal: &Refusal,
+    leader: &str,
+    epoch: Epoch,
+) {
+    for waiter in waiters {
+        let refusal = if waiter.repeatable { refusal.clone() } else { Code::UnknownOutcome.into() };
+        waiter.caller.answer(&refusal_of_write(&refusal, leader, epoch));
     }
+}
 
-    /// Whether none waits.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.waiters.is_empty()
-    }
-
-    /// The first write that is waited for.
-    #[must_use]
-    pub fn first(&self) -> Option<Offset> {
-        self.waiters.first_key_value().map(|(offset, _)| *offset)
-    }
-
-    /// How many callers wait for the write at an offset: the first, and repetitions.
-    #[must_use]
-    pub fn callers(&self, offset: Offset) -> usize {
-        self.waiters.get(&offset).map_or(0, Vec::len)
-    }
-
-    /// A caller waits for the write at an offset.
-    pub fn add(&mut self, offset: Offset, waiter: Waiter) {
-        self.waiters.entry(offset).or_default().push(waiter);
-    }
-
-    /// Takes out the callers of a write.
-    pub fn remove(&mut self, offset: Offset) -> Vec<Waiter> {
-        self.waiters.remove(&offset).unwrap_or_default()
-    }
-
-    /// The write at an offset stored nothing: its callers are told so.
-    pub fn ignored(&mut self, offset: Offset) {
-        if self.waiters.contains_key(&offset) {
-            self.ignored.insert(offset);
-        }
-    }
-
-    /// Whether a caller waits for the leader alone (R34).
-    #[must_use]
-    pub fn any_early(&self) -> bool {
-        self.waiters.values().flatten().any(|w| w.level == Ack::Leader)
-    }
-
-    /// Answers every waiting write: it may have been applied or not. One with a request id gets the refusal, and may be
-    /// repeated.
-    pub fn fail(&mut self, refusal: &Refusal, leader: &str, epoch: Epoch) {
-        self.ignored.clear();
-        for waiter in std::mem::take(&mut self.waiters).into_values().flatten() {
-            let refusal =
-                if waiter.repeatable { refusal.clone() } else { Code::UnknownOutcome.into() };
-            waiter.caller.answer(&refusal_of_write(&refusal, leader, epoch));
-        }
-    }
-
-    /// Answers the writes up to `to` that ask for the leader alone (R34).
-    pub fn acknowledge_early(&mut self, to: Offset, answer: &pb::PutReply) {
-        let mut answer = answer.clone();
-        for (offset, waiters) in self.waiters.range_mut(..=to) {
-            answer.offset = offset.0;
-            let existed = self.ignored.contains(offset).then(|| existed(&answer));
-            for waiter in waiters.extract_if(.., |w| w.level == Ack::Leader) {
-                waiter.caller.answer(existed.as_ref().unwrap_or(&answer));
-            }
-        }
-        self.waiters.retain(|_, waiters| !waiters.is_empty());
-        self.ignored.retain(|offset| self.waiters.contains_key(offset));
-    }
-
-    /// Answers the writes up to `to`.
-    pub fn acknowledge(&mut self, to: Offset, mut answer: pb::PutReply) {
-        let now = Instant::now();
-        while let Some(entry) = self.waiters.first_entry() {
-            if *entry.key() > to {
-                break;
-            }
-            answer.offset = entry.key().0;
-            let existed = self.ignored.remove(entry.key()).then(|| existed(&answer));
-            for waiter in entry.remove() {
-                self.took.add(now.saturating_duration_since(waiter.since));
-                waiter.caller.answer(existed.as_ref().unwrap_or(&answer));
-            }
-        }
+/// Refuses writes that the log did not take.
+pub fn not_written(waiters: Vec<Waiter>, error: &AppendError) {
+    let code = match error {
+        AppendError::TooLarge { .. } => Code::TooLarge,
+        e if e.is_full() => Code::DiskFull,
+        // Nothing was written and the tablet stops, so the client can safely repeat the write at another one.
+        AppendError::Closed => Code::NotServing,
+        _ => Code::WriteDataFailed,
+    };
+    let refusal = Refusal::new(code, format!("{}: {error}", code.text()));
+    for waiter in waiters {
+        waiter.caller.answer(&refusal_of_write(&refusal, "", Epoch(0)));
     }
 }
 
 /// The same answer, to a write that stored nothing, as its condition was not met.
 #[must_use]
 pub fn existed(answer: &pb::PutReply) -> pb::PutReply {
-    let mut answer = answer.clone();
+    let mut answer = pb::PutReply { existed: true, ..answer.clone() };
     if let Some(status) = &mut answer.status {
-        status.msg = wire::EXISTED.into();
+        status.msg = wire::EXISTED.into(); // for clients of earlier versions
     }
     answer
 }

@@ -9,13 +9,12 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use stela_common::clock::Millis;
+use stela_client::secure::{self, SendsSecret};
+use stela_common::clock::{Millis, ms};
 use stela_common::guard::Access;
-use stela_common::ids::{PartitionKey, TableId};
-use stela_common::level::{Level, PROOFS};
-use stela_common::secure::{self, SendsSecret};
 use stela_proto::heartbeat as pb;
-use stela_replica::message::Input;
+use stela_types::ids::{PartitionKey, TableId};
+use stela_types::level::{Level, PROOFS};
 use tokio::task::JoinHandle;
 
 use crate::assignments;
@@ -147,7 +146,7 @@ fn is_bare(down: &pb::HeartbeatDown) -> bool {
 
 /// When the lease ends that a message grants.
 fn lease(down: &pb::HeartbeatDown) -> Option<Millis> {
-    (down.lease_sent != 0).then(|| Millis(down.lease_sent).plus(u64::from(down.lease_ms)))
+    (down.lease_sent != 0).then(|| Millis(down.lease_sent).plus(ms(down.lease_ms.into())))
 }
 
 /// Whether no later controller has given an order (R20).
@@ -157,13 +156,7 @@ fn is_current(node: &Node, down: &pb::HeartbeatDown) -> bool {
 
 /// Extends the lease of partitions.
 pub(crate) fn renew(node: &Node, until: Millis, which: impl Fn(PartitionKey) -> bool) {
-    node.act_on_all(|shard, work| {
-        let all = shard.partitions.iter_mut().filter(|(key, _)| which(**key));
-        let waiting = all.filter_map(|(key, p)| p.core.extend_lease(until).then_some(*key));
-        for key in waiting.collect::<Vec<_>>() {
-            node.step(shard, work, key, Input::MetaLease(until), &[]);
-        }
-    });
+    node.act_on_all(|section| stela_shard::step::renew(section, until, &which));
 }
 
 /// Changes the fences: they are durable before they take effect. One thread at a time does this: the one that registers

@@ -25,10 +25,10 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use stela_common::fs::{self, Disk};
-use stela_common::ids::{Epoch, Incarnation, Offset, PartitionId, PartitionKey, TableId};
-use stela_common::level::Level;
 use stela_common::log::Position;
-use stela_common::schema::Table;
+use stela_types::ids::{Epoch, Incarnation, Offset, PartitionId, PartitionKey, TableId};
+use stela_types::level::Level;
+use stela_types::schema::Table;
 
 use crate::lost::{Name, Tail};
 

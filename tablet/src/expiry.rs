@@ -10,10 +10,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use stela_common::ids::{Offset, PartitionKey};
+use stela_shard::batch::Work;
+use stela_types::ids::{Offset, PartitionKey};
 
 use crate::config::Format;
-use crate::node::{Node, Shard, Work};
+use crate::node::{Node, Section};
 use crate::replica::LocalReplica;
 use crate::store::EXPIRY;
 use crate::store::entry::{Part, Writer};
@@ -52,7 +53,7 @@ pub async fn look_regularly(node: Arc<Node>) {
             let mut from = Some((0, 0));
             while let Some(at) = from {
                 let began = Instant::now();
-                from = node.act(key, |shard, work| look(&node, shard, work, key, at));
+                from = node.act(key, |section| look(section, key, at));
                 took += began.elapsed();
                 tokio::task::yield_now().await;
             }
@@ -63,12 +64,11 @@ pub async fn look_regularly(node: Arc<Node>) {
 
 /// Looks at a part of a replica. Returns where to go on.
 pub(crate) fn look(
-    node: &Node,
-    shard: &mut Shard,
-    work: &mut Work,
+    section: &mut Section<'_>,
     key: PartitionKey,
     at: (usize, u64),
 ) -> Option<(usize, u64)> {
+    let Section { node, shard, work } = section;
     let by = by(node);
     let p = shard.partitions.get_mut(&key)?;
     // What was found before may not be removed yet.
@@ -87,7 +87,8 @@ fn has_applied(p: &LocalReplica) -> bool {
 
 /// Removes the surplus of keys that have many more rows than their time to live keeps, without waiting for the next
 /// look.
-pub fn remove_surplus(node: &Node, shard: &mut Shard, work: &mut Work) {
+pub fn remove_surplus(section: &mut Section<'_>) {
+    let Section { node, shard, work } = section;
     let by = by(node);
     for (key, p) in &mut shard.partitions {
         let parts = p.store.crowded();
@@ -101,7 +102,7 @@ fn remove(
     by: By,
     p: &mut LocalReplica,
     key: PartitionKey,
-    work: &mut Work,
+    work: &mut Work<LocalReplica>,
     parts: &[Part],
     now: u64,
 ) {

@@ -9,23 +9,24 @@ use std::sync::Arc;
 use prost::Message as _;
 use serde_json::Value;
 use stela_common::fs::{self, Disk};
-use stela_common::ids::{Epoch, Offset, PartitionKey};
-use stela_common::level::Level;
 use stela_common::log::{End, Kind, Log, NewRecord, Options, Position, Recovery};
-use stela_common::schema::{Column, ColumnType, Index, Table, Ttl, TtlKind};
 use stela_proto::tablet as pb;
+use stela_types::ids::{Epoch, Offset, PartitionKey};
+use stela_types::level::Level;
+use stela_types::schema::{Column, ColumnType, Index, Table, Ttl, TtlKind};
 
 use crate::checksummed_file::{self, HEAD};
 use crate::config::Format;
-use crate::dedup::Dedup;
 use crate::disk::{Fences, Files, Identity};
 use crate::lost::{Ended, Name, Tail};
 use crate::snapshot::{Header, Snapshot, write};
 use crate::store::Store;
 use crate::store::checkpoint::{self, Replica};
-use crate::store::entry::{self, Content, Entry, Expected, When, Writer};
+use crate::store::entry::{self, Content, Entry, Expected, Terms, When, Writer};
 use crate::store::places::read_entries;
 use crate::store::traverse::Pages;
+use stela_shard::dedup::Dedup;
+use stela_shard::replica::Applied;
 
 const KEY: PartitionKey = PartitionKey::new(5, 7);
 
@@ -186,7 +187,7 @@ impl Place {
         for _ in 0..2 {
             let at = self.append(&again);
             let (known, applied) = (store.knows(&read), store.apply(&self.log, at, &again));
-            assert!(applied.is_ok_and(|applied| known || applied == super::store::Applied::NotYet));
+            assert!(applied.is_ok_and(|applied| known || applied == Applied::NotYet));
         }
         let header = Header {
             id: 1,
@@ -196,12 +197,8 @@ impl Place {
             last_epoch: Epoch(1),
             epoch: Epoch(1),
             epochs: [(Epoch(1), Offset(1))].into_iter().collect(),
-            dedup: crate::dedup::Remembered::nothing(Offset(2)),
-            replay_from: Position(0),
-            uncleans: 0,
-            damaged: None,
-            values_end: 0,
-            indexes: Vec::new(),
+            dedup: stela_shard::dedup::Remembered::nothing(Offset(2)),
+            ..Default::default()
         };
         self.saved(&store, Format::Summed, header);
         let _ = self.log.purge(self.log.end());
@@ -273,7 +270,7 @@ impl Place {
             }
             let at = self.append(&body);
             let applied = store.apply(&self.log, at, &body).expect("an admitted request");
-            assert_ne!(applied, crate::store::Applied::NotYet);
+            assert_ne!(applied, Applied::NotYet);
         }
         let _ = self.log.purge(self.log.end());
     }
@@ -394,6 +391,10 @@ fn written(entry: &Entry<'_>, body: &[u8]) -> bytes::Bytes {
     let now = entry::admitted_at(body);
     let mut to = match entry.content() {
         Content::Rows(mut rows) => match rows.when() {
+            when if rows.terms().is_some() => {
+                let ttls: Vec<_> = rows.terms().into_iter().flat_map(Terms::ttls).collect();
+                Writer::replacing((session, seq), 0, now, &when, ttls.into_iter())
+            }
             When::Absent(now) => Writer::put_if_absent(session, seq, 0, now),
             When::Newest(now, expected) => {
                 let expected: Expected = expected;
@@ -422,7 +423,7 @@ fn written(entry: &Entry<'_>, body: &[u8]) -> bytes::Bytes {
         Content::Deletes(deletes) => {
             for delete in deletes {
                 let index = u16::try_from(delete.index).unwrap_or(u16::MAX);
-                to.rows(index, delete.which, &delete.ttl);
+                to.deletion(index, delete.which, &delete.ttl);
             }
         }
         Content::Expiry(expiry) => expiry.for_each(|part| to.expired(&part)),

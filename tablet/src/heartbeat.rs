@@ -4,9 +4,9 @@
 //! last of them. If the stream breaks before, all of it is sent again.
 //!
 //! A lease starts when its heartbeat was sent. It holds for a partition when the decisions about that were carried out
-//! that came with it or before (`decisions`). A nameserver that does not lead names the one that does. After a second of silence the tablet tries the next
-//! nameserver. If a nameserver does not know this run any more, because its state was restored, the tablet registers
-//! again.
+//! that came with it or before (`decisions`). A nameserver that does not lead names the one that does. After a second
+//! of silence the tablet tries the next nameserver. If a nameserver does not know this run any more, because its state
+//! was restored, the tablet registers again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,23 +14,26 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use prost::Message as _;
+use stela_client::secure::{self, Channel};
 use stela_common::clock::{Millis, wall_ms};
-use stela_common::code::Code;
-use stela_common::ids::{Incarnation, PartitionKey, TabletId};
-use stela_common::level::Level;
 use stela_common::log::Position;
-use stela_common::secure::{self, Channel};
-use stela_common::{version, wire};
+use stela_common::version;
 use stela_proto::heartbeat as pb;
 use stela_proto::heartbeat::registry_client::RegistryClient;
 use stela_replica::message::Input;
+use stela_shard::shard::Proposal;
+use stela_shard::step::step;
+use stela_types::code::Code;
+use stela_types::ids::{Incarnation, PartitionKey, TabletId};
+use stela_types::level::Level;
+use stela_types::wire;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Endpoint;
 
 use crate::decisions::{Decisions, set_fences};
-use crate::node::{Node, Proposal};
+use crate::node::Node;
 use crate::report;
 use crate::told::Definitions;
 
@@ -39,8 +42,10 @@ const SILENCE: Duration = Duration::from_secs(1);
 const AGAIN: Duration = Duration::from_millis(50);
 /// The shortest time between two reports outside the regular heartbeats.
 const REPORT: Duration = Duration::from_millis(10);
-/// If a sync takes longer than this, ms, the disk is considered hung (R23).
-const HANGS: u64 = 2_000;
+/// What goes on is logged again after this.
+pub(crate) const WARNS_AGAIN: Duration = Duration::from_secs(2);
+/// If a sync takes longer than this, the disk is considered hung (R23).
+const HANGS: Duration = Duration::from_secs(2);
 /// Before this level, the fences cannot say what is of an earlier cluster.
 const FOREIGN: Level = Level(3);
 const MAX_MESSAGE: usize = 64 << 20;
@@ -120,7 +125,7 @@ pub async fn run(node: Arc<Node>, ready: watch::Sender<bool>) -> Result<(), Outc
                 hint = endpoint;
             }
         }
-        if Millis::now().since(warned) > 2000 && !*ready.borrow() {
+        if Millis::now().since(warned) > WARNS_AGAIN && !*ready.borrow() {
             warned = Millis::now();
             tracing::warn!(
                 nameservers = node.nameservers().join(","),
@@ -410,6 +415,7 @@ fn message(node: &Node) -> pb::HeartbeatUp {
         log_synced: node.log.synced().0,
         progress: node.progress(),
         slow: slow.into_iter().collect(),
+        load: node.load.load(Ordering::Relaxed),
         known_term: if Some(known_index) > control.fences.foreign { control.known_term } else { 0 },
     }
 }
@@ -421,7 +427,7 @@ fn hangs(node: &Node) -> bool {
     if node.hangs.swap(hangs, Ordering::Relaxed) != hangs {
         if hangs {
             tracing::error!(
-                "the disk has not finished a sync for {HANGS} ms: asks for no lease; look at the disk"
+                "the disk has not finished a sync for {HANGS:?}: asks for no lease; look at the disk"
             );
         } else {
             tracing::info!("the disk syncs again");
@@ -477,10 +483,10 @@ async fn send_proposal(node: Arc<Node>, mut leader: Leader, key: PartitionKey, p
         pb::Verdict::Rejected => false,
         pb::Verdict::Unknown => return,
     };
-    node.act(key, |shard, work| {
+    node.act(key, |section| {
         let input =
             Input::Verdict { expected: proposal.expected, in_sync: proposal.in_sync, applied };
-        node.step(shard, work, key, input, &[]);
+        step(section, key, input, &[]);
     });
 }
 

@@ -15,9 +15,9 @@ use serde::Deserialize;
 use serde_json::{Map, json};
 use stela_common::http::{self, answer, outcome, rejected};
 use stela_common::metrics::Text;
-use stela_common::wire;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_server::Tablet as _;
+use stela_types::wire;
 
 use crate::service::Service;
 
@@ -91,7 +91,7 @@ async fn is_ready(State(service): State<Service>) -> Response {
 
 #[cfg(test)]
 mod tests {
-    use stela_common::code::Code;
+    use stela_types::code::Code;
 
     use super::*;
 

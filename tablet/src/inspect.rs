@@ -8,8 +8,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use stela_common::fs::{self, Disk};
-use stela_common::ids::{Offset, PartitionKey};
 use stela_common::log::{self, Position};
+use stela_types::ids::{Offset, PartitionKey};
 
 use crate::disk::Files;
 use crate::lost::Ended;

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use serde::Deserialize;
+use stela_client::secure::Security;
 use stela_common::clock::Millis;
-use stela_common::secure::Security;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
@@ -34,14 +34,14 @@ pub(crate) async fn run(node: Arc<Node>) {
     loop {
         let lease = node.lease_length();
         // Several attempts fit into the time that is left of a lease.
-        let pause = Duration::from_millis((lease / 8).max(50));
+        let pause = (lease / 8).max(Duration::from_millis(50));
         tokio::select! {
             () = node.stop.cancelled() => return,
             () = sleep(pause) => {}
         }
         let (now, until) = (Millis::now(), node.lease_until());
         let is_renewed = until.since(now) > lease * 5 / 8;
-        if lease == 0
+        if lease.is_zero()
             || now >= until
             || is_renewed
             || !nobody_leads(&node.nameservers(), pause).await

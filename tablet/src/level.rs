@@ -9,7 +9,7 @@
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use stela_common::level::Level;
+use stela_types::level::Level;
 
 use crate::disk::Files;
 

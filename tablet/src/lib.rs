@@ -1,16 +1,17 @@
 //! The tablet server: it stores partitions, serves their reads and writes, and replicates them.
 //!
-//! The decisions that must be right are made in `stela_replica` (replication of one partition) and by the meta group.
-//! This crate does the input and output around them: the log, the indexes, the streams and the clock.
+//! The decisions that must be right are made in [`stela_replica`] (replication of one partition) and by the meta group, and
+//! [`stela_shard`] carries them out. This crate does the input and output around them: the log, the indexes, the streams and
+//! the clock.
 //!
 //! * **State**: [`node`] is everything that a tablet holds, in shards with a lock each; no lock is held across an
 //!   `await`. [`replica`] is one replica with its store.
 //! * **Writes**: [`mod@write`] has the tasks that handle all writes that have arrived. [`callers`] wait for their
-//!   replies, [`dedup`] remembers request ids.
+//!   replies.
 //! * **Storage**: [`store`] has the indexes, and the checkpoint of them after a clean stop. [`snapshot`] is the live
 //!   rows of a partition in one file. [`lost`] is log tails that were set aside, [`disk`] the other files of the
 //!   directory.
-//! * **Other tablets**: [`replicate`] has the streams between them, [`outbox`] the messages that wait for a stream.
+//! * **Other tablets**: [`replicate`] has the streams between them.
 //!   [`rebuild`] moves snapshots to replicas that the leader's log cannot bring up to date, [`transfer`] tracks these
 //!   transfers.
 //! * **Nameserver**: [`heartbeat`] is the stream to the leading one. [`told`] validates its messages, `decisions`
@@ -26,7 +27,6 @@ pub mod callers;
 pub mod checksummed_file;
 pub mod config;
 mod decisions;
-pub mod dedup;
 pub mod disk;
 pub mod expiry;
 #[cfg(any(test, feature = "fuzz"))]
@@ -40,7 +40,6 @@ pub mod lost;
 pub mod maintenance;
 mod metrics;
 pub mod node;
-pub mod outbox;
 pub mod pins;
 pub mod reaper;
 pub mod rebuild;
@@ -59,6 +58,7 @@ pub mod store;
 pub mod time;
 pub mod told;
 pub mod transfer;
+mod workers;
 pub mod write;
 
 pub use config::Config;

@@ -16,8 +16,8 @@ use std::io;
 use std::path::Path;
 
 use stela_common::fs::{Disk, File};
-use stela_common::ids::{Epoch, Offset, PartitionKey};
 use stela_common::log::{self, Kind};
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use crate::store::entry::{Content, Entry, Which};
 
@@ -95,7 +95,7 @@ pub struct Tail {
 }
 
 /// The offset and epoch of an entry, and the entry.
-pub type Found<'a> = (Offset, Epoch, Entry<'a>);
+pub type LostEntry<'a> = (Offset, Epoch, Entry<'a>);
 
 impl Tail {
     /// Opens the file with that name in `dir`.
@@ -121,7 +121,7 @@ impl Tail {
     }
 
     /// Calls `show` for the entries from position `at` on, about a MiB of them.
-    pub fn read(&self, at: u64, mut show: impl FnMut(Found<'_>)) -> Ended {
+    pub fn read(&self, at: u64, mut show: impl FnMut(LostEntry<'_>)) -> Ended {
         let mut last = None;
         let mut found = self.piece(at, PIECE, &mut last, &mut show);
         if let Ok((0, Some(Fault::Unread(_)))) = found {
@@ -154,7 +154,7 @@ impl Tail {
         at: u64,
         most: usize,
         last: &mut Option<Offset>,
-        show: &mut impl FnMut(Found<'_>),
+        show: &mut impl FnMut(LostEntry<'_>),
     ) -> io::Result<(usize, Option<Fault>)> {
         let left = self.len.saturating_sub(at);
         let mut bytes = vec![0; usize::try_from(left).unwrap_or(usize::MAX).min(most)];
@@ -223,16 +223,16 @@ mod tests {
     use std::collections::BTreeSet;
 
     use proptest::prelude::*;
-    use stela_common::schema::Ttl;
     use stela_common::{fs, log};
+    use stela_types::schema::Ttl;
 
     use super::*;
     use crate::store::entry::Writer;
 
     const NAME: Name = Name {
         key: PartitionKey {
-            tid: stela_common::ids::TableId(7),
-            pid: stela_common::ids::PartitionId(1),
+            tid: stela_types::ids::TableId(7),
+            pid: stela_types::ids::PartitionId(1),
         },
         epoch: Epoch(3),
         first: Offset(11),

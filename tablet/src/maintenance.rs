@@ -3,27 +3,31 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use chrono::Timelike as _;
-use stela_common::clock::Millis;
-use stela_common::ids::{Offset, PartitionKey, TableId, TabletId};
-use stela_replica::message::Input;
+use stela_common::clock::{Millis, process_time};
+use stela_shard::restart::resume_due;
+use stela_shard::step;
+use stela_types::ids::{Offset, PartitionKey, TableId, TabletId};
 use tokio::task::JoinHandle;
 
 use crate::expiry;
-use crate::node::{CONFIRM, Gone, Node, Shard, Work, purge_again};
+use crate::node::{CONFIRM, Node, purge_again};
 use crate::snapshot::files as snapshots;
 use crate::write;
 
 /// How often waiting cores receive a tick.
 const TICK: Duration = Duration::from_millis(25);
-/// All replicas are looked at this often, ms.
-const LOOK: u64 = 200;
-/// The time until a purge that the disk refused is repeated, ms.
-const PURGE_AGAIN: u64 = 1000;
-/// The shortest time between two automatic snapshots of a copy, ms: what failed is likely to fail again.
-const SNAPSHOT_AGAIN: u64 = 60_000;
+/// All replicas are looked at this often.
+const LOOK: Duration = Duration::from_millis(200);
+/// The time for which the load is measured.
+const LOAD: Duration = Duration::from_secs(10);
+/// The time until a purge that the disk refused is repeated.
+const PURGE_AGAIN: Duration = Duration::from_secs(1);
+/// The shortest time between two automatic snapshots of a copy: what failed is likely to fail again.
+const SNAPSHOT_AGAIN: Duration = Duration::from_secs(60);
 
 /// Ticks until the node stops.
 pub async fn tick(node: Arc<Node>) {
@@ -31,6 +35,7 @@ pub async fn tick(node: Arc<Node>) {
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut purged, mut looked) = (Millis::default(), Millis::default());
     let (mut confirming, mut slow): (Option<JoinHandle<()>>, _) = (None, BTreeMap::new());
+    let (mut used, mut measured) = (process_time(), Millis::now());
     loop {
         tokio::select! {
             () = node.stop.cancelled() => return,
@@ -41,21 +46,28 @@ pub async fn tick(node: Arc<Node>) {
         if again {
             purged = now;
         }
+        if now.since(measured) >= LOAD {
+            let (time, of) = (process_time(), now.since(measured) * node.config.threads as u32);
+            let load = 100.0 * time.saturating_sub(used).as_secs_f64() / of.as_secs_f64();
+            // 0 says that there is no figure.
+            node.load.store(load.min(100.0) as u32 + 1, Ordering::Relaxed);
+            (used, measured) = (time, now);
+        }
         let look = now.since(looked) >= LOOK;
         if look {
             looked = now;
         }
         let mut slow_now = BTreeMap::new();
-        node.act_on_all(|shard, work| {
-            slow_now.extend(shard.paces.slow(now, &node.config.timing));
-            tick_cores(&node, shard, work, now);
+        node.act_on_all(|section| {
+            slow_now.extend(section.shard.paces.slow(now, &node.config.timing));
+            step::tick(section, TICK);
             if look {
-                resume(&node, shard, work, now);
-                expiry::remove_surplus(&node, shard, work);
+                resume_due(section);
+                expiry::remove_surplus(section);
             }
             if again {
-                purge_again(shard, work);
-                write::empty_deleted(&node, shard, work);
+                purge_again(section);
+                write::empty_deleted(section);
             }
         });
         tell_slow(&node, &mut slow, slow_now);
@@ -71,17 +83,21 @@ pub async fn tick(node: Arc<Node>) {
     }
 }
 
-/// Says which followers have begun to keep writes waiting, each with the time in ms, or do so no longer.
-fn tell_slow(node: &Node, known: &mut BTreeMap<TabletId, u64>, now: BTreeMap<TabletId, u64>) {
+/// Says which followers have begun to keep writes waiting, each with the time, or do so no longer.
+fn tell_slow(
+    node: &Node,
+    known: &mut BTreeMap<TabletId, Duration>,
+    now: BTreeMap<TabletId, Duration>,
+) {
     if known.keys().eq(now.keys()) {
         return;
     }
     let endpoint =
         |tablet| node.addresses.read().get(tablet).map(|a| a.endpoint.clone()).unwrap_or_default();
-    for (tablet, ms) in now.iter().filter(|(tablet, _)| !known.contains_key(tablet)) {
+    for (tablet, waits) in now.iter().filter(|(tablet, _)| !known.contains_key(tablet)) {
         tracing::warn!(
             follower = endpoint(tablet),
-            ms,
+            ms = waits.as_millis(),
             "writes wait for the disk of a follower: if that lasts, it leaves the in-sync sets that have a majority without it"
         );
     }
@@ -92,40 +108,6 @@ fn tell_slow(node: &Node, known: &mut BTreeMap<TabletId, u64>, now: BTreeMap<Tab
         );
     }
     *known = now;
-}
-
-/// Gives a tick to each replica to which something has happened. Those at rest need one only while a follower may have
-/// fallen silent. Then all of them get one in a quarter of the time for which it may be.
-fn tick_cores(node: &Node, shard: &mut Shard, work: &mut Work, now: Millis) {
-    let timing = &node.config.timing;
-    shard.permits.tick(now, timing);
-    for key in std::mem::take(&mut shard.awake) {
-        node.step(shard, work, key, Input::Tick, &[]);
-        let Some(p) = shard.partitions.get_mut(&key) else { continue };
-        p.awake = p.core.wants_tick(false);
-        if p.awake {
-            shard.awake.push(key);
-        }
-    }
-    if !shard.permits.is_any_old(shard.outgoing.keys().copied(), timing) {
-        return;
-    }
-    let parts = (timing.replica_lag / 4 / TICK.as_millis() as u64).max(1);
-    for key in shard.next_part(parts as usize) {
-        if shard.partitions.get(&key).is_some_and(|p| !p.awake && p.core.wants_tick(true)) {
-            node.step(shard, work, key, Input::Tick, &[]);
-        }
-    }
-}
-
-/// Resumes replicas whose suspension has lasted long enough.
-fn resume(node: &Arc<Node>, shard: &mut Shard, work: &mut Work, now: Millis) {
-    let Shard { suspended, partitions, .. } = shard;
-    suspended.retain(|key| partitions.get(key).is_some_and(|p| p.health.is_suspended()));
-    let due = suspended.iter().filter(|key| partitions[*key].health.may_resume(now));
-    for key in due.copied().collect::<Vec<_>>() {
-        node.resume(shard, work, key);
-    }
 }
 
 /// Confirms drops whose purges are synced: nothing of these tables and replicas can come back after a crash. Their
@@ -143,7 +125,7 @@ fn confirm(node: &Node) {
     let listed = snapshots::list(&node.files.snapshots());
     let removed = listed.and_then(|listed| {
         let mut gone = listed.into_keys().filter(dropped);
-        gone.try_for_each(|key| node.discard(key, Gone::Snapshots))
+        gone.try_for_each(|key| node.remove_snapshots(key))
     });
     if let Err(error) = removed {
         tracing::error!(%error, "cannot remove the snapshots of dropped replicas; tries again");

@@ -19,11 +19,12 @@ pub enum ReadKind {
     Count,
     Traverse,
     Changes,
+    Aggregate,
 }
 
 /// How many kinds there are.
-pub(crate) const KINDS: usize = 5;
-const NAMES: [&str; KINDS] = ["get", "scan", "count", "traverse", "changes"];
+pub(crate) const KINDS: usize = 6;
+const NAMES: [&str; KINDS] = ["get", "scan", "count", "traverse", "changes", "aggregate"];
 
 /// How long reads took. Each kind has a lock of its own, as reads are short.
 #[derive(Default)]
@@ -57,7 +58,7 @@ struct Sums {
     waits: Histogram,
     holds: Histogram,
     /// The longest time for which writes wait for a slow follower, by its endpoint.
-    slow: BTreeMap<String, u64>,
+    slow: BTreeMap<String, Duration>,
 }
 
 impl Sums {
@@ -66,20 +67,17 @@ impl Sums {
         for state in ["leading", "following", "loading", "damaged", "set_aside", "suspended"] {
             sums.replicas.insert(state, 0);
         }
-        for mut shard in node.shards() {
-            let took = shard.partitions.values_mut().map(|p| std::mem::take(&mut p.writes.took));
-            let took: Vec<Histogram> = took.collect();
-            took.iter().for_each(|took| shard.writes.merge(took));
+        for shard in node.shards() {
             sums.waits.merge(&shard.waits);
             sums.holds.merge(&shard.holds);
             sums.writes.merge(&shard.writes);
-            for (follower, ms) in shard.paces.slow(Millis::now(), &node.config.timing) {
+            for (follower, waits) in shard.paces.slow(Millis::now(), &node.config.timing) {
                 let endpoint = node.addresses.read().get(&follower).map(|a| a.endpoint.clone());
                 let longest = sums.slow.entry(endpoint.unwrap_or_default()).or_default();
-                *longest = ms.max(*longest);
+                *longest = waits.max(*longest);
             }
             for p in shard.partitions.values() {
-                let state = if p.health.loading().is_some() {
+                let state = if p.loading().is_some() {
                     "loading"
                 } else if !p.health.is_whole() {
                     "damaged"
@@ -98,7 +96,7 @@ impl Sums {
                     let wanted = p.store.table().replica_num as usize;
                     sums.under_replicated += u64::from(in_sync < wanted);
                     sums.lag = sums.lag.max(p.last().0.saturating_sub(p.core.commit().0));
-                    sums.waiting += p.writes.len() as u64;
+                    sums.waiting += p.waiting.len() as u64;
                 }
                 sums.rows += p.store.records();
                 sums.index += p.store.memory();
@@ -123,12 +121,13 @@ impl Node {
         let replicas = label.iter().map(|(labels, n)| (&labels[..] as Labels<'_>, *n as f64));
         text.gauges("stela_tablet_replicas", "The replicas here, by state.", replicas);
         let now = Millis::now();
-        let slow = sums.slow.iter().map(|(follower, ms)| ([("follower", &**follower)], *ms));
+        let slow = sums.slow.iter().map(|(follower, waits)| ([("follower", &**follower)], *waits));
         let slow: Vec<_> = slow.collect();
-        let slow = slow.iter().map(|(labels, ms)| (&labels[..] as Labels<'_>, *ms as f64 / 1000.0));
+        let slow =
+            slow.iter().map(|(labels, waits)| (&labels[..] as Labels<'_>, waits.as_secs_f64()));
         let help = "How long writes wait for a follower whose disk is slow; none if all are well.";
         text.gauges("stela_tablet_slow_follower_seconds", help, slow);
-        let syncing = self.log.syncing_since().map_or(0, |since| now.since(since));
+        let syncing = self.log.syncing_since().map_or(Duration::ZERO, |since| now.since(since));
         let (free, size) = fs::free_bytes(self.files.log_dir()).unwrap_or_default();
         let flag = |flag: &std::sync::atomic::AtomicBool| {
             f64::from(u8::from(flag.load(Ordering::Relaxed)))
@@ -188,7 +187,7 @@ impl Node {
             (
                 "sync_running_seconds",
                 "How long the running sync of the log has taken; 0: none runs.",
-                syncing as f64 / 1000.0,
+                syncing.as_secs_f64(),
             ),
         ] {
             text.gauge(&format!("stela_tablet_{name}"), help, value);

@@ -9,25 +9,25 @@ use std::sync::Arc;
 use bytes::Bytes;
 use stela_common::fs::{self, Disk};
 use stela_common::golden::{alike, since};
-use stela_common::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId};
-use stela_common::level::Level;
 use stela_common::log::Position;
-use stela_common::schema::{Column, ColumnType, Hidden, Index, Options, Table, Ttl, TtlKind};
 use stela_common::variants;
 use stela_proto::tablet as pb;
+use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId};
+use stela_types::level::Level;
+use stela_types::schema::{Column, ColumnType, Hidden, Index, Options, Table, Ttl, TtlKind};
 use tempfile::tempdir;
 
 use crate::config::Format;
-use crate::dedup::{Dedup, Remembered};
 use crate::disk::{Fences, Files, Held, Identity};
 use crate::lost::Name;
 use crate::snapshot::write::Writer as SnapshotWriter;
 use crate::snapshot::{Header, Snapshot};
 use crate::store::Store;
 use crate::store::entry::{
-    self, Content, Entry, Expected, Malformed, When, Which, Writer, admitted_at,
+    self, Content, Entry, Expected, Malformed, Terms, When, Which, Writer, admitted_at,
 };
 use crate::store::list::Point;
+use stela_shard::dedup::{Dedup, Remembered};
 
 const FILE: &str = "tablet.txt";
 const NOW: u64 = 1_700_000_000_000;
@@ -39,6 +39,7 @@ enum Body {
     Put { summed: bool, now: u64, rows: Vec<Row> },
     PutIfAbsent { rows: Vec<Row> },
     PutIfNewest { expected: Expected, rows: Vec<Row> },
+    Replace { when: When, rows: Vec<Row> },
     PlainDelete { parts: Vec<Part> },
     Delete { everywhere: bool, parts: Vec<Part> },
     Expiry { parts: Vec<entry::Part> },
@@ -59,12 +60,18 @@ fn write(body: &Body) -> Vec<u8> {
         Body::PutIfNewest { expected, .. } => {
             Writer::put_if_newest(session, seq, 100, NOW, expected)
         }
+        Body::Replace { when, .. } => {
+            Writer::replacing((session, seq), 100, NOW, when, [TTL; 4].into_iter())
+        }
         Body::PlainDelete { .. } => Writer::plain_delete(session, seq),
         Body::Delete { everywhere, .. } => Writer::delete(session, seq, NOW, *everywhere),
         Body::Expiry { .. } => Writer::expiry(NOW),
     };
     match body {
-        Body::Put { rows, .. } | Body::PutIfAbsent { rows } | Body::PutIfNewest { rows, .. } => {
+        Body::Put { rows, .. }
+        | Body::PutIfAbsent { rows }
+        | Body::PutIfNewest { rows, .. }
+        | Body::Replace { rows, .. } => {
             for (dimensions, value) in rows {
                 to.row(dimensions.len() as u16, &TTL);
                 for (index, ts, key) in dimensions {
@@ -74,7 +81,7 @@ fn write(body: &Body) -> Vec<u8> {
             }
         }
         Body::PlainDelete { parts } | Body::Delete { parts, .. } => {
-            parts.iter().for_each(|(index, which)| to.rows(*index as u16, *which, &TTL));
+            parts.iter().for_each(|(index, which)| to.deletion(*index as u16, *which, &TTL));
         }
         Body::Expiry { parts } => parts.iter().for_each(|part| to.expired(part)),
     }
@@ -89,6 +96,16 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
         if matches!(entry.content(), Content::Expiry(_)) { (0, 0) } else { (u64::MAX - 1, 300) };
     assert_eq!((entry.session(), entry.seq()), id);
     Ok(match entry.content() {
+        Content::Rows(found) if found.terms().is_some() => {
+            let ttls: Vec<Ttl> = found.terms().into_iter().flat_map(Terms::ttls).collect();
+            assert_eq!((admitted_at(bytes), ttls), (NOW, vec![TTL; 4]));
+            let row = |row: crate::store::entry::Row<'_>| {
+                let dimension =
+                    |d: crate::store::entry::Dimension<'_>| (d.index, d.ts, d.key.to_vec());
+                (row.dimensions.map(dimension).collect(), row.value.to_vec())
+            };
+            Body::Replace { when: found.when(), rows: found.map(row).collect() }
+        }
         Content::Rows(found) => {
             let (mut summed, when) = (true, found.when());
             let row = |row: crate::store::entry::Row<'_>| {
@@ -168,11 +185,13 @@ fn entries() {
                     parts: vec![(0, Which::Key(b"c1")), (3, Which::ALL)],
                 },
             ),
+            ("", Body::Replace { when: When::Always, rows: rows() }),
+            ("newest", Body::Replace { when: When::Newest(NOW, row), rows: rows() }),
             ("", Body::Expiry { parts: vec![part(0, 0..=u64::MAX), part(3, 5..=1 << 60)] }),
         ]
     };
     let which = variants!(Which { 1: Key Times Row; 2: Nothing; });
-    let bodies = variants!(Body { 1: Put PutIfAbsent PlainDelete Delete; 2: Expiry PutIfNewest; });
+    let bodies = variants!(Body { 1: Put PutIfAbsent PlainDelete Delete; 2: Expiry PutIfNewest; 3: Replace; });
     let delete = |(name, which)| {
         (format!("Delete.{name}"), Body::Delete { everywhere: false, parts: vec![(3, which)] })
     };
@@ -258,6 +277,7 @@ fn table(level: u32) -> Table {
         ttl: TTL,
         deleted: false,
         added: Default::default(),
+        escaped: false,
     };
     Table {
         tid: TableId(5),
@@ -340,8 +360,7 @@ fn snapshots_of_partitions() {
         replay_from: Position(1 << 40),
         uncleans: 1,
         damaged: damaged.map(str::to_owned),
-        values_end: 0,
-        indexes: Vec::new(),
+        ..Default::default()
     };
     let keys = vec![
         (b"c1".to_vec(), vec![(NOW, b"new".to_vec()), (5, b"old".to_vec())]),

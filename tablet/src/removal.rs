@@ -11,16 +11,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use stela_client::secure;
 use stela_common::clock::Millis;
-use stela_common::ids::{Offset, PartitionKey};
-use stela_common::secure;
 use stela_proto::replication as pb;
 use stela_proto::replication::replication_client::ReplicationClient;
+use stela_shard::restart::suspend;
+use stela_shard::wire::{history, starts};
+use stela_types::ids::{Offset, PartitionKey};
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
-use crate::node::{Elsewhere, Gone, Kept, Node};
-use crate::replicate::{history, starts};
+use crate::node::{Elsewhere, Kept, Node, discard};
 use crate::told::Removal;
 
 const CONNECT: Duration = Duration::from_millis(500);
@@ -30,8 +31,8 @@ const ANSWER: Duration = Duration::from_secs(2);
 const AGAIN: Duration = Duration::from_millis(500);
 /// How many copies are worked on at a time.
 const AT_ONCE: usize = 8;
-/// The reason why a copy is not deleted yet is logged again after this, ms.
-const SAYS: u64 = 60_000;
+/// The reason why a copy is not deleted yet is logged again after this.
+const SAYS: Duration = Duration::from_secs(60);
 
 /// An order to delete a copy. The partition gets no new replica here before this is confirmed, so the one that is here
 /// is meant. An order that is older than the last one received was refused before, by the fences. It is repeated when
@@ -47,16 +48,17 @@ pub fn ordered(node: &Node, removal: Removal) {
         }
         control.removed.remove(&key);
     }
-    let leaves = node.act(key, |shard, work| {
-        if shard.last(key).is_none_or(|last| last == Offset(0)) {
-            if shard.last(key).is_some() {
-                // It only fails where snapshots are removed.
-                let _ = node.discard(key, Gone::Copy(shard, work, Kept::Upto(Offset(0))));
+    let leaves = node.act(key, |section| {
+        match section.shard.last(key) {
+            None => return false,
+            Some(Offset(0)) => {
+                discard(section, key, Kept::Upto(Offset(0)));
+                return false;
             }
-            return false;
+            Some(_) => {}
         }
-        if shard.leaving.insert(key, removal).is_none() {
-            node.suspend(shard, key, u64::MAX);
+        if section.shard.leaving.insert(key, removal).is_none() {
+            suspend(section, key, Duration::MAX);
         }
         true
     });
@@ -90,7 +92,7 @@ pub async fn run(node: Arc<Node>) {
             let now = Millis::now();
             if said.get(&key).is_none_or(|at| now.since(*at) > SAYS) {
                 said.insert(key, now);
-                tracing::warn!(%key, why, "a copy that is no replica any more is not deleted yet; tries again");
+                tracing::warn!(%key, why, "a copy that is not a replica any more is not deleted yet; tries again");
             }
         }
         tokio::select! {
@@ -109,14 +111,14 @@ async fn settle(node: &Arc<Node>, removal: Removal) -> Result<(), String> {
     let saving = node.clone();
     let saved = tokio::task::spawn_blocking(move || saving.set_aside(key, &there)).await;
     let saved = saved.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
-    let gone = node.act(key, |shard, work| {
+    let gone = node.act(key, |section| {
+        let shard = &section.shard;
         // It may be a replica again, or another leader may have been named.
-        if shard.leaving.get(&key) != Some(&removal) || shard.last(key) != Some(saved) {
-            return false;
+        let leaves = shard.leaving.get(&key) == Some(&removal) && shard.last(key) == Some(saved);
+        if leaves {
+            discard(section, key, Kept::Upto(saved));
         }
-        // It only fails where snapshots are removed.
-        let _ = node.discard(key, Gone::Copy(shard, work, Kept::Upto(saved)));
-        true
+        leaves
     });
     if gone {
         node.control().removing.insert(key, removal.index);

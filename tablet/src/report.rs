@@ -1,7 +1,7 @@
 //! Reports to the nameserver: all replicas at registration (R14), changed ones with each heartbeat.
 
-use stela_common::ids::{Offset, PartitionKey};
 use stela_proto::heartbeat as pb;
+use stela_types::ids::{Offset, PartitionKey};
 
 use crate::node::{Node, Shard};
 
@@ -30,7 +30,7 @@ impl Shard {
             let (last, epoch) = (p.last(), p.entries.epochs.epoch_at(p.last()));
             let created = p.store.table().created_index;
             let damaged = p.health.quarantine().is_some() && !p.health.has_more_than_leader();
-            (*key, last, epoch, damaged, created, p.health.loading().is_some())
+            (*key, last, epoch, damaged, created, p.loading().is_some())
         });
         let orphans = self.orphans.iter().map(|(key, l)| {
             (*key, l.last, l.epochs.epoch_at(l.last), l.damage.is_some(), 0, false)
@@ -91,7 +91,7 @@ impl Shard {
                 unproven: !p.core.proven(),
                 record_cnt: p.store.records(),
                 key_cnt: p.store.keys(),
-                loading: p.health.loading().is_some(),
+                loading: p.loading().is_some(),
                 memory: p.store.memory(),
                 disk: p.store.disk(),
                 quarantined,

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use stela_common::code::{Code, Refusal};
 use stela_common::fs;
+use stela_types::code::{Code, Refusal};
 
 use crate::node::Node;
 

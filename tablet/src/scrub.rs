@@ -15,8 +15,9 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stela_common::ids::{Offset, PartitionKey};
 use stela_common::log;
+use stela_shard::restart::quarantine;
+use stela_types::ids::{Offset, PartitionKey};
 
 use crate::checksummed_file::CHUNK;
 use crate::node::{Locked, Node};
@@ -204,10 +205,10 @@ fn entries(
 
 /// Quarantines the copy, if it is still the one that was read.
 fn damaged(node: &Node, key: PartitionKey, why: String, still: impl Fn(&LocalReplica) -> bool) {
-    node.act(key, |shard, _| {
+    node.act(key, |section| {
         let here = |p: &&LocalReplica| p.health.is_whole() && still(p);
-        if shard.partitions.get(&key).filter(here).is_some() {
-            node.quarantine(shard, key, format!("found by the scrub: {why}"));
+        if section.shard.partitions.get(&key).filter(here).is_some() {
+            quarantine(section, key, format!("found by the scrub: {why}"));
         }
     });
 }

@@ -14,18 +14,19 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, FusedFuture as _};
 
 use stela_client::Options;
+use stela_client::secure::{self, SendsSecret};
 use stela_common::clock::Millis;
 use stela_common::fs::{self, Disk};
-use stela_common::ids::PartitionKey;
-use stela_common::level::{Level, PROOFS};
 use stela_common::log::{self, Log};
-use stela_common::secure::{self, SendsSecret};
 use stela_common::{discovery, listen};
 use stela_proto::nameserver as ns;
 use stela_proto::nameserver::nameserver_client::NameserverClient;
 use stela_rest::Gateway;
+use stela_shard::step::synced;
+use stela_types::ids::PartitionKey;
+use stela_types::level::{Level, PROOFS};
 use tokio::net::TcpListener;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::{Endpoint, Server};
@@ -46,7 +47,7 @@ use crate::replicate;
 use crate::resource_limits;
 use crate::scrub;
 use crate::service::Service;
-use crate::snapshot::files::{self as snapshots, Found};
+use crate::snapshot::files::{self as snapshots, FoundSnapshots};
 use crate::store::checkpoint;
 use crate::store::recover;
 use crate::write::{self, Inbox};
@@ -276,7 +277,7 @@ fn check_identity(config: &Config, identity: Option<&Identity>) -> Result<(), St
 async fn await_cluster(config: &Config, stop: &CancellationToken) -> Result<bool, StartError> {
     let mut warned = Millis::default();
     while let Some(why) = refused_by(config).await? {
-        if Millis::now().since(warned) > 2000 {
+        if Millis::now().since(warned) > heartbeat::WARNS_AGAIN {
             warned = Millis::now();
             let nameservers = config.nameservers.join(",");
             tracing::warn!(nameservers, why, "waits for a nameserver");
@@ -395,10 +396,11 @@ pub(crate) fn open(
 }
 
 /// Opens the snapshots of all partitions and verifies every checksum.
-fn open_snapshots(files: &Files) -> io::Result<BTreeMap<PartitionKey, Found>> {
+fn open_snapshots(files: &Files) -> io::Result<BTreeMap<PartitionKey, FoundSnapshots>> {
     let listed = snapshots::list(&files.snapshots())?.into_iter().collect();
-    let open =
-        |(key, paths): (PartitionKey, Vec<PathBuf>)| (key, Found::open(files.disk(), key, &paths));
+    let open = |(key, paths): (PartitionKey, Vec<PathBuf>)| {
+        (key, FoundSnapshots::open(files.disk(), key, &paths))
+    };
     Ok(in_parallel(listed, open).into_iter().collect())
 }
 
@@ -426,6 +428,7 @@ async fn serve(
     });
     let calls = http::router(service).merge(stela_rest::router(gateway));
     let guard = &node.config.guard;
+    let (links, opened) = mpsc::unbounded_channel();
     stela_common::http::attach(&mut routes, calls, guard.clone());
     let server = Server::builder()
         // Operators' tools post JSON to this port. The first bytes of a connection tell its protocol.
@@ -437,7 +440,7 @@ async fn serve(
         .http2_keepalive_interval(Some(Duration::from_secs(5)))
         .add_routes(routes.routes())
         .serve_with_incoming_shutdown(
-            listen::incoming(listener, guard.clone()),
+            listen::incoming(listener, guard.clone(), Some(links)),
             node.stop.clone().cancelled_owned(),
         );
     let (registered, mut is_registered) = watch::channel(false);
@@ -449,6 +452,7 @@ async fn serve(
         tasks.spawn(node.clone().catch_up(at));
     }
     tasks.spawn(replicate::keep_peers(node.clone()));
+    tasks.spawn(replicate::serve_links(node.clone(), opened));
     tasks.spawn(maintenance::tick(node.clone()));
     tasks.spawn(leaderless::run(node.clone()));
     tasks.spawn(expiry::look_regularly(node.clone()));
@@ -515,13 +519,13 @@ async fn on_own_thread<T: Send + 'static>(
 
 /// Tells the cores of a shard about finished syncs. This is not done on the sync thread, which would wait for its lock.
 pub(crate) async fn tell_synced(node: Arc<Node>, at: usize) {
-    let mut synced = node.log.watch_synced();
+    let mut end = node.log.watch_synced();
     loop {
-        let to = *synced.borrow_and_update();
-        node.synced(at, to);
+        let to = *end.borrow_and_update();
+        node.act_at(at, |section| synced(section, to));
         tokio::select! {
             () = node.stop.cancelled() => return,
-            changed = synced.changed() => if changed.is_err() { return },
+            changed = end.changed() => if changed.is_err() { return },
         }
     }
 }

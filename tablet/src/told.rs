@@ -8,11 +8,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use stela_common::ids::{Epoch, Incarnation, PartitionKey, TableId, TabletId};
-use stela_common::schema::Table;
-use stela_common::wire::{Malformed, View};
 use stela_proto::common;
 use stela_proto::heartbeat as pb;
+use stela_types::ids::{Epoch, Incarnation, PartitionKey, TableId, TabletId};
+use stela_types::schema::Table;
+use stela_types::wire::{Malformed, View};
 
 use crate::node::Address;
 

@@ -11,19 +11,21 @@ use std::time::Instant;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use stela_common::clock::Millis;
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Epoch, Offset, PartitionKey};
-use stela_common::level::Level;
-use stela_common::route;
-use stela_common::schema::{Ack, Table};
 use stela_proto::tablet as pb;
 use stela_replica::message;
+use stela_shard::batch::{Record, Work};
+use stela_shard::dedup::Verdict;
+use stela_shard::writes::{self, Admission};
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, Offset, PartitionKey};
+use stela_types::level::Level;
+use stela_types::route;
+use stela_types::schema::{Ack, Table};
 use tokio::sync::{Notify, oneshot};
 
 use crate::callers::{Caller, Waiter, existed, refusal_of_write};
 use crate::config::Format;
-use crate::dedup::Verdict;
-use crate::node::{Node, Shard, Work, shard_of};
+use crate::node::{Node, Section, shard_of};
 use crate::replica::LocalReplica;
 use crate::store::entry::{Content, Entry, Expected, hash};
 use crate::store::{CONDITION, ONCE};
@@ -34,9 +36,6 @@ pub(crate) const WAITING: usize = 65_536;
 pub(crate) const WAITING_BYTES: usize = 64 << 20;
 /// The bytes of one batch: less than a segment takes.
 const BATCH_BYTES: usize = 4 << 20;
-
-/// The most callers that wait for one write: the first, and repetitions.
-const REPEATED: usize = 64;
 
 /// A write as it arrived.
 pub enum Request {
@@ -127,16 +126,16 @@ impl Request {
         }
     }
 
-    /// The replicas that must have it; `table` applies if the request does not say so.
-    fn level(&self, table: Ack) -> Ack {
+    /// The replicas that must have it, if it says so.
+    fn asked(&self) -> Option<Ack> {
         let asked = match self {
             Self::Put(r) | Self::PutIfNewest(r, _) => r.ack(),
             Self::Delete(r) => r.ack(),
         };
         match asked {
-            pb::AckLevel::Table => table,
-            pb::AckLevel::All => Ack::All,
-            pb::AckLevel::Leader => Ack::Leader,
+            pb::AckLevel::Table => None,
+            pb::AckLevel::All => Some(Ack::All),
+            pb::AckLevel::Leader => Some(Ack::Leader),
         }
     }
 
@@ -213,12 +212,12 @@ pub async fn drain(node: Arc<Node>, inbox: Arc<Inbox>, at: usize) {
         tokio::task::yield_now().await;
         let mut requests = inbox.take(at).into_iter().peekable();
         while requests.peek().is_some() {
-            node.act_at(at, |shard, work| {
+            node.act_at(at, |section| {
                 let mut bytes = 0;
                 while bytes < BATCH_BYTES {
                     let Some((request, caller)) = requests.next() else { break };
                     bytes += request.bytes();
-                    admit(&node, shard, work, request, caller);
+                    admit(section, request, caller);
                 }
             });
             tokio::task::yield_now().await;
@@ -226,7 +225,9 @@ pub async fn drain(node: Arc<Node>, inbox: Arc<Inbox>, at: usize) {
     }
 }
 
-fn admit(node: &Node, shard: &mut Shard, work: &mut Work, request: Request, caller: Caller) {
+fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
+    let (node, shard) = (section.node, &mut *section.shard);
+    let since = shard.begun;
     let (target, key) = (request.target(), request.key());
     // Only a caller at the wrong tablet or in a wrong epoch learns the leader's address.
     let here = |p: &LocalReplica| p.core.leads() && [0, p.core.epoch().0].contains(&target.epoch);
@@ -243,7 +244,7 @@ fn admit(node: &Node, shard: &mut Shard, work: &mut Work, request: Request, call
         caller.answer(&refusal_of_write(refusal, leader, epoch));
     };
     let epoch = p.core.epoch();
-    if let Some(loading) = p.health.loading() {
+    if let Some(loading) = p.loading() {
         return refuse(caller, &loading.refusal(), epoch);
     }
     if p.health.is_suspended() {
@@ -252,7 +253,7 @@ fn admit(node: &Node, shard: &mut Shard, work: &mut Work, request: Request, call
     if !p.core.leads() {
         return refuse(caller, &Code::TableIsFollower.into(), epoch);
     }
-    if p.writes.len() >= WAITING {
+    if p.waiting.len() >= WAITING {
         return refuse(caller, &Code::Busy.into(), epoch);
     }
     if target.epoch != 0 && target.epoch != epoch.0 {
@@ -286,9 +287,10 @@ fn admit(node: &Node, shard: &mut Shard, work: &mut Work, request: Request, call
         Ok(body) => body,
         Err(refusal) => return refuse(caller, &refusal, epoch),
     };
-    let level = request.level(p.store.table().options.ack);
-    let waiter = Waiter { caller, repeatable: id.0 != 0, level, since: shard.begun };
-    match p.dedup.look(id.0, id.1, request.again()) {
+    let level = p.core.level(request.asked());
+    let waiter = Waiter { caller, repeatable: id.0 != 0, level, since };
+    let verdict = p.dedup.look(id.0, id.1, request.again());
+    match verdict {
         Verdict::New if known < version => {
             return refuse(waiter.caller, &Code::StaleTable.into(), epoch);
         }
@@ -299,46 +301,29 @@ fn admit(node: &Node, shard: &mut Shard, work: &mut Work, request: Request, call
         Verdict::New if node.full.load(Ordering::Relaxed) && request.put().is_some() => {
             return refuse(waiter.caller, &Code::MemoryFull.into(), epoch);
         }
-        Verdict::New => {}
-        Verdict::Unknown => return refuse(waiter.caller, &Code::UnknownOutcome.into(), epoch),
-        // A repetition waits for the first attempt, or gets its result, if this leader may acknowledge (R9, R32, R36).
-        Verdict::Pending(offset) => {
-            let waiting = p.writes.callers(offset);
-            return match p.core.may_wait(Millis::now()) {
-                Err(refusal) => refuse(waiter.caller, &code_of(refusal).into(), epoch),
-                Ok(()) if waiting >= REPEATED => {
-                    refuse(waiter.caller, &Code::Busy.into(), epoch);
-                }
-                Ok(()) => {
-                    if level == Ack::Leader {
-                        shard.early.insert(key);
-                    }
-                    p.writes.add(offset, waiter);
-                }
-            };
+        _ => {}
+    }
+    match writes::admit(section, key, (id, verdict), body, waiter) {
+        Admission::Waits => {}
+        Admission::Busy(waiter) => refuse(waiter.caller, &Code::Busy.into(), epoch),
+        Admission::Unknown(waiter) => refuse(waiter.caller, &Code::UnknownOutcome.into(), epoch),
+        Admission::Refused(refusal, waiter) => {
+            refuse(waiter.caller, &code_of(refusal).into(), epoch);
         }
-        Verdict::Committed(offset) => {
+        Admission::Done(offset, waiter) => {
+            let Some(p) = section.shard.partitions.get(&key) else { return };
             // If it is not remembered whether a condition was met, the row itself may show that it was.
             let ignored = p.refused.look(offset).or_else(|| {
                 let sure = !matches!(request, Request::PutIfNewest(..));
                 (sure || has_stored(node, p, key, offset)).then_some(false)
             });
-            return match (p.core.may_acknowledge(Millis::now()), ignored) {
-                (Ok(()), Some(ignored)) => {
-                    let answer = pb::PutReply { offset: offset.0, ..p.answer() };
-                    waiter.caller.answer(&if ignored { existed(&answer) } else { answer });
-                }
-                (Ok(()), None) => refuse(waiter.caller, &Code::UnknownOutcome.into(), epoch),
-                (Err(refusal), _) => refuse(waiter.caller, &code_of(refusal).into(), epoch),
-            };
+            let answer = pb::PutReply { offset: offset.0, ..p.answer() };
+            match ignored {
+                Some(true) => waiter.caller.answer(&existed(&answer)),
+                Some(false) => waiter.caller.answer(&answer),
+                None => refuse(waiter.caller, &Code::UnknownOutcome.into(), epoch),
+            }
         }
-    }
-    match p.core.admit(level, Millis::now()) {
-        Ok(admitted) => {
-            p.dedup.appended(admitted.offset, id.0, id.1);
-            work.client(key, admitted, body, waiter);
-        }
-        Err(refusal) => refuse(waiter.caller, &code_of(refusal).into(), epoch),
     }
 }
 
@@ -369,7 +354,8 @@ fn is_filled_by(table: &Table, row: &pb::Row) -> bool {
 
 /// Removes the rows of deleted indexes in the partitions that are led here. This is an entry in the log: deletions
 /// before it depend on these rows, on every replica and whenever the log is read again.
-pub fn empty_deleted(node: &Node, shard: &mut Shard, work: &mut Work) {
+pub fn empty_deleted(section: &mut Section<'_>) {
+    let Section { node, shard, work } = section;
     // Earlier versions cannot read such an entry: the rows stay.
     if node.config.data_format == Format::Plain {
         return;
@@ -384,18 +370,19 @@ pub fn empty_deleted(node: &Node, shard: &mut Shard, work: &mut Work) {
 }
 
 /// Writes an entry that no client asked for, as the leader of a partition.
-pub fn write_own(p: &mut LocalReplica, key: PartitionKey, work: &mut Work, body: Bytes) {
+pub fn write_own(
+    p: &mut LocalReplica,
+    key: PartitionKey,
+    work: &mut Work<LocalReplica>,
+    body: Bytes,
+) {
     let level = p.store.table().options.ack;
     if let Ok(admitted) = p.core.admit(level, Millis::now()) {
         p.own = admitted.offset;
         p.dedup.appended(admitted.offset, 0, 0);
         let caller = Caller::Unary(oneshot::channel().0);
-        work.client(
-            key,
-            admitted,
-            body,
-            Waiter { caller, repeatable: false, level, since: Instant::now() },
-        );
+        let waiter = Waiter { caller, repeatable: false, level, since: Instant::now() };
+        work.write(key, Record::New { admitted, body, waiter });
     }
 }
 

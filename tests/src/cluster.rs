@@ -6,13 +6,16 @@
 //! is dropped are killed, each by its own id.
 
 use std::net::IpAddr;
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use rand::rngs::StdRng;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
+use stela::process::Process;
+pub use stela::process::Role;
 use stela_client::{Client, Options};
 use stela_common::fs;
 use stela_proto::tablet::tablet_client::TabletClient;
@@ -37,24 +40,6 @@ pub fn stela() -> Result<Command> {
     Ok(command)
 }
 
-/// The role of a server.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Role {
-    /// A member of the meta group.
-    Nameserver,
-    /// A data server.
-    Tablet,
-}
-
-impl Role {
-    fn word(self) -> &'static str {
-        match self {
-            Self::Nameserver => "nameserver",
-            Self::Tablet => "tablet",
-        }
-    }
-}
-
 /// One server.
 pub struct Server {
     /// Its role.
@@ -69,9 +54,7 @@ pub struct Server {
     pub program: Option<PathBuf>,
     listen: String,
     control: PathBuf,
-    output: PathBuf,
-    child: Option<Child>,
-    ready_lines: usize,
+    process: Process,
     /// It has left the cluster, and is not started again.
     retired: bool,
 }
@@ -123,7 +106,6 @@ impl Default for Setup {
 
 /// The servers of one cluster.
 pub struct Cluster {
-    root: tempfile::TempDir,
     nameservers: String,
     net: Option<Net>,
     ip: [u8; 3],
@@ -131,6 +113,8 @@ pub struct Cluster {
     orders: u64,
     /// All servers, nameservers first.
     pub servers: Vec<Server>,
+    /// Dropped last: the servers have ended then.
+    root: tempfile::TempDir,
 }
 
 impl Cluster {
@@ -165,9 +149,7 @@ impl Cluster {
                 dir: root.path().join(&name),
                 program: setup.program.clone(),
                 control: root.path().join(format!("{name}.faults")),
-                output: root.path().join(format!("{name}.log")),
-                child: None,
-                ready_lines: 0,
+                process: Process::new(root.path().join(format!("{name}.log"))),
                 retired: false,
             }
         };
@@ -276,9 +258,7 @@ impl Cluster {
             dir: self.root.path().join(&name),
             program: None,
             control: self.root.path().join(format!("{name}.faults")),
-            output: self.root.path().join(format!("{name}.log")),
-            child: None,
-            ready_lines: 0,
+            process: Process::new(self.root.path().join(format!("{name}.log"))),
             retired: false,
         });
         self.list_nameservers();
@@ -317,15 +297,13 @@ impl Cluster {
         let nameservers = self.nameservers.clone();
         let keeps_power = self.loses_power(at);
         let server = &mut self.servers[at];
-        ensure!(server.child.is_none(), "{} runs already", server.endpoint);
+        ensure!(server.pid().is_none(), "{} runs already", server.endpoint);
         if keeps_power {
             // Unless the power was cut, everything that the process before has written is there.
             let undo = faults::undo_dir(&server.control);
             fs::remove_dir_all(&undo)?;
             fs::create_dir_all(&fs::Disk::real(), &undo)?;
         }
-        server.ready_lines = server.count_ready();
-        let output = fs::open_append(&server.output)?;
         let mut command = match &server.program {
             Some(program) => Command::new(program),
             None => stela()?,
@@ -336,10 +314,7 @@ impl Cluster {
             .arg(format!("--nameservers={nameservers}"))
             .arg(format!("--db_root_path={}", server.dir.display()))
             .args(&server.extra.flags)
-            .envs(server.extra.environment.iter().map(|(name, value)| (name, value)))
-            .stdin(Stdio::null())
-            .stdout(output.try_clone()?)
-            .stderr(output);
+            .envs(server.extra.environment.iter().map(|(name, value)| (name, value)));
         if self.faults {
             command.env(faults::ENVIRONMENT, &server.control);
         }
@@ -349,11 +324,10 @@ impl Cluster {
         if server.listen != server.endpoint {
             command.arg(format!("--listen={}", server.listen));
         }
-        let child = command.spawn().context("cannot start a server")?;
-        if let Some(net) = &self.net {
-            net.up(at, child.id());
+        server.process.launch(command)?;
+        if let Some((net, pid)) = self.net.as_ref().zip(server.pid()) {
+            net.up(at, pid);
         }
-        server.child = Some(child);
         Ok(())
     }
 
@@ -365,14 +339,17 @@ impl Cluster {
         let here: Vec<usize> =
             (0..self.servers.len()).filter(|at| !self.servers[*at].retired).collect();
         for at in here.iter().copied() {
-            if self.servers[at].child.is_none() {
+            if !self.is_up(at) {
                 self.launch(at)?;
             }
         }
         for at in here {
             if let Err(e) = self.await_ready(at).await {
                 // It may be waiting for another server, so the state of all is reported.
-                let others = self.servers.iter_mut().map(Server::state);
+                let state = |s: &mut Server| {
+                    format!("{}: {:?}\n{}", s.endpoint, s.process.ended(), s.tail())
+                };
+                let others = self.servers.iter_mut().map(state);
                 bail!("{e:#}\n{}", others.collect::<Vec<_>>().join("\n"));
             }
         }
@@ -384,23 +361,9 @@ impl Cluster {
     /// # Errors
     /// It ended, or reported nothing for a minute.
     pub async fn await_ready(&mut self, at: usize) -> Result<()> {
-        let deadline = Instant::now() + Duration::from_secs(60);
         let server = &mut self.servers[at];
-        while server.count_ready() <= server.ready_lines {
-            if let Some(child) = &mut server.child
-                && let Some(status) = child.try_wait()?
-            {
-                bail!("{} ended with {status}:\n{}", server.endpoint, server.tail());
-            }
-            ensure!(
-                Instant::now() < deadline,
-                "{} is not ready after a minute:\n{}",
-                server.endpoint,
-                server.tail()
-            );
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        Ok(())
+        let endpoint = server.endpoint.clone();
+        server.process.ready(Duration::from_secs(60)).await.context(endpoint)
     }
 
     /// Sends SIGKILL.
@@ -412,10 +375,7 @@ impl Cluster {
             net.down(at);
         }
         let server = &mut self.servers[at];
-        let mut child =
-            server.child.take().with_context(|| format!("{} does not run", server.endpoint))?;
-        child.kill()?;
-        child.wait()?;
+        server.process.kill().with_context(|| format!("{} does not run", server.endpoint))?;
         Ok(())
     }
 
@@ -429,8 +389,8 @@ impl Cluster {
             net.down(at);
         }
         let server = &mut self.servers[at];
-        let mut child =
-            server.child.take().with_context(|| format!("{} does not run", server.endpoint))?;
+        let child = server.process.release();
+        let mut child = child.with_context(|| format!("{} does not run", server.endpoint))?;
         let status = child.wait()?;
         ensure!(status.success(), "{} ended with {status}:\n{}", server.endpoint, server.tail());
         Ok(())
@@ -454,10 +414,7 @@ impl Cluster {
 
     fn signal(&self, at: usize, signal: Signal) -> Result<()> {
         let server = &self.servers[at];
-        let child = server.child.as_ref();
-        let child = child.with_context(|| format!("{} does not run", server.endpoint))?;
-        let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-        Ok(kill_process(pid.context("no process id")?, signal)?)
+        server.signal(signal).with_context(|| server.endpoint.clone())
     }
 
     /// Sets the faults inside a server, in place of earlier ones. If the server is down, they apply from its next
@@ -479,7 +436,7 @@ impl Cluster {
     /// The server runs, or the cluster was set up without power loss.
     pub fn power_cut(&self, at: usize, cut: Cut, random: &mut StdRng) -> Result<(usize, usize)> {
         let server = &self.servers[at];
-        ensure!(server.child.is_none(), "{} runs", server.endpoint);
+        ensure!(server.pid().is_none(), "{} runs", server.endpoint);
         faults::power_cut(&server.dir, &faults::undo_dir(&server.control), cut, random)
     }
 
@@ -490,14 +447,14 @@ impl Cluster {
     pub async fn await_end(&mut self, at: usize, limit: Duration) -> Result<bool> {
         let deadline = Instant::now() + limit;
         let server = &mut self.servers[at];
-        let context = format!("{} does not run", server.endpoint);
-        while server.child.as_mut().with_context(|| context.clone())?.try_wait()?.is_none() {
+        ensure!(server.pid().is_some(), "{} does not run", server.endpoint);
+        while server.process.ended().is_none() {
             if Instant::now() > deadline {
                 return Ok(false);
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
-        server.child = None;
+        server.process.release();
         if let Some(net) = &self.net {
             net.down(at);
         }
@@ -507,7 +464,7 @@ impl Cluster {
     /// Returns whether it runs, as far as is known.
     #[must_use]
     pub fn is_up(&self, at: usize) -> bool {
-        self.servers[at].child.is_some()
+        self.servers[at].pid().is_some()
     }
 
     /// Removes the directory of a server that is down.
@@ -516,7 +473,7 @@ impl Cluster {
     /// It runs, or the directory cannot be removed.
     pub fn wipe(&self, at: usize) -> Result<()> {
         let server = &self.servers[at];
-        ensure!(server.child.is_none(), "{} runs", server.endpoint);
+        ensure!(server.pid().is_none(), "{} runs", server.endpoint);
         Ok(fs::remove_dir_all(&server.dir)?)
     }
 
@@ -565,12 +522,10 @@ impl Cluster {
     /// # Errors
     /// Its state cannot be read.
     pub fn reap(&mut self, at: usize) -> Result<bool> {
-        let ended = match &mut self.servers[at].child {
-            Some(child) => child.try_wait()?.is_some(),
-            None => false,
-        };
+        let process = &mut self.servers[at].process;
+        let ended = process.ended().is_some();
         if ended {
-            self.servers[at].child = None;
+            process.release();
         }
         Ok(ended)
     }
@@ -592,8 +547,8 @@ impl Cluster {
 
     /// A figure of the kernel about a running server: the number after `name` in that file of its directory in /proc.
     pub fn figure(&self, at: usize, file: &str, name: &str) -> Option<u64> {
-        let child = self.servers[at].child.as_ref()?;
-        let text = fs::read_to_string(format!("/proc/{}/{file}", child.id())).ok()?;
+        let pid = self.servers[at].pid()?;
+        let text = fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;
         let figure = text.lines().find_map(|line| line.strip_prefix(name))?;
         figure.split_whitespace().next()?.parse().ok()
     }
@@ -606,7 +561,7 @@ impl Cluster {
     /// The process ids of the servers that run.
     #[must_use]
     pub fn pids(&self) -> Vec<u32> {
-        self.servers.iter().filter_map(|s| s.child.as_ref().map(Child::id)).collect()
+        self.servers.iter().filter_map(|s| s.pid()).collect()
     }
 
     /// Every line in which a server reports a panic.
@@ -632,7 +587,7 @@ impl Cluster {
     #[must_use]
     pub fn keep(mut self) -> PathBuf {
         for server in &mut self.servers {
-            server.end();
+            server.process.kill();
         }
         let root = std::mem::replace(
             &mut self.root,
@@ -642,47 +597,10 @@ impl Cluster {
     }
 }
 
-impl Server {
-    /// Its output so far.
-    #[must_use]
-    pub fn printed(&self) -> String {
-        fs::read_to_string(&self.output).unwrap_or_default()
-    }
+impl Deref for Server {
+    type Target = Process;
 
-    fn count_ready(&self) -> usize {
-        self.printed()
-            .lines()
-            .filter(|l| l.starts_with("stela ") && l.contains(" ready at "))
-            .count()
-    }
-
-    /// Whether it runs, and its last line of output.
-    fn state(&mut self) -> String {
-        let status = self.child.as_mut().map(|child| child.try_wait());
-        format!("{}: {status:?}\n{}", self.endpoint, self.tail())
-    }
-
-    /// The end of its output.
-    #[must_use]
-    pub fn tail(&self) -> String {
-        let text = self.printed();
-        let lines: Vec<_> = text.lines().collect();
-        lines[lines.len().saturating_sub(20)..].join("\n")
-    }
-
-    fn end(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            // It may have ended by itself: there is nothing left to do then.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for server in &mut self.servers {
-            server.end();
-        }
+    fn deref(&self) -> &Process {
+        &self.process
     }
 }

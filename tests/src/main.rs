@@ -11,6 +11,7 @@ mod history;
 mod net;
 mod nightly;
 mod peers;
+mod put;
 mod released;
 mod sim;
 mod stopped;
@@ -61,6 +62,11 @@ enum Command {
     Sim(sim::Args),
     /// Every drill and the simulation with many seeds; goes on where it was interrupted, and ends with a table
     Nightly(nightly::Args),
+    /// Puts through the code of a leader and a follower, in one thread and without a network, for tests/peers/cost
+    Put {
+        /// How many
+        puts: u64,
+    },
     /// Load on a peer of Stela, for tests/peers/compare; prints the requests per second
     #[command(subcommand)]
     Peer(peers::Peer),
@@ -103,6 +109,7 @@ fn run(command: Command) -> anyhow::Result<Outcome> {
         }
         Command::Sim(args) => sim::run_command(&args),
         Command::Nightly(args) => nightly::run(&args),
+        Command::Put { puts } => put::run(puts).map(|()| Outcome::Pass),
         Command::Peer(peer) => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             runtime.block_on(peers::run(peer)).map(|()| Outcome::Pass)

@@ -41,6 +41,59 @@ pub enum Value {
     Timestamp(i64),
 }
 
+/// A value of a column where it is stored.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub enum Field<'a> {
+    /// Null.
+    #[default]
+    Null,
+    /// `bool`
+    Bool(bool),
+    /// `smallint`, `int`, `bigint`, `date` and `timestamp`
+    Whole(i64),
+    /// `float` and `double`
+    Real(f64),
+    /// `string`
+    Text(&'a str),
+}
+
+impl<'a> From<&'a Value> for Field<'a> {
+    #[inline]
+    fn from(value: &'a Value) -> Self {
+        match value {
+            Value::Null => Self::Null,
+            Value::Bool(v) => Self::Bool(*v),
+            Value::SmallInt(v) => Self::Whole((*v).into()),
+            Value::Int(v) | Value::Date(v) => Self::Whole((*v).into()),
+            Value::BigInt(v) | Value::Timestamp(v) => Self::Whole(*v),
+            Value::Float(v) => Self::Real((*v).into()),
+            Value::Double(v) => Self::Real(*v),
+            Value::Varchar(v) => Self::Text(v),
+        }
+    }
+}
+
+impl Field<'_> {
+    /// A copy as a value of that type; `None`: it is not one.
+    #[must_use]
+    pub fn value(self, kind: ColumnType) -> Option<Value> {
+        Some(match (self, kind) {
+            (Self::Null, _) => Value::Null,
+            (Self::Bool(v), ColumnType::Bool) => Value::Bool(v),
+            (Self::Whole(v), ColumnType::SmallInt) => Value::SmallInt(v.try_into().ok()?),
+            (Self::Whole(v), ColumnType::Int) => Value::Int(v.try_into().ok()?),
+            (Self::Whole(v), ColumnType::Date) => Value::Date(v.try_into().ok()?),
+            (Self::Whole(v), ColumnType::BigInt) => Value::BigInt(v),
+            (Self::Whole(v), ColumnType::Timestamp) => Value::Timestamp(v),
+            #[allow(clippy::cast_possible_truncation)] // it was one
+            (Self::Real(v), ColumnType::Float) => Value::Float(v as f32),
+            (Self::Real(v), ColumnType::Double) => Value::Double(v),
+            (Self::Text(v), ColumnType::Varchar) => Value::Varchar(v.into()),
+            _ => return None,
+        })
+    }
+}
+
 /// Why a text is no value of a column, or bytes are no row.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RowError {
@@ -191,6 +244,15 @@ pub fn encode(columns: &[Column], values: &[Value]) -> Result<Vec<u8>, RowError>
     Ok(out)
 }
 
+/// The number of columns that the table had when the row was written; `None`: it does not say it.
+#[must_use]
+pub fn columns_of(row: &[u8]) -> Option<usize> {
+    match row {
+        [FORMAT, low, high, ..] => Some(u16::from_le_bytes([*low, *high]).into()),
+        _ => None,
+    }
+}
+
 /// Decodes a row into one value per column. Columns that were added after it was written are null.
 ///
 /// # Errors
@@ -203,15 +265,18 @@ pub fn decode(columns: &[Column], bytes: &[u8]) -> Result<Vec<Value>, RowError> 
             let [high] = array(&mut rest)?;
             counted(columns, u16::from_le_bytes([next, high]).into(), rest)
         }
-        UNCOUNTED => {
-            // Try the highest number of columns first: it is right unless columns were added since.
-            let least = usize::from(!columns.is_empty());
-            let fits = |count| counted(columns, count, rest).ok();
-            (least..=columns.len()).rev().find_map(fits).ok_or(RowError::Bytes)
-        }
+        UNCOUNTED => uncounted(columns, rest).map(|(_, values)| values).ok_or(RowError::Bytes),
         newer if newer > FORMAT => Err(RowError::Newer(newer)),
         _ => Err(RowError::Bytes),
     }
+}
+
+/// The number of columns in a row that does not say it, and their values.
+fn uncounted(columns: &[Column], rest: &[u8]) -> Option<(usize, Vec<Value>)> {
+    // Try the highest number of columns first: it is right unless columns were added since.
+    let least = usize::from(!columns.is_empty());
+    let fits = |count| Some((count, counted(columns, count, rest).ok()?));
+    (least..=columns.len()).rev().find_map(fits)
 }
 
 /// Decodes a row that was written with `count` columns.
@@ -227,26 +292,8 @@ fn counted(columns: &[Column], count: usize, mut rest: &[u8]) -> Result<Vec<Valu
     }
     let mut values = Vec::with_capacity(columns.len());
     for (at, column) in known.iter().enumerate() {
-        if nulls[at / 8] >> (at % 8) & 1 == 1 {
-            values.push(Value::Null);
-            continue;
-        }
-        values.push(match column.kind {
-            ColumnType::Bool => Value::Bool(take(&mut rest, 1)? != [0]),
-            ColumnType::SmallInt => Value::SmallInt(i16::from_le_bytes(array(&mut rest)?)),
-            ColumnType::Int => Value::Int(i32::from_le_bytes(array(&mut rest)?)),
-            ColumnType::Date => Value::Date(i32::from_le_bytes(array(&mut rest)?)),
-            ColumnType::BigInt => Value::BigInt(i64::from_le_bytes(array(&mut rest)?)),
-            ColumnType::Timestamp => Value::Timestamp(i64::from_le_bytes(array(&mut rest)?)),
-            ColumnType::Float => Value::Float(f32::from_le_bytes(array(&mut rest)?)),
-            ColumnType::Double => Value::Double(f64::from_le_bytes(array(&mut rest)?)),
-            ColumnType::Varchar => {
-                let len = u32::from_le_bytes(array(&mut rest)?) as usize;
-                let text =
-                    std::str::from_utf8(take(&mut rest, len)?).map_err(|_| RowError::Bytes)?;
-                Value::Varchar(text.into())
-            }
-        });
+        let field = field(column.kind, is_null(nulls, at), &mut rest)?;
+        values.push(field.value(column.kind).ok_or(RowError::Bytes)?);
     }
     // Unknown columns may hold any bytes, so they cannot be checked.
     if count <= columns.len() && !rest.is_empty() {
@@ -256,12 +303,77 @@ fn counted(columns: &[Column], count: usize, mut rest: &[u8]) -> Result<Vec<Valu
     Ok(values)
 }
 
+#[inline]
+fn is_null(nulls: &[u8], at: usize) -> bool {
+    nulls[at / 8] >> (at % 8) & 1 == 1
+}
+
+/// The next value in the bytes of a row.
+#[inline(always)]
+fn field<'a>(kind: ColumnType, is_null: bool, rest: &mut &'a [u8]) -> Result<Field<'a>, RowError> {
+    if is_null {
+        return Ok(Field::Null);
+    }
+    Ok(match kind {
+        ColumnType::Bool => Field::Bool(take(rest, 1)? != [0]),
+        ColumnType::SmallInt => Field::Whole(i16::from_le_bytes(array(rest)?).into()),
+        ColumnType::Int | ColumnType::Date => Field::Whole(i32::from_le_bytes(array(rest)?).into()),
+        ColumnType::BigInt | ColumnType::Timestamp => {
+            Field::Whole(i64::from_le_bytes(array(rest)?))
+        }
+        ColumnType::Float => Field::Real(f32::from_le_bytes(array(rest)?).into()),
+        ColumnType::Double => Field::Real(f64::from_le_bytes(array(rest)?)),
+        ColumnType::Varchar => {
+            Field::Text(std::str::from_utf8(text(rest)?).map_err(|_| RowError::Bytes)?)
+        }
+    })
+}
+
+/// Finds the values of the first columns in a row, without a copy, and calls `see` with each. `wanted` has an entry for each
+/// of them: a text that is not wanted is skipped, and null. What follows them is not looked at. Columns that were added after it was written are null.
+///
+/// # Errors
+/// [`RowError::Bytes`], [`RowError::Newer`].
+#[inline]
+pub fn first<'a>(
+    columns: &[Column],
+    wanted: &[bool],
+    bytes: &'a [u8],
+    mut see: impl FnMut(Field<'a>),
+) -> Result<(), RowError> {
+    let (count, mut rest) = match bytes {
+        [FORMAT, low, high, rest @ ..] => (u16::from_le_bytes([*low, *high]).into(), rest),
+        [UNCOUNTED, _, rest @ ..] => (uncounted(columns, rest).ok_or(RowError::Bytes)?.0, rest),
+        [newer, _, _, ..] if *newer > FORMAT => return Err(RowError::Newer(*newer)),
+        _ => return Err(RowError::Bytes),
+    };
+    let nulls = take(&mut rest, count.div_ceil(8))?;
+    for (at, (column, wanted)) in columns.iter().zip(wanted).enumerate() {
+        let is_null = at >= count || is_null(nulls, at);
+        if column.kind == ColumnType::Varchar && !wanted && !is_null {
+            text(&mut rest)?;
+            see(Field::Null);
+        } else {
+            see(field(column.kind, is_null, &mut rest)?);
+        }
+    }
+    Ok(())
+}
+
+#[inline]
+fn text<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], RowError> {
+    let len = u32::from_le_bytes(array(rest)?) as usize;
+    take(rest, len)
+}
+
+#[inline]
 fn take<'a>(rest: &mut &'a [u8], len: usize) -> Result<&'a [u8], RowError> {
     let (head, tail) = rest.split_at_checked(len).ok_or(RowError::Bytes)?;
     *rest = tail;
     Ok(head)
 }
 
+#[inline]
 fn array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], RowError> {
     take(rest, N)?.try_into().map_err(|_| RowError::Bytes)
 }
@@ -370,6 +482,31 @@ mod tests {
             padded.resize(all.len(), Value::Null);
             prop_assert_eq!(decode(&all, &encode(some, &values[..count]).unwrap()).unwrap(), padded);
             prop_assert_eq!(decode(some, &encode(&all, &values).unwrap()).unwrap(), &values[..count]);
+        }
+
+        #[test]
+        fn the_first_fields_are_those_that_are_decoded(
+            values in values(), written in 1usize..=10, number in 0usize..=10, old in any::<bool>(),
+        ) {
+            let all = columns();
+            let mut bytes = encode(&all[..written], &values[..written]).unwrap();
+            if old {
+                bytes.splice(..3, [UNCOUNTED, 1]);
+            }
+            // Rows of that format may have several readings.
+            if let Ok(decoded) = decode(&all, &bytes) {
+                let mut found = Vec::new();
+                first(&all, &vec![true; number], &bytes, |field| found.push(field)).unwrap();
+                let expected: Vec<_> = decoded[..number].iter().map(Field::from).collect();
+                prop_assert_eq!(&found, &expected);
+                let copies = found.iter().zip(&all).map(|(f, column)| f.value(column.kind).unwrap());
+                prop_assert_eq!(copies.collect::<Vec<_>>(), &decoded[..number]);
+            }
+        }
+
+        #[test]
+        fn foreign_bytes_have_no_fields_and_are_no_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+            let _ = first(&columns(), &[true; 10], &bytes, |_| {});
         }
 
         #[test]

@@ -7,12 +7,12 @@
 use std::collections::HashMap;
 use std::fmt;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::history::Before;
 use crate::ids::TableId;
 use crate::level::Level;
+pub use crate::options::{Ack, OptionChanges, Options, Read, Replace, Sync};
 use crate::row::Value;
 
 /// The type of a column.
@@ -107,6 +107,17 @@ pub struct Ttl {
 }
 
 impl Ttl {
+    /// Rows expire after so many minutes, or as so many of their key are newer. 0 is no limit.
+    #[must_use]
+    pub fn either(minutes: u64, rows: u64) -> Self {
+        let kind = match (minutes, rows) {
+            (_, 0) => TtlKind::Absolute,
+            (0, _) => TtlKind::Latest,
+            _ => TtlKind::AbsOrLat,
+        };
+        Self { kind, abs: minutes, lat: rows }
+    }
+
     /// Whether a record is expired at wall time `now`. `position` is its place in its key, 0 for the newest; `ts` is
     /// its time. Both times are in ms since 1970.
     #[must_use]
@@ -152,6 +163,10 @@ pub struct Index {
     /// How the index was added, if the table existed before.
     #[serde(default)]
     pub added: Added,
+    /// Its keys have escapes, so that rows with other key columns have other [keys](crate::key). That is so in indexes
+    /// that are created from level 3 on, and never changes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub escaped: bool,
 }
 
 impl Index {
@@ -165,6 +180,7 @@ impl Index {
             ttl: Ttl::default(),
             deleted: false,
             added: Added::default(),
+            escaped: false,
         }
     }
 }
@@ -176,102 +192,6 @@ pub struct Added {
     pub version: u32,
     /// Existing rows are still being added. The index serves no reads yet, and nothing can be deleted from the table.
     pub filling: bool,
-}
-
-/// When a replica counts a write as stored.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Sync {
-    /// After `fdatasync`, which covers several writes at a time.
-    #[default]
-    Commit,
-    /// Once it is written. A sync follows at this interval, in ms.
-    Interval(u32),
-}
-
-/// Which replicas must have a write before it is acknowledged.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Ack {
-    /// All replicas of the in-sync set.
-    #[default]
-    All,
-    /// The leader alone. The guarantees for acknowledged writes do not apply (R34).
-    Leader,
-}
-
-/// How a leader makes sure that no other leader is active when it answers a read.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Read {
-    /// Every other member of the commit set has given it a read permit for a limited time (R11).
-    #[default]
-    Permit,
-    /// It asks all of them for each batch of reads. For machines whose clocks are not reliable (R38).
-    Confirm,
-}
-
-impl Read {
-    /// The variant for the boolean in messages.
-    #[must_use]
-    pub fn from_flag(confirm: bool) -> Self {
-        if confirm { Self::Confirm } else { Self::Permit }
-    }
-}
-
-/// The options of a table.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Options {
-    /// Which replicas must have a write before it is acknowledged.
-    #[serde(default)]
-    pub ack: Ack,
-    /// When a replica counts a write as stored.
-    #[serde(default)]
-    pub sync: Sync,
-    /// The number of replicas that must be in sync, at least 1. With fewer, writes are refused.
-    pub min_insync: u32,
-    /// How the leader makes sure that its reads are linearizable.
-    #[serde(default)]
-    pub read: Read,
-}
-
-impl Default for Options {
-    fn default() -> Self {
-        Self { ack: Ack::All, sync: Sync::Commit, min_insync: 1, read: Read::Permit }
-    }
-}
-
-impl Options {
-    /// The format level that a process needs to know all options that are not at their defaults.
-    #[must_use]
-    pub fn level(&self) -> Level {
-        let Self { ack: _, sync: _, min_insync: _, read: _ } = self;
-        Level::FIRST
-    }
-}
-
-/// Changes to the options of a table. Options that are `None` keep their values.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct OptionChanges {
-    /// See [`Options::ack`].
-    pub ack: Option<Ack>,
-    /// See [`Options::sync`].
-    pub sync: Option<Sync>,
-    /// See [`Options::min_insync`].
-    pub min_insync: Option<u32>,
-    /// See [`Options::read`].
-    #[serde(default)]
-    pub read: Option<Read>,
-}
-
-impl OptionChanges {
-    /// Returns the options with these changes.
-    #[must_use]
-    pub fn apply(&self, options: Options) -> Options {
-        Options {
-            ack: self.ack.unwrap_or(options.ack),
-            sync: self.sync.unwrap_or(options.sync),
-            min_insync: self.min_insync.unwrap_or(options.min_insync),
-            read: self.read.unwrap_or(options.read),
-        }
-    }
 }
 
 /// The definition of a table. Without columns, the table has opaque values with one key each.
@@ -398,13 +318,6 @@ impl Table {
         self.columns.iter().position(|c| c.name == name)
     }
 
-    /// The key of a row in an index: the texts of the key columns, joined by `|` as in OpenMLDB.
-    #[must_use]
-    pub fn key(&self, index: &Index, values: &[Value]) -> Bytes {
-        let columns = index.columns.iter().filter_map(|c| values.get(self.column(c)?));
-        Bytes::from(columns.map(Value::text).collect::<Vec<_>>().join("|"))
-    }
-
     /// The indexes that are not deleted, each with its position.
     pub fn live_indexes(&self) -> impl Iterator<Item = (usize, &Index)> {
         self.indexes.iter().enumerate().filter(|(_, i)| !i.deleted)
@@ -420,6 +333,13 @@ impl Table {
     #[must_use]
     pub fn version(&self) -> u32 {
         self.indexes.iter().map(|i| i.added.version).max().unwrap_or(0)
+    }
+
+    /// The format level to which its options and the keys of its rows belong.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        let escaped = self.indexes.iter().any(|index| index.escaped);
+        self.options.level().max(if escaped { Level(3) } else { Level::FIRST })
     }
 
     /// Its name with its database, as commands take it.
@@ -532,7 +452,7 @@ impl Table {
             }
             self.check_columns_of(index, &columns)?;
         }
-        Ok(())
+        self.check_replace()
     }
 
     fn check_columns_of(

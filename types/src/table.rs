@@ -120,7 +120,8 @@ impl Table {
         (&schema::Table::new(name, partition_num, replica_num)).into()
     }
 
-    /// The key of a row in an index.
+    /// The key of a row in an index, without escapes: this type does not say whether the index has them. Keys that a
+    /// program gives to a table that it has opened are right in either case.
     #[must_use]
     pub fn key(&self, index: &Index, values: &[Value]) -> Bytes {
         schema::Table::from(self).key(&index.into(), values)
@@ -157,7 +158,6 @@ impl Table {
 }
 
 impl From<&Options> for schema::Options {
-    #[allow(clippy::needless_update, reason = "newer options get their defaults")]
     fn from(o: &Options) -> Self {
         Self { ack: o.ack, sync: o.sync, min_insync: o.min_insync, read: o.read, ..Self::default() }
     }
@@ -178,6 +178,7 @@ impl From<&Index> for schema::Index {
             ttl: i.ttl,
             deleted: i.deleted,
             added: i.added,
+            escaped: false,
         }
     }
 }

@@ -10,8 +10,8 @@ use crate::code::{Code, Refusal};
 use crate::history::{Before, IndexBefore};
 use crate::ids::{Epoch, Incarnation, PartitionId, PartitionKey, TableId, TabletId, Version};
 use crate::schema::{
-    Ack, Added, Column, ColumnType, Hidden, Index, OptionChanges, Options, Read, Sync, Table, Ttl,
-    TtlKind,
+    Ack, Added, Column, ColumnType, Hidden, Index, OptionChanges, Options, Read, Replace, Sync,
+    Table, Ttl, TtlKind,
 };
 
 /// A field of a message is missing or out of range.
@@ -263,6 +263,7 @@ impl From<&Index> for pb::Index {
             deleted: i.deleted,
             version: i.added.version,
             filling: i.added.filling,
+            escaped: i.escaped,
         }
     }
 }
@@ -278,6 +279,7 @@ impl TryFrom<&pb::Index> for Index {
             ttl: ttl_of(&i.ttl.unwrap_or_default())?,
             deleted: i.deleted,
             added: Added { version: i.version, filling: i.filling },
+            escaped: i.escaped,
         })
     }
 }
@@ -323,6 +325,7 @@ impl From<&Table> for pb::Table {
             },
             created: t.created,
             before: t.before.iter().map(Into::into).collect(),
+            replace_time: t.options.replace == Replace::Time,
         }
     }
 }
@@ -344,6 +347,7 @@ impl TryFrom<&pb::Table> for Table {
                 sync: sync_of(t.sync_interval_ms),
                 min_insync: t.min_insync.max(1),
                 read: Read::from_flag(t.read_confirm),
+                replace: if t.replace_time { Replace::Time } else { Replace::Nothing },
             },
             created_index: t.created_index,
             // Whoever creates a table could send any number.
@@ -427,7 +431,7 @@ mod tests {
     #[test]
     fn every_option_of_a_table_is_sent() {
         let (ack, sync, read) = (Ack::Leader, Sync::Interval(100), Read::Confirm);
-        let options = Options { ack, sync, min_insync: 2, read };
+        let options = Options { ack, sync, min_insync: 2, read, replace: Replace::Time };
         let table = Table { options, ..Table::new("t", 1, 2) };
         assert_eq!(Table::try_from(&pb::Table::from(&table)), Ok(table.clone()));
         for hidden in [Hidden::Dropped(7), Hidden::Restoring(8)] {
@@ -443,7 +447,8 @@ mod tests {
 
         let (ack, sync, read) = (Some(ack), Some(sync), Some(read));
         let changes = OptionChanges { ack, sync, min_insync: Some(2), read };
-        assert_eq!(changes.apply(Options::default()), options);
+        let changed = Options { replace: Replace::Nothing, ..options };
+        assert_eq!(changes.apply(Options::default()), changed);
         let none = OptionChanges::default();
         assert_eq!(none.apply(options), options);
         for changes in [changes, none] {

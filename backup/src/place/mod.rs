@@ -169,10 +169,10 @@ impl Place {
             }
             ObjectStoreScheme::MicrosoftAzure => bucket!(MicrosoftAzureBuilder, AzureConfigKey,),
             ObjectStoreScheme::Local => {
-                let dir = parsed.to_file_path().map_err(|()| wrong(&"it is no path"))?;
+                let dir = parsed.to_file_path().map_err(|()| wrong(&"it is not a path"))?;
                 if !dir.is_dir() {
                     let text = format!(
-                        "{} is no directory here: check its name; a place must exist, and be mounted at every server",
+                        "{} is not a directory here: check its name; a place must exist, and be mounted at every server",
                         dir.display()
                     );
                     return Err(Error::Place(text));
@@ -411,7 +411,7 @@ fn denied(error: &object_store::Error) -> bool {
 fn parse(url: &str) -> Result<Url, Error> {
     if url.starts_with('/') {
         let parsed = Url::from_directory_path(FilePath::new(url));
-        return parsed.map_err(|()| Error::Place(format!("{url} is no path of a directory")));
+        return parsed.map_err(|()| Error::Place(format!("{url} is not the path of a directory")));
     }
     let parsed = Url::parse(url).map_err(|_| {
         Error::Place(format!(

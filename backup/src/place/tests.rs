@@ -137,7 +137,7 @@ async fn a_wrong_address_is_told_soon() {
 #[test]
 fn what_is_no_place_is_refused_with_the_reason() {
     let open = |url: &str| Place::open(url, Settings::default()).unwrap_err().to_string();
-    assert!(open("/no/such/directory").contains("is no directory here"));
+    assert!(open("/no/such/directory").contains("is not a directory here"));
     assert!(open("backups").contains("absolute path"));
     assert!(open("ftp://host/x").contains("cannot be used"));
     assert!(!open("s3://key:secret@bucket/x").contains("secret"));

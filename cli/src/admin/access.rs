@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
-use stela_common::code::Code;
+use stela_types::code::Code;
 
 use super::{Cluster, block_on, refused};
 use crate::print::{Answer, Cell, Table};

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use chrono::{DateTime, Local, LocalResult, NaiveDateTime, TimeZone as _};
 use parking_lot::Mutex;
-use stela_backup::create::{self, Progress};
-use stela_backup::keep::{self, Found};
+use stela_backup::create::{self, BackupProgress};
+use stela_backup::keep::{self, BackupFolder};
 use stela_backup::manifest::Backup;
 use stela_backup::place::{Place, Settings};
 use stela_backup::{rehearse, restore};
@@ -63,7 +63,7 @@ Examples:
     #[command(after_help = "Example: stela backup list --from /mnt/backups")]
     List {
         #[command(flatten)]
-        place: From,
+        place: PlaceArgs,
     },
     /// Show the tables of one backup
     #[command(after_help = "Example: stela backup show --from /mnt/backups")]
@@ -72,7 +72,7 @@ Examples:
         #[arg(default_value = "")]
         name: String,
         #[command(flatten)]
-        place: From,
+        place: PlaceArgs,
     },
     /// Read a whole backup and verify every checksum, or restore it for a test
     #[command(after_help = "\
@@ -99,7 +99,7 @@ Examples:
         )]
         nameservers: Vec<String>,
         #[command(flatten)]
-        place: From,
+        place: PlaceArgs,
     },
     /// Let the leading nameserver make backups, or show the schedule
     #[command(after_help = "\
@@ -147,13 +147,13 @@ Examples:
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
-        place: From,
+        place: PlaceArgs,
     },
 }
 
 /// The arguments for an existing place and the output format.
 #[derive(clap::Args, Clone, Debug)]
-pub(crate) struct From {
+pub(crate) struct PlaceArgs {
     /// A directory, or a URL of s3://, gs:// or az://
     #[arg(long, alias = "to", value_name = "PLACE")]
     from: String,
@@ -162,7 +162,7 @@ pub(crate) struct From {
     output: String,
 }
 
-impl From {
+impl PlaceArgs {
     fn open(&self) -> Result<Place> {
         open(&self.from)
     }
@@ -233,7 +233,7 @@ fn absolute(place: &str) -> Result<PathBuf> {
         return Ok(path);
     }
     stela_common::fs::canonicalize(&path)
-        .with_context(|| format!("{place} is no directory here: check its name"))
+        .with_context(|| format!("{place} is not a directory here: check its name"))
 }
 
 /// Database and table, from `--db` and `--table`.
@@ -261,7 +261,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                 let shown = Shown::new("backed up");
                 let backup =
                     create::create(&client, &place, &wanted, &|p| shown.progress(p)).await?;
-                cluster.answer(&Answer::table(listed(&[Found::Complete(Box::new(backup))])))
+                cluster.answer(&Answer::table(listed(&[BackupFolder::Complete(Box::new(backup))])))
             }
             Command::Schedule { to, every, keep, log, rehearse, off, cluster } => {
                 let new = match (to, every) {
@@ -278,7 +278,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             }
             Command::List { place } => {
                 let all = keep::list(&place.open()?).await?;
-                let damaged = all.iter().any(|found| matches!(found, Found::Damaged(..)));
+                let damaged = all.iter().any(|found| matches!(found, BackupFolder::Damaged(..)));
                 place.answer(&Answer { failed: damaged, ..Answer::table(listed(&all)) })
             }
             Command::Show { name, place } => {
@@ -296,7 +296,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
 
 /// A period in seconds.
 fn period(text: &str) -> Result<u64, String> {
-    let wrong = || format!("'{text}' is no period: write it as 30m, 1h or 1d");
+    let wrong = || format!("'{text}' is not a valid period: write it as 30m, 1h or 1d");
     let unit = match text.chars().last() {
         Some('m') => 60,
         Some('h') => 3600,
@@ -345,7 +345,7 @@ async fn schedule(new: Option<String>, cluster: &Cluster) -> Result<ExitCode> {
 }
 
 /// Restores a backup for a test.
-async fn rehearse(name: &str, from: &From, nameservers: Vec<String>) -> Result<ExitCode> {
+async fn rehearse(name: &str, from: &PlaceArgs, nameservers: Vec<String>) -> Result<ExitCode> {
     let client = Cluster::at(nameservers).connect().await?;
     let place = from.open()?;
     let backup = match name {
@@ -363,11 +363,11 @@ async fn rehearse(name: &str, from: &From, nameservers: Vec<String>) -> Result<E
     )))
 }
 
-async fn verify(name: &str, from: &From) -> Result<ExitCode> {
+async fn verify(name: &str, from: &PlaceArgs) -> Result<ExitCode> {
     let place = from.open()?;
     let backup = keep::find(&place, name).await?;
     let (shown, all) = (Shown::new("verified"), backup.pieces().count());
-    let done = Mutex::new(Progress { partitions: all, ..Progress::default() });
+    let done = Mutex::new(BackupProgress { partitions: all, ..BackupProgress::default() });
     let read = |bytes| {
         let mut done = done.lock();
         done.done += 1;
@@ -389,7 +389,12 @@ async fn verify(name: &str, from: &From) -> Result<ExitCode> {
     bail!(text)
 }
 
-async fn delete(names: Vec<String>, keep: Option<u32>, yes: bool, from: &From) -> Result<ExitCode> {
+async fn delete(
+    names: Vec<String>,
+    keep: Option<u32>,
+    yes: bool,
+    from: &PlaceArgs,
+) -> Result<ExitCode> {
     let place = from.open()?;
     let names = match keep {
         Some(keep) => keep::surplus(keep::list(&place).await?, keep as usize, None),
@@ -483,7 +488,7 @@ fn moment(text: &str) -> Result<u64> {
     let found = zoned().or(local).and_then(|ms| u64::try_from(ms).ok());
     found.with_context(|| {
         format!(
-            "'{text}' is no time: write it as '2026-12-19 18:30:00', 2026-12-19T18:30:00Z, or in ms since 1970"
+            "'{text}' is not a valid time: write it as '2026-12-19 18:30:00', 2026-12-19T18:30:00Z, or in ms since 1970"
         )
     })
 }
@@ -505,9 +510,9 @@ fn since(first: Option<u64>, backup: &Backup) -> Cell {
 }
 
 /// The name of a cluster. If backups of others have it, too, its identity is added.
-fn cluster(backup: &Backup, all: &[Found]) -> String {
-    let is_other = |found: &Found| match found {
-        Found::Complete(other) => other.cluster == backup.cluster && other.id != backup.id,
+fn cluster(backup: &Backup, all: &[BackupFolder]) -> String {
+    let is_other = |found: &BackupFolder| match found {
+        BackupFolder::Complete(other) => other.cluster == backup.cluster && other.id != backup.id,
         _ => false,
     };
     match all.iter().any(is_other) {
@@ -516,12 +521,12 @@ fn cluster(backup: &Backup, all: &[Found]) -> String {
     }
 }
 
-fn listed(all: &[Found]) -> Table {
+fn listed(all: &[BackupFolder]) -> Table {
     let columns = ["backup", "cluster", "of", "state_of", "any_since", "tables", "size", "status"];
     let mut table = Table::new(&columns);
     for found in all {
         let row = match found {
-            Found::Complete(backup) => vec![
+            BackupFolder::Complete(backup) => vec![
                 Cell::text(cluster(backup, all)),
                 Cell::text(match backup.of.trim_start_matches('/') {
                     "" => "all",
@@ -533,9 +538,9 @@ fn listed(all: &[Found]) -> Table {
                 Cell::bytes(backup.bytes()),
                 Cell::text("complete"),
             ],
-            Found::Unfinished(_) | Found::Damaged(..) => {
+            BackupFolder::Unfinished(_) | BackupFolder::Damaged(..) => {
                 let status = match found {
-                    Found::Damaged(_, why) => format!("damaged: {why}"),
+                    BackupFolder::Damaged(_, why) => format!("damaged: {why}"),
                     _ => "interrupted: the next backup continues it".into(),
                 };
                 let none = || Cell::none();
@@ -577,7 +582,7 @@ impl Shown {
         Self { what, last: Mutex::new(Instant::now()) }
     }
 
-    fn progress(&self, now: Progress) {
+    fn progress(&self, now: BackupProgress) {
         let mut last = self.last.lock();
         if last.elapsed() >= SHOW {
             *last = Instant::now();
@@ -602,7 +607,10 @@ mod tests {
         }
         assert_eq!(time(1_766_200_000_123).text, "2025-12-20T03:06:40.123Z");
         for wrong in ["yesterday", "", "2025-13-01 00:00", "17662"] {
-            assert!(moment(wrong).unwrap_err().to_string().contains("is no time"), "{wrong}");
+            assert!(
+                moment(wrong).unwrap_err().to_string().contains("is not a valid time"),
+                "{wrong}"
+            );
         }
     }
 
@@ -616,7 +624,9 @@ mod tests {
         let path = |path: &std::path::Path| absolute(path.to_str().unwrap()).unwrap();
         assert_eq!(path(&here.join("../beside")), beside.canonicalize().unwrap());
         assert_eq!(path(&here.join("./")), here);
-        assert!(absolute("../none/such").unwrap_err().to_string().contains("is no directory here"));
+        assert!(
+            absolute("../none/such").unwrap_err().to_string().contains("is not a directory here")
+        );
     }
 
     #[test]

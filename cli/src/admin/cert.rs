@@ -99,7 +99,9 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                 names.push(match host.parse::<IpAddr>() {
                     Ok(ip) => SanType::IpAddress(ip),
                     Err(_) => SanType::DnsName(
-                        host.clone().try_into().with_context(|| format!("'{host}' is no name"))?,
+                        host.clone()
+                            .try_into()
+                            .with_context(|| format!("'{host}' is not a valid name"))?,
                     ),
                 });
             }
@@ -190,7 +192,7 @@ impl Place {
         if fs::exists(&path) {
             let file =
                 fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
-            let wrong = || format!("{} is no list of revoked certificates", path.display());
+            let wrong = || format!("{} is not a list of revoked certificates", path.display());
             let (_, pem) = parse_x509_pem(&file).with_context(wrong)?;
             let (_, list) =
                 CertificateRevocationList::from_der(&pem.contents).with_context(wrong)?;
@@ -200,7 +202,7 @@ impl Place {
             let file = self.dir.join(format!("{}.pem", name.trim_end_matches(".pem")));
             let bytes =
                 fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
-            let wrong = || format!("{} is no certificate", file.display());
+            let wrong = || format!("{} is not a certificate", file.display());
             let (_, pem) = parse_x509_pem(&bytes).with_context(wrong)?;
             let certificate = pem.parse_x509().with_context(wrong)?;
             numbers.insert(certificate.raw_serial().to_vec());

@@ -9,9 +9,9 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use stela_client::{Admin, Client};
-use stela_common::code::{Code, Refusal};
 use stela_proto::nameserver::change_members_request::Change;
 use stela_proto::nameserver::{ShowLevelReply, WriteReply};
+use stela_types::code::{Code, Refusal};
 
 use super::{Cluster, block_on, members, metadata, recover, refused};
 use crate::print::{Answer, Cell, Part, Table};

@@ -42,7 +42,7 @@ pub(crate) fn start(
             return wait(&admin, id, &start.cluster).await;
         }
         start.cluster.answer(&Answer::done(format!(
-            "{kind} is job {id}; stela ops show {id} --wait shows how it goes on"
+            "{kind} is job {id}; stela ops show {id} --wait shows its progress"
         )))
     })
 }

@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
+use stela_client::secure::{self, Channel};
 use stela_client::{Client, ReadFrom, Row, TableHandle};
-use stela_common::schema::Table as Definition;
-use stela_common::secure::{self, Channel};
-use stela_common::wire;
 use stela_proto::tablet::tablet_client::TabletClient;
 use stela_proto::tablet::{
     LostEntry, LostFile, LostListRequest, LostReadRequest, LostRemoveRequest, LostRow,
 };
+use stela_types::schema::Table as Definition;
+use stela_types::wire;
 use tonic::Code;
 use tonic::transport::Endpoint;
 
@@ -299,15 +299,22 @@ impl Tail {
 
     async fn insert(&self, client: &Client) -> Result<Answer> {
         let (mut written, mut there) = (0, 0);
+        let table = &self.table;
+        // Where rows take the place of earlier ones, the one that is there now is the later one. The entries of a row in
+        // other indexes follow the first one.
+        let replaces = !table.schema().options.replace.is_nothing();
         for (offset, row) in self.rows() {
-            let Some(first) = row.dimensions.first() else { continue };
-            let table = &self.table;
+            let mut dimensions = row.dimensions.iter();
+            let Some(first) = dimensions.find(|d| !replaces || d.index == table.first_index())
+            else {
+                continue;
+            };
             let key = first.key.as_ref();
             let found = client
                 .get(table, first.index, key, first.ts, ReadFrom::Leader)
                 .await
                 .map_err(refused("the table cannot be read"))?;
-            if found.is_some_and(|(ts, value)| ts == first.ts && value == row.value) {
+            if found.is_some_and(|(ts, value)| ts == first.ts && (replaces || value == row.value)) {
                 there += 1;
                 continue;
             }

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use stela_client::Admin;
-use stela_common::code::{Code, Refusal};
 use stela_proto::nameserver::ChangeMembersRequest;
 use stela_proto::nameserver::change_members_request::Change;
+use stela_types::code::{Code, Refusal};
 
 use super::{Cluster, block_on, refused};
 use crate::print::{Answer, Cell, Table};

@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use stela_client::Client;
-use stela_common::code::{Code, Refusal};
+use stela_client::secure::{self, Channel};
 use stela_common::fs;
-use stela_common::schema::Table as Definition;
-use stela_common::secure::{self, Channel};
-use stela_common::wire;
 use stela_meta::raft::recovery;
 use stela_proto::nameserver as ns;
 use stela_proto::tablet::tablet_client::TabletClient;
 use stela_proto::tablet::{GetTableStatusRequest, TableSchemaRequest};
+use stela_types::code::{Code, Refusal};
+use stela_types::schema::Table as Definition;
+use stela_types::wire;
 use tonic::transport::Endpoint;
 
 use super::{Cluster, agree, block_on, refused};
@@ -64,7 +64,7 @@ pub(super) fn restore(file: &Path, dir: &Path, endpoint: &str) -> Result<ExitCod
 }
 
 /// A table of which tablets have copies that the metadata does not name.
-struct Found {
+struct StrayCopies {
     table: Definition,
     /// Whether the metadata has the table.
     known: bool,
@@ -88,7 +88,7 @@ pub(super) fn adopt(without: &[String], yes: bool, cluster: &Cluster) -> Result<
         let mut answer = Answer::default();
         let columns = ["database", "name", "tid", "partitions", "found copies", "adopted"];
         let mut shown = Table::new(&columns);
-        for (tid, Found { table, known, partitions }) in find(&client, &tablets).await? {
+        for (tid, StrayCopies { table, known, partitions }) in find(&client, &tablets).await? {
             let copies: usize = partitions.values().map(|(_, endpoints)| endpoints.len()).sum();
             let all = (0..table.partition_num).map(|pid| {
                 let found = partitions.get(&pid).cloned();
@@ -147,11 +147,11 @@ async fn tablets(client: &Client, without: &[String]) -> Result<Vec<String>> {
 }
 
 /// The tables with copies that the metadata does not name, and those that wait for [`adopt`].
-async fn find(client: &Client, tablets: &[String]) -> Result<BTreeMap<u32, Found>> {
+async fn find(client: &Client, tablets: &[String]) -> Result<BTreeMap<u32, StrayCopies>> {
     let admin = client.admin();
     let mut known = admin.show_table("", "", true).await.map_err(refused("no tables"))?.tables;
     known.extend(admin.show_dropped().await.map_err(refused("no tables"))?.tables);
-    let mut found: BTreeMap<u32, Found> = BTreeMap::new();
+    let mut found: BTreeMap<u32, StrayCopies> = BTreeMap::new();
     // The replicas that the metadata names.
     let mut named: BTreeSet<(u32, u32, String)> = BTreeSet::new();
     for row in &known {
@@ -159,7 +159,7 @@ async fn find(client: &Client, tablets: &[String]) -> Result<BTreeMap<u32, Found
         let waits = row.partitions.iter().any(|partition| !partition.serving);
         if waits {
             let (table, partitions) = (Definition::try_from(table)?, BTreeMap::new());
-            found.insert(table.tid.0, Found { table, known: true, partitions });
+            found.insert(table.tid.0, StrayCopies { table, known: true, partitions });
         }
         for partition in &row.partitions {
             let replicas = partition.replicas.iter();
@@ -182,7 +182,7 @@ async fn find(client: &Client, tablets: &[String]) -> Result<BTreeMap<u32, Found
             let table = schema.table.context("a tablet sends no definition")?;
             let table = Definition::try_from(&table)?;
             let created = table.created_index;
-            let new = Found { table, known: false, partitions: BTreeMap::new() };
+            let new = StrayCopies { table, known: false, partitions: BTreeMap::new() };
             let table = found.entry(row.tid).or_insert(new);
             if table.table.created_index != created {
                 // It is of another table that had this number.

@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use stela_client::{Client, Options};
-use stela_common::code::{Code, Refusal};
+use stela_types::code::{Code, Refusal};
 
 use crate::print::{Answer, Style, write};
 

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, anyhow, bail};
 use stela_client::Client;
-use stela_common::schema::Options;
+use stela_types::schema::Options;
 
 use super::{Cluster, block_on, refused};
 use crate::options;

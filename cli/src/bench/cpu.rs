@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use stela_client::Client;
+use stela_client::secure::Security;
 use stela_common::clock::thread_time;
-use stela_common::secure::Security;
 
 /// The standard name of the metric.
 const NAME: &str = "process_cpu_seconds_total ";

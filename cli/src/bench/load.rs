@@ -12,8 +12,8 @@ use rand::distr::Distribution as _;
 use rand::distr::weighted::WeightedIndex;
 use stela_client::{Client, Range, ReadFrom, Row, TableHandle};
 use stela_common::clock::{process_time, wall_ms};
-use stela_common::schema::{Options, Table};
 use stela_proto::nameserver::PartitionRow;
+use stela_types::schema::{Options, Table};
 use tokio::task::JoinSet;
 
 use super::measure::Measured;

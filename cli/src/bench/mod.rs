@@ -45,6 +45,9 @@ pub(crate) struct Args {
     /// The directory of the cluster that it starts: empty or new, on the disk to be measured (default: a temporary one)
     #[arg(long, value_name = "DIR", conflicts_with = "nameservers")]
     dir: Option<PathBuf>,
+    /// The cluster that it starts keeps leaders together: confset leaders_together true
+    #[arg(long, conflicts_with = "nameservers")]
+    leaders_together: bool,
     /// Callers, each of which waits for its answer
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     callers: u32,
@@ -122,7 +125,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         under_way <= MOST_UNDER_WAY,
         "--callers times --pipeline must be at most {MOST_UNDER_WAY}, and is {under_way}"
     );
-    let options = crate::options::read(&args.options).map_err(anyhow::Error::msg)?;
+    let options = crate::options::read_new(&args.options).map_err(anyhow::Error::msg)?;
     // A single thread is the parent of the servers: the kernel kills them when the thread that started them ends.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -161,7 +164,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 
 async fn measure_all(
     args: &Args,
-    options: stela_common::schema::OptionChanges,
+    options: stela_types::schema::Options,
     target: &mut Target,
     screen: &mut Option<Screen>,
 ) -> Result<()> {
@@ -170,8 +173,8 @@ async fn measure_all(
         None => Ok(()),
     };
     live("starting")?;
-    target.start().await?;
-    load::prepare(args, options.apply(Default::default()), target, &mut live).await?;
+    target.start(args.leaders_together).await?;
+    load::prepare(args, options, target, &mut live).await?;
     let mut reports: Vec<Report> = Vec::new();
     for workload in &args.workloads {
         let mut live = |text: &str| match screen {

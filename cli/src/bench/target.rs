@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use stela_client::{Client, Options};
+use stela_proto::nameserver::ShowLevelReply;
+use stela_types::level::Level;
 
 use super::Args;
 use crate::local::cluster::Cluster;
@@ -11,7 +13,7 @@ use crate::local::home::Home;
 use crate::local::server::Role;
 
 /// The time after which a request fails: longer than any failover.
-const PATIENCE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The cluster, and the table that was created in it.
 pub(super) struct Target {
@@ -33,17 +35,34 @@ impl Target {
     }
 
     /// Starts the cluster, if it is this process's own.
-    pub(super) async fn start(&mut self) -> Result<()> {
-        if let Some(cluster) = &mut self.own {
-            cluster.launch_all(Role::Nameserver).await?;
-            cluster.launch_all(Role::Tablet).await?;
+    pub(super) async fn start(&mut self, leaders_together: bool) -> Result<()> {
+        let Some(cluster) = &mut self.own else { return Ok(()) };
+        cluster.launch_all(Role::Nameserver).await?;
+        cluster.launch_all(Role::Tablet).await?;
+        let client = self.client().await?;
+        let admin = client.admin();
+        // Tablets connect to each other in another way when the format level rises, as it does at once in a new cluster.
+        tokio::time::timeout(REQUEST_TIMEOUT, async {
+            let is_raised = |told: Vec<(String, Result<_, _>)>| {
+                let known = |reply: ShowLevelReply| reply.level == Level::KNOWN.0;
+                told.into_iter().any(|(_, answer)| answer.is_ok_and(known))
+            };
+            while !is_raised(admin.show_level().await) {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        })
+        .await
+        .context("the new cluster does not reach its format level")?;
+        if leaders_together {
+            admin.conf_set("leaders_together", "true").await?;
         }
         Ok(())
     }
 
     /// A new client, with a thread and connections of its own.
     pub(super) async fn client(&self) -> Result<Client> {
-        let options = Options { timeout: PATIENCE, ..Options::new(self.nameservers.clone()) };
+        let options =
+            Options { timeout: REQUEST_TIMEOUT, ..Options::new(self.nameservers.clone()) };
         Ok(Client::connect(options).await?)
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, bail};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use stela_client::{Client, Range, ReadFrom, TableHandle};
-use stela_common::row::Value;
+use stela_types::row::Value;
 
 use super::ledger::{Ledger, Series};
 

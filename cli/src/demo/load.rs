@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use stela_client::{Client, TableHandle};
-use stela_common::route::murmur64;
-use stela_common::row::Value;
+use stela_types::route::murmur64;
+use stela_types::row::Value;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;

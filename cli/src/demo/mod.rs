@@ -139,7 +139,7 @@ async fn failed(cluster: &mut Cluster, why: &str) -> ExitCode {
 }
 
 /// Whether the reader of the output is gone. Then there is nobody to report to, and the cluster is fine.
-fn nobody_reads(error: &anyhow::Error) -> bool {
+pub(crate) fn nobody_reads(error: &anyhow::Error) -> bool {
     error
         .downcast_ref::<std::io::Error>()
         .is_some_and(|e| e.kind() == std::io::ErrorKind::BrokenPipe)

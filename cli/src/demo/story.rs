@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use stela_client::{Client, TableHandle};
-use stela_common::schema::{Column, ColumnType, Index, Table};
+use stela_types::schema::{Column, ColumnType, Index, Table};
 
 use super::check::{self, Finding, Place};
 use super::commands::ns_client;

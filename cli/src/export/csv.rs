@@ -1,16 +1,24 @@
 //! CSV as `stela import` and other programs read it: a header, commas, quotes where they are needed. Null is an empty
-//! field, and an empty string is a quoted one.
+//! field, and an empty text is a quoted one. In a text column of a key null is `\N`, as an import does not take a key that
+//! is left out for one that is null.
 
 use std::io::{self, BufWriter, Write};
 
-use stela_common::row::Value;
+use stela_types::row::Value;
+use stela_types::schema::ColumnType;
 
-use super::{Column, Field, Rows};
+use super::{Column, Field, Kind, Rows};
+use crate::import::time::exact;
 
 pub(super) struct Csv<W: Write> {
     out: BufWriter<W>,
+    /// Whether each column has a text of the key.
+    keys: Vec<bool>,
     for_spreadsheet: bool,
 }
+
+/// Null in a key.
+const NONE: &[u8] = br"\N";
 
 /// A text as a spreadsheet shows it: it would calculate one that begins like a formula. Numbers may have a sign.
 fn shown(text: Vec<u8>) -> Vec<u8> {
@@ -20,8 +28,18 @@ fn shown(text: Vec<u8>) -> Vec<u8> {
 }
 
 impl<W: Write> Csv<W> {
-    pub(super) fn new(out: W, columns: &[Column], for_spreadsheet: bool) -> io::Result<Self> {
-        let mut csv = Self { out: BufWriter::with_capacity(1 << 16, out), for_spreadsheet };
+    /// `keys`: whether each column belongs to a key.
+    pub(super) fn new(
+        out: W,
+        columns: &[Column],
+        mut keys: Vec<bool>,
+        for_spreadsheet: bool,
+    ) -> io::Result<Self> {
+        for (key, column) in keys.iter_mut().zip(columns) {
+            *key &= column.kind == Kind::Value(ColumnType::Varchar);
+        }
+        let out = BufWriter::with_capacity(1 << 16, out);
+        let mut csv = Self { out, keys, for_spreadsheet };
         csv.line(
             columns.iter().map(|c| Some(csv.text(c.name.as_bytes().to_vec()))).collect::<Vec<_>>(),
         )?;
@@ -38,10 +56,17 @@ impl<W: Write> Csv<W> {
             if at > 0 {
                 self.out.write_all(b",")?;
             }
-            let Some(field) = &field else { continue };
+            let Some(field) = &field else {
+                if self.keys.get(at) == Some(&true) {
+                    self.out.write_all(NONE)?;
+                }
+                continue;
+            };
             let special = |b: &u8| matches!(b, b',' | b'"' | b'\n' | b'\r');
             let blank = |b: Option<&u8>| b.is_none_or(u8::is_ascii_whitespace);
-            if !field.iter().any(special) && !blank(field.first()) && !blank(field.last()) {
+            // In the first line, the sign would begin a comment.
+            let odd = field == NONE || field.starts_with(b"#");
+            if !odd && !field.iter().any(special) && !blank(field.first()) && !blank(field.last()) {
                 self.out.write_all(field)?;
                 continue;
             }
@@ -60,13 +85,14 @@ impl<W: Write> Csv<W> {
 
 impl<W: Write> Rows for Csv<W> {
     fn row(&mut self, row: Vec<Field>) -> io::Result<()> {
-        let written = |field| match field {
+        let fields = row.into_iter().map(|field| match field {
             Field::Value(Value::Null) => None,
             Field::Value(Value::Varchar(text)) => Some(self.text(text.into())),
+            Field::Value(Value::Timestamp(ms)) => Some(exact(ms).into_bytes()),
             Field::Value(value) => Some(value.text().into_bytes()),
             Field::Bytes(bytes) => Some(self.text(bytes.to_vec())),
-        };
-        let fields = row.into_iter().map(written).collect();
+        });
+        let fields = fields.collect();
         self.line(fields)
     }
 
@@ -77,9 +103,6 @@ impl<W: Write> Rows for Csv<W> {
 
 #[cfg(test)]
 mod tests {
-    use stela_common::schema::ColumnType;
-
-    use super::super::Kind;
     use super::*;
 
     #[test]
@@ -87,13 +110,16 @@ mod tests {
         let mut out = Vec::new();
         let column =
             |name: &str| Column { name: name.into(), kind: Kind::Value(ColumnType::Varchar) };
-        let mut csv = Csv::new(&mut out, &[column("a"), column("b,c")], false).unwrap();
+        let mut csv =
+            Csv::new(&mut out, &[column("a"), column("b,c")], vec![true, false], false).unwrap();
         let text = |text: &str| Field::Value(Value::Varchar(text.into()));
         csv.row(vec![text("x y"), text("say \"no\"")]).unwrap();
         csv.row(vec![Field::Value(Value::Null), text("")]).unwrap();
         csv.row(vec![Field::Value(Value::Double(0.5)), text(" two\nlines")]).unwrap();
+        csv.row(vec![text("#1"), text(r"\N")]).unwrap();
         Box::new(csv).finish().unwrap();
-        let expected = "a,\"b,c\"\nx y,\"say \"\"no\"\"\"\n,\"\"\n0.5,\" two\nlines\"\n";
+        let expected =
+            "a,\"b,c\"\nx y,\"say \"\"no\"\"\"\n\\N,\"\"\n0.5,\" two\nlines\"\n\"#1\",\"\\N\"\n";
         assert_eq!(String::from_utf8(out).unwrap(), expected);
     }
 

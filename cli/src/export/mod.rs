@@ -1,8 +1,9 @@
 //! `stela export`: all rows of a table into a file, for other programs.
 //!
-//! Invariants: each row is there once, as its first index has it, while others are written. Rows with the same key and
-//! time are in the order in which they were written, so that an import gives the same reads. The file appears under its
-//! name when it is complete. Memory is bounded by a group of rows, and by those with the same key and time.
+//! Invariants: each row is there once, as its first index has it, while others are written. `stela import` reads the same
+//! rows: null and empty text differ, each row has its time, and those with the same key and time are in the order in which
+//! they were written. The file appears under its name when it is complete. Memory is bounded by a group of rows, and by
+//! those with the same key and time.
 
 mod csv;
 mod parquet;
@@ -15,13 +16,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use flate2::write::GzEncoder;
-use stela_client::Client;
+use stela_client::{Client, TableHandle};
 use stela_common::fs;
-use stela_common::row::{self, Value};
-use stela_common::schema::{ColumnType, Table};
+use stela_types::row::{self, Value};
+use stela_types::schema::{ColumnType, Table};
 
 use self::csv::Csv;
 use self::parquet::Parquet;
+use crate::import::time::{column_name, exact};
 use crate::of_table::OfTable;
 use crate::print::Cell;
 
@@ -35,7 +37,8 @@ const SHOW: Duration = Duration::from_secs(2);
 #[command(after_help = "\
 The ending of the file says how it is written: .csv or .parquet, and .gz behind .csv packs it. stela import reads it again.
 
-A table without a schema has the columns key, time and value. If no column has the time of a row, there is one more: time.
+A table without a schema has the columns key, time and value. If no column has the time of a row, there is one more: time, \
+or row_time if the table has a column of that name.
 
 Example: stela export --table flow --to flow.parquet --nameservers 10.0.0.1:6527")]
 pub(crate) struct Args {
@@ -48,6 +51,20 @@ pub(crate) struct Args {
     /// a file is to be looked at, and not imported again
     #[arg(long)]
     for_spreadsheet: bool,
+    /// Leave out the times of rows that no column has, for programs that take the table's own columns only
+    #[arg(long)]
+    without_time: bool,
+}
+
+/// What becomes of the time of a row.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Time {
+    /// A column of the table has it.
+    Own,
+    /// The file has one more column for it.
+    Added,
+    /// It is left out where no column of the table has it.
+    LeftOut,
 }
 
 /// A column of the file.
@@ -80,33 +97,41 @@ trait Rows {
     fn finish(self: Box<Self>) -> io::Result<()>;
 }
 
-fn columns(table: &Table) -> Vec<Column> {
+/// The columns of the file. `row_time`: the name of the one with the time of the row, if there is one.
+fn columns(table: &Table, row_time: Option<&str>) -> Vec<Column> {
     let column = |name: &str, kind| Column { name: name.to_owned(), kind };
-    let time = column("time", Kind::Value(ColumnType::Timestamp));
+    let time = |name| column(name, Kind::Value(ColumnType::Timestamp));
     if !table.has_schema() {
-        return vec![column("key", Kind::Bytes), time, column("value", Kind::Bytes)];
+        return vec![column("key", Kind::Bytes), time("time"), column("value", Kind::Bytes)];
     }
     let own = table.columns.iter().map(|c| column(&c.name, Kind::Value(c.kind)));
-    let more = timeless(table).then_some(time);
-    own.chain(more).collect()
+    own.chain(row_time.map(time)).collect()
 }
 
-/// Whether no column has the time of a row.
-fn timeless(table: &Table) -> bool {
-    table.has_schema()
-        && table.column("time").is_none()
-        && table.first_index().is_some_and(|at| table.indexes[at].ts.is_none())
+/// The name of the column with the times of the rows; `None`: columns of the table have them, at least so far.
+fn row_time(table: &Table) -> Option<String> {
+    let timed = table.first_index().is_some_and(|at| table.indexes[at].ts.is_some());
+    (table.has_schema() && !timed).then(|| column_name(table, false))
 }
 
-fn fields(table: &Table, key: Bytes, ts: u64, value: Bytes) -> Result<Vec<Field>> {
+/// The fields of a row. `None`: its time would be lost.
+fn fields(
+    table: &Table,
+    times: Time,
+    (key, ts, value): (Bytes, u64, Bytes),
+) -> Result<Option<Vec<Field>>> {
     let time = || Field::Value(Value::Timestamp(ts.cast_signed()));
     if !table.has_schema() {
-        return Ok(vec![Field::Bytes(key), time(), Field::Bytes(value)]);
+        return Ok(Some(vec![Field::Bytes(key), time(), Field::Bytes(value)]));
     }
     let mut values = row::decode(&table.columns, &value)?;
     values.resize(table.columns.len(), Value::Null);
-    let more = timeless(table).then(time);
-    Ok(values.into_iter().map(Field::Value).chain(more).collect())
+    let index = table.first_index().map(|at| &table.indexes[at]);
+    if times == Time::Own && index.is_some_and(|index| table.time(index, &values).is_none()) {
+        return Ok(None);
+    }
+    let added = (times == Time::Added).then(time);
+    Ok(Some(values.into_iter().map(Field::Value).chain(added).collect()))
 }
 
 /// Runs the command.
@@ -128,19 +153,90 @@ async fn export(args: &Args) -> Result<ExitCode> {
     let table = shown.first().and_then(|row| row.table.as_ref()).context("the table is gone")?;
     let table = Table::try_from(table)?;
 
-    let mut file = Target::create(&args.to)?;
-    let mut rows = file.rows(&columns(&table), args.for_spreadsheet)?;
+    let (mut row_time, mut unclear) = (row_time(&table).filter(|_| !args.without_time), None);
+    let (written, file) = loop {
+        let mut file = Target::create(&args.to)?;
+        let columns = columns(&table, row_time.as_deref());
+        let rows = file.rows(&table, &columns, args.for_spreadsheet)?;
+        let mut rows = Watched { rows, table: &table, unclear: &mut unclear };
+        let times = match &row_time {
+            Some(_) => Time::Added,
+            None if args.without_time => Time::LeftOut,
+            None => Time::Own,
+        };
+        match write_all(&client, &handle, &table, times, &mut rows).await? {
+            Some(written) => {
+                rows.rows.finish()?;
+                break (written, file);
+            }
+            None if file.aside.is_none() => bail!(
+                "a row has no time in its time column: give a file, which then gets a column for it"
+            ),
+            // It begins again, with one more column.
+            None => row_time = Some(column_name(&table, true)),
+        }
+    };
+    if let Some(column) = unclear {
+        crate::tell(&format!(
+            "the numbers of column {column} may be taken for other times: import them with --time-unit ms"
+        ));
+    }
+    if let Some(bytes) = file.publish()? {
+        let size = Cell::bytes(bytes).text;
+        crate::tell(&format!("{written} rows are in {} ({size})", args.to.display()));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Rows on their way to a file. Numbers are written as they are, also those that `stela import` would not take for
+/// milliseconds since 1970.
+struct Watched<'a> {
+    rows: Box<dyn Rows>,
+    table: &'a Table,
+    /// The first column of an index's times that has such a number.
+    unclear: &'a mut Option<String>,
+}
+
+impl Watched<'_> {
+    fn row(&mut self, row: Vec<Field>) -> io::Result<()> {
+        if self.unclear.is_none() {
+            *self.unclear = unclear(self.table, &row);
+        }
+        self.rows.row(row)
+    }
+}
+
+fn unclear(table: &Table, row: &[Field]) -> Option<String> {
+    let mut times = table.live_indexes().filter_map(|(_, index)| index.ts.as_ref());
+    let is_unclear = |name: &&String| match table.column(name).and_then(|at| row.get(at)) {
+        Some(Field::Value(Value::BigInt(ms))) => exact(*ms) != ms.to_string(),
+        _ => false,
+    };
+    times.find(is_unclear).cloned()
+}
+
+/// Writes the rows of all partitions. Returns their number; `None`: the time of one would be lost.
+async fn write_all(
+    client: &Client,
+    handle: &TableHandle,
+    table: &Table,
+    times: Time,
+    to: &mut Watched<'_>,
+) -> Result<Option<u64>> {
     let (mut written, mut said) = (0u64, Instant::now());
     for pid in 0..table.partition_num {
         let mut cursor = Bytes::new();
         // The newest comes first.
         let mut same: Vec<(Bytes, u64, Bytes)> = Vec::new();
         loop {
-            let page = client.traverse(&handle, pid, handle.first_index(), PAGE, cursor).await;
+            let page = client.traverse(handle, pid, handle.first_index(), PAGE, cursor).await;
             let page = page.map_err(|e| anyhow!("partition {pid} cannot be read: {}", e.text))?;
             for row in page.rows {
                 if same.first().is_some_and(|first| (&first.0, first.1) != (&row.0, row.1)) {
-                    written += write(&table, &mut same, &mut *rows)?;
+                    let Some(rows) = write(table, times, &mut same, to)? else {
+                        return Ok(None);
+                    };
+                    written += rows;
                 }
                 same.push(row);
             }
@@ -156,23 +252,25 @@ async fn export(args: &Args) -> Result<ExitCode> {
                 None => break,
             }
         }
-        written += write(&table, &mut same, &mut *rows)?;
+        let Some(rows) = write(table, times, &mut same, to)? else { return Ok(None) };
+        written += rows;
     }
-    rows.finish()?;
-    if let Some(bytes) = file.publish()? {
-        let size = Cell::bytes(bytes).text;
-        crate::tell(&format!("{written} rows are in {} ({size})", args.to.display()));
-    }
-    Ok(ExitCode::SUCCESS)
+    Ok(Some(written))
 }
 
-/// Writes rows with the same key and time, the oldest first. Returns their number.
-fn write(table: &Table, same: &mut Vec<(Bytes, u64, Bytes)>, to: &mut dyn Rows) -> Result<u64> {
+/// Writes rows with the same key and time, the oldest first. Returns their number; `None`: see [`fields`].
+fn write(
+    table: &Table,
+    times: Time,
+    same: &mut Vec<(Bytes, u64, Bytes)>,
+    to: &mut Watched<'_>,
+) -> Result<Option<u64>> {
     let number = same.len() as u64;
-    for (key, ts, value) in same.drain(..).rev() {
-        to.row(fields(table, key, ts, value)?)?;
+    for row in same.drain(..).rev() {
+        let Some(fields) = fields(table, times, row)? else { return Ok(None) };
+        to.row(fields)?;
     }
-    Ok(number)
+    Ok(Some(number))
 }
 
 /// The file, which is written under another name at first; `None`: standard output.
@@ -194,9 +292,16 @@ impl Target {
         Ok(Self { path: path.to_owned(), aside: Some(aside.into()) })
     }
 
-    fn rows(&mut self, columns: &[Column], for_spreadsheet: bool) -> Result<Box<dyn Rows>> {
+    fn rows(
+        &mut self,
+        table: &Table,
+        columns: &[Column],
+        for_spreadsheet: bool,
+    ) -> Result<Box<dyn Rows>> {
+        let is_key = |c: &Column| table.live_indexes().any(|(_, i)| i.columns.contains(&c.name));
+        let keys = columns.iter().map(is_key).collect();
         let Some(aside) = &self.aside else {
-            return Ok(Box::new(Csv::new(io::stdout(), columns, for_spreadsheet)?));
+            return Ok(Box::new(Csv::new(io::stdout(), columns, keys, for_spreadsheet)?));
         };
         let name = self.path.to_string_lossy().to_ascii_lowercase();
         let known = [".csv", ".csv.gz", ".parquet"];
@@ -220,7 +325,7 @@ impl Target {
             true => Box::new(GzEncoder::new(file, flate2::Compression::fast())),
             false => Box::new(file),
         };
-        Ok(Box::new(Csv::new(out, columns, for_spreadsheet)?))
+        Ok(Box::new(Csv::new(out, columns, keys, for_spreadsheet)?))
     }
 
     /// Gives the complete file its name. Returns its length.
@@ -245,7 +350,7 @@ impl Drop for Target {
 
 #[cfg(test)]
 mod tests {
-    use stela_common::schema::{Column as Defined, Index};
+    use stela_types::schema::{Column as Defined, Index};
 
     use super::*;
 
@@ -263,17 +368,37 @@ mod tests {
 
     #[test]
     fn a_row_has_its_time_in_some_column() {
-        let names = |table: &Table| columns(table).into_iter().map(|c| c.name).collect::<Vec<_>>();
+        let names = |table: &Table| {
+            let time = row_time(table);
+            columns(table, time.as_deref()).into_iter().map(|c| c.name).collect::<Vec<_>>()
+        };
         assert_eq!(names(&Table::new("t", 1, 1)), ["key", "time", "value"]);
         let timed = [("a", ColumnType::Varchar), ("at", ColumnType::Timestamp)];
         assert_eq!(names(&table(&timed, Some("at"))), ["a", "at"]);
         assert_eq!(names(&table(&timed, None)), ["a", "at", "time"]);
+        let taken = [("a", ColumnType::Varchar), ("Time", ColumnType::Varchar)];
+        assert_eq!(names(&table(&taken, None)), ["a", "Time", "row_time"]);
 
-        let table = table(&timed, None);
         let values = [Value::Varchar("x".into()), Value::Null];
-        let value = Bytes::from(row::encode(&table.columns, &values).unwrap());
+        let bytes = Bytes::from(row::encode(&table(&timed, None).columns, &values).unwrap());
+        let row = || ("x".into(), 7, bytes.clone());
         let [first, second] = values.map(Field::Value);
         let time = Field::Value(Value::Timestamp(7));
-        assert_eq!(fields(&table, "x".into(), 7, value).unwrap(), [first, second, time]);
+        let found = fields(&table(&timed, None), Time::Added, row()).unwrap();
+        assert_eq!(found, Some(vec![first, second, time]));
+        assert_eq!(fields(&table(&timed, Some("at")), Time::Own, row()).unwrap(), None);
+        let left = fields(&table(&timed, None), Time::LeftOut, row()).unwrap();
+        assert_eq!(left.map(|fields| fields.len()), Some(timed.len()));
+    }
+
+    #[test]
+    fn a_number_that_looks_like_another_time_is_told() {
+        let table = table(&[("a", ColumnType::Varchar), ("at", ColumnType::BigInt)], Some("at"));
+        let told = |ms| {
+            let row = [Value::Varchar("x".into()), Value::BigInt(ms)].map(Field::Value);
+            unclear(&table, &row)
+        };
+        assert_eq!(told(1_709_212_455), Some("at".into()), "it may be seconds");
+        assert_eq!(told(1_709_212_455_000), None);
     }
 }

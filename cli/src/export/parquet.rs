@@ -11,8 +11,8 @@ use parquet::data_type::{
 use parquet::file::properties::WriterProperties;
 use parquet::file::writer::{SerializedFileWriter, SerializedRowGroupWriter};
 use parquet::schema::types::Type;
-use stela_common::row::Value;
-use stela_common::schema::ColumnType;
+use stela_types::row::Value;
+use stela_types::schema::ColumnType;
 
 use super::{Column, Field, Kind, Rows};
 

@@ -28,12 +28,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use stela_common::code::Refusal;
 use stela_proto::nameserver as ns;
 use stela_proto::nameserver::nameserver_server::NameserverServer;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_server::TabletServer;
 use stela_test_support::{ClosedPort, Server};
+use stela_types::code::Refusal;
 
 /// A row under one key of one index.
 #[derive(Clone, Debug)]

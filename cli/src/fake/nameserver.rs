@@ -1,9 +1,9 @@
 //! The nameserver.
 
-use stela_common::code::Code;
-use stela_common::wire;
 use stela_proto::nameserver as ns;
 use stela_proto::nameserver::nameserver_server::Nameserver;
+use stela_types::code::Code;
+use stela_types::wire;
 use tonic::{Request, Response, Status};
 
 use super::{Model, Service};

@@ -2,13 +2,13 @@
 
 use std::fmt::Debug;
 
-use stela_common::code::Code;
-use stela_common::wire;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::answer::Kind as Said;
 use stela_proto::tablet::call::Kind as Asked;
 use stela_proto::tablet::tablet_server::Tablet;
 use stela_test_support::{Act, put_reply, session};
+use stela_types::code::Code;
+use stela_types::wire;
 use tonic::{Request, Response, Status};
 
 use super::{Model, Service, Stored};
@@ -75,7 +75,9 @@ impl Model {
             }
             Asked::Scan(r) => Said::Scan(self.scan(tid(r.target), &r)),
             Asked::Traverse(r) => Said::Traverse(self.traverse(&r)),
-            Asked::PutIfNewest(_) | Asked::Changes(_) => unreachable!("no command sends it"),
+            Asked::PutIfNewest(_) | Asked::Changes(_) | Asked::Aggregate(_) => {
+                unreachable!("no command sends it")
+            }
             Asked::Count(r) => {
                 let count = self.newest_first(tid(r.target), r.index, &r.key).len() as u64;
                 Said::Count(pb::CountReply { status: wire::ok(), count, ..Default::default() })
@@ -90,7 +92,7 @@ impl Model {
             self.tables.iter().find_map(|t| t.table.as_ref().filter(|t| t.tid == target.tid));
         let count = table.map_or(1, |t| t.partition_num);
         let here = |s: &&Stored| {
-            let pid = stela_common::route::partition_of(&s.key, count).0;
+            let pid = stela_types::route::partition_of(&s.key, count).0;
             (s.tid, s.index, pid) == (target.tid, r.index, target.pid)
         };
         let mut found: Vec<_> = self.rows.iter().rev().filter(here).cloned().collect();

@@ -391,7 +391,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Truth,
         "false",
         SERVERS,
-        "do not warn that everybody who reaches this server can read and change everything",
+        "do not warn that anyone who can reach this server can read and change everything",
     ),
     flag("user", Kind::Text, "", CLIENTS, "the name to log in with"),
     flag("password", Kind::Text, "", CLIENTS, "its password; better in --password_file"),

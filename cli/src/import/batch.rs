@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 
 use super::mapping::{Mapping, Placed};
 use super::record::Record;
-use super::source::{Found, Source};
+use super::source::{NextRecord, Source};
 
 /// The size in bytes at which a batch is sent, whatever its number of rows.
 const BYTES: usize = 1 << 20;
@@ -27,6 +27,8 @@ pub(super) struct Batch {
     pub(super) rows: Vec<Row>,
     /// The number of rows that are expired already.
     pub(super) expired: u64,
+    /// The number of rows whose last fields are missing.
+    pub(super) short: u64,
     /// Its first row has the same key and time as the last one before. The order of such rows counts.
     pub(super) follows: bool,
 }
@@ -62,6 +64,27 @@ pub(super) struct Rows {
     pub(super) mapping: Mapping,
     /// The line from which there are no more rows.
     pub(super) end: Option<u64>,
+    /// The encoding that the flags name.
+    pub(super) encoding: Option<&'static encoding_rs::Encoding>,
+}
+
+impl Rows {
+    /// Reads the next record. `None`: there are no more.
+    pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<NextRecord>> {
+        let Some((line, found)) = self.source.next(record)? else { return Ok(None) };
+        if self.end.is_some_and(|end| line >= end) {
+            return Ok(None);
+        }
+        // What a decoder puts in place of bytes that it cannot read.
+        let replaced = || memchr::memmem::find(record.bytes(), "\u{fffd}".as_bytes()).is_some();
+        let found = found.and_then(|()| match self.encoding {
+            Some(encoding) if replaced() => {
+                Err(format!("it has bytes that are not {}", encoding.name().to_lowercase()))
+            }
+            _ => Ok(()),
+        });
+        Ok(Some((line, found)))
+    }
 }
 
 /// How rows are gathered.
@@ -80,13 +103,11 @@ pub(super) fn read(
     gather: Gather,
 ) -> Result<mpsc::Receiver<Read>> {
     let (sender, receiver) = mpsc::channel(WAITING);
-    let Rows { mut source, mapping, end } = rows;
     let run = move || {
+        let mut rows = rows;
+        let mapping = rows.mapping.clone();
         let row = |record: &Record| mapping.row(&table, record, wall_ms());
-        let next = |record: &mut Record| {
-            let found = source.next(record)?;
-            Ok(found.filter(|(line, _)| end.is_none_or(|end| *line < end)))
-        };
+        let next = |record: &mut Record| rows.next(record);
         // If the receiver is gone, nobody needs the result.
         let _ = gathered(next, row, gather, |read| sender.blocking_send(read));
     };
@@ -99,7 +120,7 @@ pub(super) fn read(
 
 /// Gathers the rows of all records that `next` reads.
 fn gathered<E>(
-    mut next: impl FnMut(&mut Record) -> io::Result<Option<Found>>,
+    mut next: impl FnMut(&mut Record) -> io::Result<Option<NextRecord>>,
     row: impl Fn(&Record) -> Result<Placed, String>,
     Gather { most, strict }: Gather,
     mut send: impl FnMut(Read) -> Result<(), E>,
@@ -114,13 +135,14 @@ fn gathered<E>(
             Err(error) => break Some(Read::Failed(error.to_string())),
         };
         match found.and_then(|()| row(&record)) {
-            Ok(Placed { row, time, expired }) => {
+            Ok(Placed { row, time, expired, short }) => {
                 let place = row.dimensions.first().map(|(_, key)| (key.clone(), time));
                 batch.follows |= batch.rows.is_empty() && place == last;
                 last = place;
                 bytes += row.value.len()
                     + row.dimensions.iter().map(|(_, key)| key.len()).sum::<usize>();
                 batch.expired += u64::from(expired);
+                batch.short += u64::from(short);
                 batch.lines.push(line);
                 batch.rows.push(row);
             }
@@ -157,7 +179,7 @@ mod tests {
             let dimensions = vec![(0, b"k".to_vec().into())];
             let time = u64::from(value[0]);
             let row = Row { time, dimensions, value: value.into() };
-            Ok(Placed { row, time, expired: false })
+            Ok(Placed { row, time, expired: false, short: false })
         };
         let mut source = text(csv);
         let mut told = Vec::new();

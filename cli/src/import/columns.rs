@@ -2,8 +2,10 @@
 
 use anyhow::{Result, anyhow, ensure};
 
+use super::record::Record;
+
 /// The number of columns, and their names if there are any.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Columns {
     names: Vec<String>,
     width: usize,
@@ -13,6 +15,15 @@ impl Columns {
     /// Columns with these names, or with none.
     pub(super) fn new(names: Vec<String>, width: usize) -> Self {
         Self { names, width }
+    }
+
+    /// The columns that a header names. It may begin with the sign of a comment.
+    pub(super) fn of_header(header: &Record) -> Self {
+        let mut names = header.texts();
+        if let Some(first) = names.first_mut() {
+            *first = first.trim_start_matches('#').trim_start().to_owned();
+        }
+        Self { width: names.len(), names }
     }
 
     pub(super) fn names(&self) -> &[String] {

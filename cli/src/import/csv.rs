@@ -8,8 +8,8 @@
 use std::io;
 
 use super::lines::{LONGEST, Lines};
-use super::record::Record;
-use super::source::Found;
+use super::record::{Kind, Record};
+use super::source::NextRecord;
 use crate::print;
 
 /// The separator of fields.
@@ -51,8 +51,18 @@ impl Csv {
         Self { lines, delimiter, open_until: 0 }
     }
 
+    /// Whether fields are separated by any number of blanks, so that an empty one does not show.
+    pub(super) fn hides_empty_fields(&self) -> bool {
+        self.delimiter.runs
+    }
+
+    /// Whether the text ended in the middle of a line, and that line was the last record.
+    pub(super) fn is_cut(&self) -> bool {
+        self.lines.is_cut()
+    }
+
     /// Reads the next record. Returns the number of its first line, and the mistake in it.
-    pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<Found>> {
+    pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<NextRecord>> {
         loop {
             let number = self.lines.number();
             let Some(line) = self.lines.get(0)? else { return Ok(None) };
@@ -157,7 +167,7 @@ fn field(text: &[u8], delimiter: Delimiter, record: &mut Record, open: &mut bool
             return None;
         }
     }
-    record.push(&text[..end]);
+    record.push(&text[..end], Kind::Plain);
     Some(end)
 }
 
@@ -194,7 +204,7 @@ fn unquote(mut text: &[u8], record: &mut Record) {
         text = &text[at + 1..];
         text = text.strip_prefix(b"\"").unwrap_or(text);
     }
-    record.push(text);
+    record.push(text, Kind::Exact);
 }
 
 /// The text without the blanks that may stand beside a quote.
@@ -209,6 +219,7 @@ fn find(byte: u8, text: &[u8]) -> Option<usize> {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use super::super::record::Field;
     use super::*;
 
     pub(in crate::import) fn text(text: &str) -> Csv {
@@ -224,8 +235,8 @@ pub(super) mod tests {
     fn all(mut csv: Csv) -> Vec<(u64, Vec<String>)> {
         let (mut rows, mut record) = (Vec::new(), Record::default());
         while let Some((line, found)) = csv.next(&mut record).unwrap() {
-            let text = |field: &[u8]| String::from_utf8_lossy(field).into_owned();
-            rows.push((line, found.map_or(vec![], |()| record.iter().map(text).collect())));
+            let text = |field: Field<'_>| String::from_utf8_lossy(field.bytes).into_owned();
+            rows.push((line, found.map_or(vec![], |()| record.fields().map(text).collect())));
         }
         rows
     }
@@ -299,7 +310,7 @@ pub(super) mod tests {
         }
     }
 
-    /// Found while the fuzz target `imported` was written: each quote was searched for up to the end of the line.
+    /// NextRecord while the fuzz target `imported` was written: each quote was searched for up to the end of the line.
     #[test]
     fn many_quotes_in_a_line_take_no_longer_than_it() {
         for fields in ["\"a\"b,", " \"a,"] {

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use stela_client::{Client, Options, TableHandle};
 use stela_common::fs;
-use stela_common::schema::{Column, ColumnType, Index, Table};
 use stela_test_support::{Act, Metadata, Nameserver, Tablet, table_row};
+use stela_types::schema::{Column, ColumnType, Index, Table};
 
 use super::csv::{Csv, Delimiter};
 use super::input::Text;
@@ -15,7 +15,6 @@ use super::lines::Lines;
 use super::mapping::{Decimal, Numbers, Wanted};
 use super::plan::{Flags, Plan};
 use super::record::Record;
-use super::source::Source;
 use super::time::{Reading, Unit};
 
 /// The tables into which files are imported: one without a schema, and one with a column of each type.
@@ -98,17 +97,18 @@ impl Importer {
             text: [Text::Unicode, Text::Binary, Text::Other(encoding)][usize::from(text % 3)],
             times: Reading::given(unit[usize::from(times % 5)], format[usize::from(times / 5 % 5)])
                 .expect("the pattern is valid"),
+            zone: (times & 128 != 0).then_some(chrono_tz::Tz::Europe__Vienna),
             strict: text & 128 != 0,
         };
-        let Ok(mut plan) = Plan::new(Some(&path), table.schema(), &flags) else { return };
+        let Ok(plan) = Plan::new(Some(&path), table.schema(), &flags) else { return };
         let _ = plan.unused();
-        let Ok(mut source) = plan.rows() else { return };
+        let Ok(mut rows) = plan.into_rows() else { return };
         let (mut record, mut last) = (Record::default(), 0);
-        while let Ok(Some((line, found))) = source.next(&mut record) {
+        while let Ok(Some((line, found))) = rows.next(&mut record) {
             assert!(line > last, "each line is read once");
             last = line;
             if found.is_ok() {
-                let _ = plan.mapping.row(table, &record, 1_700_000_000_000);
+                let _ = rows.mapping.row(table, &record, 1_700_000_000_000);
             }
         }
     }
@@ -121,7 +121,7 @@ impl Importer {
 pub fn csv(input: &[u8]) {
     let read = |bytes: Vec<u8>| {
         let lines = Lines::new(Box::new(std::io::Cursor::new(bytes)), b'\n');
-        let mut source = Source::Csv(Csv::new(lines, Delimiter::byte(b',')));
+        let mut source = Csv::new(lines, Delimiter::byte(b','));
         let (mut records, mut record) = (Vec::new(), Record::default());
         while let Some((_, found)) = source.next(&mut record).expect("memory can be read") {
             records.extend(found.is_ok().then(|| record.clone()));
@@ -131,9 +131,9 @@ pub fn csv(input: &[u8]) {
     let records = read(input.to_vec());
     let mut again = Vec::new();
     for record in &records {
-        for (at, field) in record.iter().enumerate() {
+        for (at, field) in record.fields().enumerate() {
             again.extend_from_slice(if at == 0 { b"\"" } else { b",\"" });
-            for byte in field {
+            for byte in field.bytes {
                 again.extend_from_slice(if *byte == b'"' {
                     b"\"\""
                 } else {
@@ -144,7 +144,11 @@ pub fn csv(input: &[u8]) {
         }
         again.push(b'\n');
     }
-    assert_eq!(read(again), records, "fields in quotes are what they were");
+    let bytes = |records: &[Record]| -> Vec<Vec<Vec<u8>>> {
+        let fields = |record: &Record| record.fields().map(|field| field.bytes.to_vec()).collect();
+        records.iter().map(fields).collect()
+    };
+    assert_eq!(bytes(&read(again)), bytes(&records), "fields in quotes are what they were");
 }
 
 /// Reads a time in every way.
@@ -153,7 +157,7 @@ pub fn time(text: &str) {
     for unit in [None, Some(Unit::Seconds), Some(Unit::Days), Some(Unit::Date), Some(Unit::Nanos)] {
         for format in [None, Some("day-first"), Some(rest)] {
             if let Ok(Some(reading)) = Reading::given(unit, format) {
-                let _ = (reading.parse(first), reading.row_time(first), reading.notable());
+                let _ = (reading.parse(first), reading.notable());
             }
         }
     }

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
-use encoding_rs::{Encoding, UTF_16BE, UTF_16LE};
+use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use stela_common::fs;
 
@@ -22,6 +22,8 @@ const PACKED: [&str; 3] = [".gz", ".zst", ".zstd"];
 pub(super) enum Text {
     /// UTF-8, or UTF-16 if the text shows it.
     Unicode,
+    /// UTF-8, whatever the text shows.
+    Utf8,
     /// Any bytes, which are stored as they are.
     Binary,
     Other(&'static Encoding),
@@ -31,6 +33,7 @@ pub(super) enum Text {
 pub(super) fn encoding(name: &str) -> Result<Text, String> {
     match name {
         "binary" => Ok(Text::Binary),
+        _ if Encoding::for_label(name.as_bytes()) == Some(UTF_8) => Ok(Text::Utf8),
         _ => Encoding::for_label(name.as_bytes()).map(Text::Other).ok_or_else(|| {
             "it is not known: give for example windows-1252, iso-8859-2, shift_jis, or binary"
                 .into()
@@ -156,7 +159,7 @@ fn decoded(raw: Box<dyn Read + Send>, text: Text, name: &str) -> Result<Box<dyn 
         // UTF-16 without a byte-order mark: the other half of ASCII characters is 0.
         (Text::Unicode, [first, 0, third, 0]) if *first != 0 && *third != 0 => Some(UTF_16LE),
         (Text::Unicode, [0, second, 0, fourth]) if *second != 0 && *fourth != 0 => Some(UTF_16BE),
-        (Text::Unicode, _) => None,
+        (Text::Unicode | Text::Utf8, _) => None,
     };
     let decoder = DecodeReaderBytesBuilder::new()
         .encoding(encoding)

@@ -1,7 +1,7 @@
 //! Reads lines of JSON, each an object. The fields of objects within it are named `outer.inner`.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 
@@ -9,8 +9,8 @@ use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::lines::Lines;
-use super::record::Record;
-use super::source::Found;
+use super::record::{Kind, Record};
+use super::source::NextRecord;
 
 /// The most names of columns that are looked for.
 const COLUMNS: usize = 10_000;
@@ -44,51 +44,74 @@ impl<'de: 'a, 'a> Deserialize<'de> for Object<'a> {
 #[derive(serde::Deserialize)]
 struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
 
-/// The records of a text.
+/// The fields of objects, each at the place of its column.
+pub(super) struct Fields {
+    columns: BTreeMap<String, usize>,
+    values: Vec<Option<(Vec<u8>, Kind)>>,
+}
+
+impl Fields {
+    pub(super) fn new(columns: &[String]) -> Self {
+        let places = columns.iter().cloned().zip(0..).collect();
+        Self { columns: places, values: vec![None; columns.len()] }
+    }
+
+    /// Reads an object into a record.
+    pub(super) fn read(&mut self, object: &[u8], record: &mut Record) -> Result<(), String> {
+        self.values.fill(None);
+        let found = each(object, "", DEPTH, &mut |name, value| {
+            if let (Some(at), Some((value, kind))) = (self.columns.get(name), value) {
+                self.values[*at] = Some((value.into_owned(), kind));
+            }
+        });
+        record.clear();
+        for value in &self.values {
+            match value {
+                Some((value, kind)) => record.push(value, *kind),
+                None => record.end(Kind::Null),
+            }
+        }
+        found
+    }
+}
+
+/// The records of lines.
 pub(super) struct Json {
     lines: Lines,
-    /// The place of each column.
-    columns: BTreeMap<String, usize>,
-    values: Vec<Option<Vec<u8>>>,
+    fields: Fields,
 }
 
 impl Json {
     pub(super) fn new(lines: Lines, columns: &[String]) -> Self {
-        let places = columns.iter().cloned().zip(0..).collect();
-        Self { lines, columns: places, values: vec![None; columns.len()] }
+        Self { lines, fields: Fields::new(columns) }
     }
 
     /// Reads the next record. Returns the number of its line, and the mistake in it.
-    pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<Found>> {
+    pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<NextRecord>> {
         loop {
             let number = self.lines.number();
             let Some(line) = self.lines.get(0)? else { return Ok(None) };
-            if line.trim_ascii().is_empty() {
-                self.lines.take(1)?;
-                continue;
-            }
-            self.values.fill(None);
-            let found = each(line, "", DEPTH, &mut |name, value| {
-                if let Some(at) = self.columns.get(name) {
-                    self.values[*at] = Some(value.into_owned());
-                }
-            });
-            record.clear();
-            self.values.iter().for_each(|value| record.push(value.as_deref().unwrap_or_default()));
+            let is_blank = line.trim_ascii().is_empty();
+            let found = if is_blank { Ok(()) } else { self.fields.read(line, record) };
             self.lines.take(1)?;
-            return Ok(Some((number, found)));
+            if !is_blank {
+                return Ok(Some((number, found)));
+            }
         }
     }
 }
 
-/// Calls `take` with the name and the text of each field. Null and what is absent are the same.
+/// The text of a value, and what it is.
+type Text<'a> = (Cow<'a, [u8]>, Kind);
+
+/// Calls `take` with the name and the text of each field. Null has no text.
 fn each(
     object: &[u8],
     prefix: &str,
     depth: usize,
-    take: &mut dyn FnMut(&str, Cow<'_, [u8]>),
+    take: &mut dyn FnMut(&str, Option<Text<'_>>),
 ) -> Result<(), String> {
-    let wrong = |e: serde_json::Error| format!("no JSON object: {e}");
+    let wrong = |e: serde_json::Error| format!("not a JSON object: {e}");
     for (name, value) in serde_json::from_slice::<Object<'_>>(object).map_err(wrong)?.0 {
         let name = if prefix.is_empty() { name } else { format!("{prefix}.{name}").into() };
         let text = value.get();
@@ -96,28 +119,46 @@ fn each(
             Some(b'{') if depth > 1 => each(text.as_bytes(), &name, depth - 1, take)?,
             Some(b'"') => {
                 let text: String = serde_json::from_str(text).map_err(wrong)?;
-                take(&name, text.into_bytes().into());
+                take(&name, Some((text.into_bytes().into(), Kind::Exact)));
             }
-            Some(b'n') => {}
-            _ => take(&name, text.as_bytes().into()),
+            Some(b'n') => take(&name, None),
+            Some(b'-' | b'0'..=b'9') => take(&name, Some((text.as_bytes().into(), Kind::Number))),
+            _ => take(&name, Some((text.as_bytes().into(), Kind::Plain))),
         }
     }
     Ok(())
 }
 
-/// The names of all fields in these lines, in the order in which they first appear.
-pub(super) fn columns(mut lines: Lines) -> io::Result<Vec<String>> {
-    let (mut names, mut known) = (Vec::new(), std::collections::BTreeSet::new());
-    while let Some(line) = lines.get(0)? {
-        // A line with a mistake is reported when it is read.
-        let _ = each(line, "", DEPTH, &mut |name, _| {
-            if names.len() < COLUMNS && known.insert(name.to_owned()) {
-                names.push(name.to_owned());
+/// The names of the fields of objects, in the order in which they first appear.
+#[derive(Default)]
+pub(super) struct Names {
+    names: Vec<String>,
+    known: BTreeSet<String>,
+}
+
+impl Names {
+    pub(super) fn add(&mut self, object: &[u8]) {
+        // An object with a mistake is reported when it is read.
+        let _ = each(object, "", DEPTH, &mut |name, _| {
+            if self.names.len() < COLUMNS && self.known.insert(name.to_owned()) {
+                self.names.push(name.to_owned());
             }
         });
-        lines.take(1)?;
     }
-    Ok(names)
+
+    pub(super) fn all(self) -> Vec<String> {
+        self.names
+    }
+
+    /// Adds the fields of all lines.
+    pub(super) fn of_lines(mut lines: Lines) -> io::Result<Self> {
+        let mut names = Self::default();
+        while let Some(line) = lines.get(0)? {
+            names.add(line);
+            lines.take(1)?;
+        }
+        Ok(names)
+    }
 }
 
 #[cfg(test)]
@@ -131,7 +172,7 @@ mod tests {
     #[test]
     fn objects_become_records_whatever_the_order_of_their_fields() {
         let text = "{\"ts\":5,\"tags\":{\"host\":\"a\\n\\u00e9\"},\"v\":1.10}\n\n{\"v\":null,\"x\":[1, 2],\"ts\":12345678901234567890}\nnope\n{\"v\":true}";
-        let columns = columns(lines(text)).unwrap();
+        let columns = Names::of_lines(lines(text)).unwrap().all();
         assert_eq!(columns, ["ts", "tags.host", "v", "x"]);
         let (mut json, mut record) = (Json::new(lines(text), &columns), Record::default());
         let mut read = || {
@@ -141,7 +182,7 @@ mod tests {
         let row = |fields: [&str; 4]| Ok(fields.map(Into::into).to_vec());
         assert_eq!(read(), Some((1, row(["5", "a\né", "1.10", ""]))));
         assert_eq!(read(), Some((3, row(["12345678901234567890", "", "", "[1, 2]"]))));
-        assert!(read().unwrap().1.unwrap_err().starts_with("no JSON object"));
+        assert!(read().unwrap().1.unwrap_err().starts_with("not a JSON object"));
         assert_eq!(read(), Some((5, row(["", "", "true", ""]))));
         assert_eq!(read(), None);
     }

@@ -19,12 +19,22 @@ pub(super) struct Lines {
     taken: usize,
     /// The number of the next line.
     number: u64,
+    /// The last line that was read has no end.
+    cut: bool,
 }
 
 impl Lines {
     pub(super) fn new(input: Box<dyn Read + Send>, end: u8) -> Self {
         let input = BufReader::with_capacity(256 << 10, input);
-        Self { input, end, text: Vec::new(), ends: VecDeque::new(), taken: 0, number: 1 }
+        Self {
+            input,
+            end,
+            text: Vec::new(),
+            ends: VecDeque::new(),
+            taken: 0,
+            number: 1,
+            cut: false,
+        }
     }
 
     /// The number of the next line, from 1.
@@ -51,6 +61,11 @@ impl Lines {
     /// The bytes of the lines that were looked at and not taken.
     pub(super) fn ahead(&self) -> usize {
         self.text.len() - self.taken
+    }
+
+    /// Whether the last line has been read, and ends without a line end.
+    pub(super) fn is_cut(&self) -> bool {
+        self.cut && self.ends.is_empty()
     }
 
     /// Takes lines. `false`: there are not so many.
@@ -85,6 +100,7 @@ impl Lines {
             let text = format!("line {} has more than {} MiB", self.number, LONGEST >> 20);
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
+        self.cut = self.text.last() != Some(&self.end);
         self.ends.push_back(self.text.len());
         Ok(true)
     }
@@ -105,6 +121,7 @@ mod tests {
             assert_eq!((lines.number(), lines.get(0).unwrap()), (4, Some(&b"c"[..])));
             assert_eq!(lines.get(1).unwrap(), None);
             assert!(!lines.take(2).unwrap());
+            assert_eq!(lines.is_cut(), text.ends_with('c') && !text.ends_with(char::from(end)));
         }
     }
 

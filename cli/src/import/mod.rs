@@ -12,11 +12,12 @@
 //! * Every row of the file is counted once: as stored, as bad, or in a range of lines whose outcome is reported. A bad
 //!   row is reported with its line number and does not stop the import, unless `--strict` is given.
 //! * What a file leaves open is recognized from all of its rows and said, or asked for. It is never guessed in silence.
-//! * The status is 0 only if every valid row is stored.
+//! * The status is 0 only if every row of the files is stored.
 
 mod batch;
 mod columns;
 mod csv;
+mod document;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
 mod input;
@@ -29,7 +30,8 @@ mod plan;
 mod preview;
 mod record;
 mod report;
-mod send;
+mod sections;
+pub(crate) mod send;
 mod source;
 pub(crate) mod time;
 
@@ -39,9 +41,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use stela_client::{Client, Options, TableHandle};
-use stela_common::code::Code;
+use stela_types::code::Code;
 
-use self::batch::{Gather, Rows};
+use self::batch::Gather;
 use self::csv::Delimiter;
 use self::input::Text;
 use self::mapping::{Decimal, Numbers, Wanted};
@@ -51,7 +53,7 @@ use self::time::{Reading, Unit};
 use crate::of_table::OfTable;
 
 /// How long a batch is retried before its outcome counts as unknown: longer than any failover.
-const PATIENCE: Duration = Duration::from_secs(30);
+const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The arguments of `stela import`.
 #[derive(clap::Args, Clone, Debug)]
@@ -64,11 +66,11 @@ A table with a schema takes for each of its columns the file's column of the sam
 --key, --time and --value name the file's columns for its key, its time and its one other column.
 
 Times are numbers since 1970, in a unit that the whole column shows, or dates and times as people write them; \
-without an offset they are UTC. An empty field is null, in a string column an empty string.
+without an offset they are UTC. An empty field is null, and \"\" is an empty text.
 
 --dry-run shows how the first rows are read, and stores nothing.
 
-The status is 0 if every row that was not bad is stored, and 1 otherwise, or if all rows were bad.")]
+The status is 0 if every row is stored, 3 if some were bad or left out, and 1 if the import failed or all rows were bad.")]
 pub struct Args {
     /// The files or directories; without any, or as -, standard input
     #[arg(value_name = "FILE")]
@@ -112,14 +114,21 @@ pub struct Args {
     /// What numbers are as times (default: what the column shows)
     #[arg(long, value_name = "UNIT")]
     time_unit: Option<Unit>,
-    /// How times are written: day-first, month-first, or a pattern such as '%d.%m.%y %H:%M'
+    /// How times are written: day-first, month-first, interval (of which the beginning counts), offset, or a pattern such
+    /// as '%d.%m.%y %H:%M'
     #[arg(long, value_name = "FORMAT")]
     time_format: Option<String>,
+    /// The zone of times that do not name one, as Europe/Vienna (default: UTC)
+    #[arg(long, value_name = "ZONE", value_parser = time::zones::parse)]
+    time_zone: Option<chrono_tz::Tz>,
+    /// The moment that numbers as times count from, as a logger's that begins with 0
+    #[arg(long, value_name = "TIME", requires = "time_unit")]
+    time_start: Option<String>,
     /// What begins the decimals of a number
     #[arg(long, value_name = "SIGN")]
     decimal: Option<Decimal>,
     /// Texts that mean that there is no value, as ? or NA
-    #[arg(long, value_name = "TEXT,...", value_delimiter = ',')]
+    #[arg(long, value_name = "TEXT,...", value_delimiter = ',', allow_hyphen_values = true)]
     null: Vec<String>,
     /// Stop at the first bad row
     #[arg(long)]
@@ -148,7 +157,12 @@ fn delimiter(text: &str) -> Result<Delimiter, String> {
 impl Args {
     /// What the flags say of the files. `delimiter_given`: the delimiter is not the default.
     fn flags(&self, delimiter_given: bool) -> Result<Flags> {
-        let unit_and_format = (self.time_unit, self.time_format.as_deref());
+        let times = Reading::given(self.time_unit, self.time_format.as_deref());
+        let start = self.time_start.as_deref().map(|start| {
+            let moment = Reading::default().in_zone(self.time_zone).parse(start);
+            moment.map_err(|e| anyhow!("--time-start: {e}"))
+        });
+        let start = start.transpose()?;
         Ok(Flags {
             wanted: Wanted {
                 key: self.key.clone(),
@@ -164,7 +178,8 @@ impl Args {
             skip: self.skip,
             delimiter: delimiter_given.then_some(self.delimiter),
             text: self.encoding.unwrap_or(Text::Unicode),
-            times: Reading::given(unit_and_format.0, unit_and_format.1).map_err(|e| anyhow!(e))?,
+            times: times.map_err(|e| anyhow!(e))?.map(|reading| reading.since(start)),
+            zone: self.time_zone,
             strict: self.strict,
         })
     }
@@ -195,19 +210,20 @@ pub fn run(args: &Args, delimiter_given: bool) -> Result<ExitCode> {
             });
         }
         if args.dry_run {
-            return preview::show(&mut plans, &table);
+            return preview::show(plans, &table);
         }
         let mut report = Report::new(&args.of.db, &args.of.table, args.progress, args.quiet);
         for other in others {
             report.note(&format!("{} is not read: name it, if it is a table", other.display()));
         }
         let several = plans.len() > 1;
-        for mut plan in plans {
+        for plan in plans {
             if several {
                 report.file(&plan.name);
             }
             plan.notes.iter().for_each(|note| report.note(note));
-            let unused = plan.unused();
+            let mut unused = plan.unused();
+            unused.retain(|name| !name.is_empty());
             if !unused.is_empty() {
                 report.note(&format!(
                     "columns that table {} has not: {}",
@@ -215,7 +231,8 @@ pub fn run(args: &Args, delimiter_given: bool) -> Result<ExitCode> {
                     unused.join(", ")
                 ));
             }
-            let rows = Rows { source: plan.rows()?, mapping: plan.mapping, end: plan.totals };
+            report.left_out(plan.totals.map_or(0, |(_, records)| records));
+            let rows = plan.into_rows()?;
             let gather = Gather { most: args.batch as usize, strict: args.strict };
             let batches = batch::read(rows, table.clone(), gather)?;
             if !send::all(&client, &table, batches, &mut report).await? {
@@ -227,7 +244,7 @@ pub fn run(args: &Args, delimiter_given: bool) -> Result<ExitCode> {
 }
 
 async fn connect(args: &Args) -> Result<(Client, std::sync::Arc<TableHandle>)> {
-    let options = Options { timeout: PATIENCE, ..args.of.options() };
+    let options = Options { timeout: BATCH_TIMEOUT, ..args.of.options() };
     let client = Client::connect(options).await?;
     let table =
         client.table(&args.of.db, &args.of.table).await.map_err(|refusal| match refusal.code {

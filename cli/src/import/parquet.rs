@@ -1,79 +1,193 @@
-//! Reads the rows of a Parquet file. Nested columns are text.
+//! Reads the rows of a Parquet file, whose schema says what its values are. Nested columns are text.
 
 use std::fs::File;
 use std::io::{self, Write as _};
 
-use chrono::DateTime;
+use parquet::basic::{ConvertedType as Converted, LogicalType, TimeUnit, Type as Physical};
 use parquet::file::reader::{FileReader as _, SerializedFileReader};
 use parquet::record::Field;
 use parquet::record::reader::RowIter;
+use parquet::schema::types::{ColumnDescriptor, Type};
 
-use super::record::Record;
+use super::record::{Kind, Record};
 
 /// The rows of a file.
 pub(super) struct Parquet {
     rows: RowIter<'static>,
-    columns: Vec<String>,
+    columns: Vec<Column>,
     /// The number of the next row, from 1.
     number: u64,
 }
 
+/// A column of the file.
+struct Column {
+    name: String,
+    /// The times of its numbers, if that is what they are.
+    time: Option<Time>,
+    /// Why it cannot be read.
+    odd: Option<String>,
+}
+
+/// What a time of a file is.
+#[derive(Clone, Copy)]
+struct Time {
+    /// The number of it in a millisecond.
+    in_ms: i64,
+    /// Whether it is in UTC, and not that of some clock on the wall.
+    utc: bool,
+}
+
+impl Time {
+    fn of(column: &Type) -> Option<Self> {
+        if !column.is_primitive() {
+            return None;
+        }
+        let info = column.get_basic_info();
+        match info.logical_type_ref() {
+            Some(LogicalType::Timestamp(time)) => {
+                let in_ms = match time.unit {
+                    TimeUnit::MILLIS => 1,
+                    TimeUnit::MICROS => 1000,
+                    TimeUnit::NANOS => 1_000_000,
+                };
+                Some(Self { in_ms, utc: time.is_adjusted_to_u_t_c })
+            }
+            _ => match info.converted_type() {
+                Converted::TIMESTAMP_MILLIS => Some(Self { in_ms: 1, utc: true }),
+                Converted::TIMESTAMP_MICROS => Some(Self { in_ms: 1000, utc: true }),
+                _ if column.get_physical_type() == Physical::INT96 => {
+                    Some(Self { in_ms: 1, utc: true })
+                }
+                _ => None,
+            },
+        }
+    }
+
+    fn kind(self) -> Kind {
+        if self.utc { Kind::Moment } else { Kind::Wall }
+    }
+}
+
+/// Whether the library can convert the values of a column. With others it ends the program.
+fn is_readable(column: &ColumnDescriptor) -> bool {
+    use Converted as C;
+    let converted = column.converted_type();
+    match column.physical_type() {
+        Physical::BOOLEAN | Physical::FLOAT | Physical::DOUBLE | Physical::INT96 => true,
+        Physical::INT32 => {
+            use C::{
+                DATE, DECIMAL, INT_8, INT_16, INT_32, NONE, TIME_MILLIS, UINT_8, UINT_16, UINT_32,
+            };
+            let known =
+                [INT_8, INT_16, INT_32, NONE, UINT_8, UINT_16, UINT_32, DATE, TIME_MILLIS, DECIMAL];
+            known.contains(&converted)
+        }
+        Physical::INT64 => {
+            use C::{
+                DECIMAL, INT_64, NONE, TIME_MICROS, TIMESTAMP_MICROS, TIMESTAMP_MILLIS, UINT_64,
+            };
+            let known =
+                [INT_64, NONE, UINT_64, TIME_MICROS, TIMESTAMP_MILLIS, TIMESTAMP_MICROS, DECIMAL];
+            known.contains(&converted)
+        }
+        Physical::BYTE_ARRAY => {
+            [C::UTF8, C::ENUM, C::JSON, C::BSON, C::NONE, C::DECIMAL].contains(&converted)
+        }
+        Physical::FIXED_LEN_BYTE_ARRAY => [C::DECIMAL, C::NONE].contains(&converted),
+    }
+}
+
 impl Parquet {
-    pub(super) fn open(file: File) -> io::Result<Self> {
+    /// Opens a file. `wanted`: the names of the columns that are read, or all that can be.
+    pub(super) fn open(file: File, wanted: Option<&[String]>) -> io::Result<Self> {
         let file = SerializedFileReader::new(file).map_err(io::Error::other)?;
-        let schema = file.metadata().file_metadata().schema();
-        let columns = schema.get_fields().iter().map(|field| field.name().to_owned()).collect();
-        Ok(Self { rows: RowIter::from_file_into(Box::new(file)), columns, number: 1 })
+        let schema = file.metadata().file_metadata().schema_descr_ptr();
+        let root = schema.root_schema();
+        let column = |(at, column): (usize, &parquet::schema::types::TypePtr)| {
+            let leaves =
+                (0..schema.num_columns()).filter(|leaf| schema.get_column_root_idx(*leaf) == at);
+            let odd = leaves.map(|leaf| schema.column(leaf)).find(|leaf| !is_readable(leaf));
+            let odd = odd.map(|leaf| format!("{}", leaf.converted_type()));
+            Column { name: column.name().to_owned(), time: Time::of(column), odd }
+        };
+        let columns: Vec<Column> = root.get_fields().iter().enumerate().map(column).collect();
+        let is_read = |column: &Column| match wanted {
+            Some(wanted) => wanted.contains(&column.name),
+            None => column.odd.is_none(),
+        };
+        if let Some(column) = columns.iter().find(|c| is_read(c) && c.odd.is_some()) {
+            let kind = column.odd.as_deref().unwrap_or_default();
+            return Err(io::Error::other(format!(
+                "column {} cannot be read: its type is {kind}",
+                column.name
+            )));
+        }
+        let fields = root.get_fields().iter().zip(&columns).filter(|(_, column)| is_read(column));
+        let fields = fields.map(|(field, _)| field.clone()).collect();
+        let part = Type::group_type_builder(root.name()).with_fields(fields).build();
+        let rows =
+            RowIter::from_file_into(Box::new(file)).project(Some(part.map_err(io::Error::other)?));
+        Ok(Self { rows: rows.map_err(io::Error::other)?, columns, number: 1 })
     }
 
-    pub(super) fn columns(&self) -> &[String] {
-        &self.columns
+    pub(super) fn columns(&self) -> Vec<String> {
+        self.columns.iter().map(|column| column.name.clone()).collect()
     }
 
-    /// Reads the next row and returns its number.
+    /// Reads the next row and returns its number. Columns that are not read have no value.
     pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<u64>> {
         let Some(row) = self.rows.next().transpose().map_err(io::Error::other)? else {
             return Ok(None);
         };
         record.clear();
-        for (_, field) in row.get_column_iter() {
-            write(field, record)?;
-            record.end();
+        let mut fields = row.get_column_iter().peekable();
+        for column in &self.columns {
+            match fields.next_if(|(name, _)| **name == column.name) {
+                Some((_, field)) => {
+                    let kind = write(field, column.time, record)?;
+                    record.end(kind);
+                }
+                None => record.end(Kind::Null),
+            }
         }
         self.number += 1;
         Ok(Some(self.number - 1))
     }
 }
 
-fn write(field: &Field, record: &mut Record) -> io::Result<()> {
-    let time = |time: Option<DateTime<_>>| time.map(|time| time.format("%Y-%m-%dT%H:%M:%S%.fZ"));
-    match field {
-        Field::Null => Ok(()),
-        Field::Str(text) => record.write_all(text.as_bytes()),
-        Field::Bytes(bytes) => record.write_all(bytes.data()),
-        Field::Float(value) => write!(record, "{value}"),
-        Field::Double(value) => write!(record, "{value}"),
-        Field::Date(days) => match DateTime::from_timestamp(i64::from(*days) * 86_400, 0) {
-            Some(day) => write!(record, "{}", day.format("%Y-%m-%d")),
-            None => Ok(()),
-        },
-        Field::TimestampMillis(ms) => match time(DateTime::from_timestamp_millis(*ms)) {
-            Some(time) => write!(record, "{time}"),
-            None => write!(record, "{ms}"),
-        },
-        Field::TimestampMicros(us) => match time(DateTime::from_timestamp_micros(*us)) {
-            Some(time) => write!(record, "{time}"),
-            None => write!(record, "{us}"),
-        },
-        other => write!(record, "{other}"),
+fn write(field: &Field, time: Option<Time>, record: &mut Record) -> io::Result<Kind> {
+    match (field, time) {
+        (Field::Null, _) => return Ok(Kind::Null),
+        (Field::TimestampMillis(ms), Some(time)) => {
+            return write!(record, "{ms}").map(|()| time.kind());
+        }
+        (Field::TimestampMicros(number) | Field::Long(number), Some(time)) => {
+            return write!(record, "{}", number.div_euclid(time.in_ms)).map(|()| time.kind());
+        }
+        (Field::Date(days), _) => return write!(record, "{days}").map(|()| Kind::Day),
+        (Field::Str(text), _) => record.add(text.as_bytes()),
+        (Field::Bytes(bytes), _) => {
+            record.add(bytes.data());
+            return Ok(Kind::Bytes);
+        }
+        // Their own texts have fewer digits.
+        (Field::Float(value), _) => return write!(record, "{value}").map(|()| Kind::Number),
+        (Field::Double(value), _) => return write!(record, "{value}").map(|()| Kind::Number),
+        (other @ (Field::Bool(_) | Field::Group(_) | Field::ListInternal(_)), _) => {
+            write!(record, "{other}")?;
+        }
+        (other, _) => return write!(record, "{other}").map(|()| Kind::Number),
     }
+    Ok(Kind::Exact)
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
-    use parquet::data_type::{ByteArray, ByteArrayType, DoubleType, Int64Type};
+    use parquet::data_type::{
+        ByteArray, ByteArrayType, DoubleType, FixedLenByteArray, FixedLenByteArrayType, Int64Type,
+    };
     use parquet::file::properties::WriterProperties;
     use parquet::file::writer::SerializedFileWriter;
     use parquet::schema::parser::parse_message_type;
@@ -84,6 +198,7 @@ mod tests {
     fn rows_become_text() {
         let schema = "message rows {
             required binary station (UTF8); required int64 at (TIMESTAMP_MICROS); optional double value;
+            required fixed_len_byte_array(12) took (INTERVAL); required int64 wall (TIMESTAMP(NANOS,false));
         }";
         let file = tempfile::tempfile().unwrap();
         let schema = Arc::new(parse_message_type(schema).unwrap());
@@ -102,19 +217,34 @@ mod tests {
         let mut column = group.next_column().unwrap().unwrap();
         column.typed::<DoubleType>().write_batch(&[21.5], Some(&[1, 0]), None).unwrap();
         column.close().unwrap();
+        let mut column = group.next_column().unwrap().unwrap();
+        let took = [0, 1].map(|n| FixedLenByteArray::from(vec![n; 12]));
+        column.typed::<FixedLenByteArrayType>().write_batch(&took, None, None).unwrap();
+        column.close().unwrap();
+        let mut column = group.next_column().unwrap().unwrap();
+        column.typed::<Int64Type>().write_batch(&[-1, 31_536_000_000_000_000], None, None).unwrap();
+        column.close().unwrap();
         group.close().unwrap();
         writer.close().unwrap();
 
-        let mut rows = Parquet::open(file).unwrap();
-        assert_eq!(rows.columns(), ["station", "at", "value"]);
+        let mut rows = Parquet::open(file.try_clone().unwrap(), None).unwrap();
+        assert_eq!(rows.columns(), ["station", "at", "value", "took", "wall"]);
         let mut record = Record::default();
+        let kinds = |record: &Record| record.fields().map(|field| field.kind).collect::<Vec<_>>();
         assert_eq!(rows.next(&mut record).unwrap(), Some(1));
-        assert_eq!(record.texts(), ["a", "2024-02-29T13:14:15Z", "21.5"]);
+        assert_eq!(record.texts(), ["a", "1709212455000", "21.5", "", "-1"]);
+        assert_eq!(
+            kinds(&record),
+            [Kind::Exact, Kind::Moment, Kind::Number, Kind::Null, Kind::Wall]
+        );
         assert_eq!(rows.next(&mut record).unwrap(), Some(2));
-        assert_eq!(record.texts(), ["\u{e9}", "2024-02-29T13:14:15.678Z", ""]);
+        assert_eq!(record.texts(), ["\u{e9}", "1709212455678", "", "", "31536000000"]);
+        assert_eq!(kinds(&record)[2], Kind::Null);
         assert_eq!(rows.next(&mut record).unwrap(), None);
+        let told = Parquet::open(file, Some(&["took".into()])).err().unwrap().to_string();
+        assert!(told.contains("took cannot be read") && told.contains("INTERVAL"), "{told}");
         let mut text = tempfile::tempfile().unwrap();
         text.write_all(b"no such file").unwrap();
-        assert!(Parquet::open(text).is_err());
+        assert!(Parquet::open(text, None).is_err());
     }
 }

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// How long more bytes are waited for once there is a whole line.
-const PATIENCE: Duration = Duration::from_secs(1);
+const NEXT_BYTES_WAIT: Duration = Duration::from_secs(1);
 /// The bytes that are read at a time.
 const PART: usize = 64 << 10;
 /// The number of parts that may wait.
@@ -62,7 +62,7 @@ pub(super) fn begin(mut from: Box<dyn Read + Send>, most: usize) -> io::Result<(
         let Ok(part) = part else { break };
         head.extend(part?);
         if deadline.is_none() && head.contains(&b'\n') {
-            deadline = Some(Instant::now() + PATIENCE);
+            deadline = Some(Instant::now() + NEXT_BYTES_WAIT);
         }
     }
     Ok((head, Pipe { parts, part: Cursor::default() }))

@@ -17,7 +17,7 @@ const SHOWN: usize = 5;
 const BAD: u64 = 5;
 
 /// Shows for each file what was recognized, which column is what, the first rows, and the number of all.
-pub(super) fn show(plans: &mut [Plan], table: &TableHandle) -> Result<ExitCode> {
+pub(super) fn show(plans: Vec<Plan>, table: &TableHandle) -> Result<ExitCode> {
     for plan in plans {
         let answer = file(plan, table)?;
         print::write(&mut std::io::stdout(), &answer, Style::whole(false))?;
@@ -25,9 +25,9 @@ pub(super) fn show(plans: &mut [Plan], table: &TableHandle) -> Result<ExitCode> 
     Ok(ExitCode::SUCCESS)
 }
 
-fn file(plan: &mut Plan, table: &TableHandle) -> Result<Answer> {
-    let (name, end) = (plan.name.clone(), plan.totals);
-    let mut parts = vec![Part::Line(name)];
+fn file(plan: Plan, table: &TableHandle) -> Result<Answer> {
+    let left_out = plan.totals.map_or(0, |(_, count)| count);
+    let mut parts = vec![Part::Line(plan.name.clone())];
     parts.extend(plan.notes.iter().map(|note| Part::Line(format!("  {note}"))));
     let mut columns = Table::new(&["column of the file", "becomes"]);
     for at in 0..plan.columns.width() {
@@ -45,12 +45,9 @@ fn file(plan: &mut Plan, table: &TableHandle) -> Result<Answer> {
     }
     let mut shown = Table::new(&names);
     let (mut rows, mut bad, mut expired) = (0u64, 0u64, 0u64);
-    let (mut source, mut record, now) = (plan.rows()?, Record::default(), wall_ms());
+    let (mut source, mut record, now) = (plan.into_rows()?, Record::default(), wall_ms());
     while let Some((line, found)) = source.next(&mut record)? {
-        if end.is_some_and(|end| line >= end) {
-            break;
-        }
-        let row = match found.and_then(|()| plan.mapping.row(table, &record, now)) {
+        let row = match found.and_then(|()| source.mapping.row(table, &record, now)) {
             Ok(placed) => {
                 rows += 1;
                 expired += u64::from(placed.expired);
@@ -88,6 +85,11 @@ fn file(plan: &mut Plan, table: &TableHandle) -> Result<Answer> {
     } else {
         String::new()
     };
-    parts.push(Part::Line(format!("{rows} rows would be stored{expired}; {bad} are bad")));
+    let left_out = match left_out {
+        0 => String::new(),
+        records => format!(", {records} left out as totals"),
+    };
+    parts
+        .push(Part::Line(format!("{rows} rows would be stored{expired}; {bad} are bad{left_out}")));
     Ok(Answer { parts, ..Answer::default() })
 }

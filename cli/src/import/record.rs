@@ -2,18 +2,65 @@
 
 use std::io;
 
+/// What the bytes of a field are.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) enum Kind {
+    /// A text as it stands in the file. Without any bytes it is no value.
+    #[default]
+    Plain,
+    /// Exactly the value: a text in quotes, or of a format that has types.
+    Exact,
+    /// Like `Exact`, but not necessarily text.
+    Bytes,
+    /// No value.
+    Null,
+    /// A number as programs write it.
+    Number,
+    /// A moment, as the digits of its milliseconds since 1970.
+    Moment,
+    /// The same of a clock on the wall, whose time zone is not known.
+    Wall,
+    /// The number of days since 1970.
+    Day,
+}
+
+/// One field of a record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Field<'a> {
+    pub(super) bytes: &'a [u8],
+    pub(super) kind: Kind,
+}
+
+impl Field<'_> {
+    /// The number of a field that is one.
+    pub(super) fn number(&self) -> Option<i64> {
+        std::str::from_utf8(self.bytes).ok()?.parse().ok()
+    }
+}
+
 /// The fields of a record, in one buffer that is used again for the next record.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub(super) struct Record {
     bytes: Vec<u8>,
-    /// The end of each field.
-    ends: Vec<usize>,
+    /// The end of each field, and what it is.
+    ends: Vec<(usize, Kind)>,
+    /// Its last fields are missing in the file.
+    short: bool,
 }
 
 impl Record {
     pub(super) fn clear(&mut self) {
         self.bytes.clear();
         self.ends.clear();
+        self.short = false;
+    }
+
+    pub(super) fn is_short(&self) -> bool {
+        self.short
+    }
+
+    pub(super) fn set_short(&mut self, short: bool) {
+        self.short = short;
     }
 
     /// Adds bytes to the field that is being written.
@@ -22,29 +69,36 @@ impl Record {
     }
 
     /// Ends the field.
-    pub(super) fn end(&mut self) {
-        self.ends.push(self.bytes.len());
+    pub(super) fn end(&mut self, kind: Kind) {
+        self.ends.push((self.bytes.len(), kind));
     }
 
     /// Adds a whole field.
-    pub(super) fn push(&mut self, field: &[u8]) {
+    pub(super) fn push(&mut self, field: &[u8], kind: Kind) {
         self.add(field);
-        self.end();
+        self.end(kind);
     }
 
     pub(super) fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// A field, or nothing if the record is shorter.
-    pub(super) fn get(&self, at: usize) -> &[u8] {
-        let Some(end) = self.ends.get(at) else { return &[] };
-        let start = at.checked_sub(1).map_or(0, |before| self.ends[before]);
-        &self.bytes[start..*end]
+    /// A field, or no value if the record is shorter.
+    pub(super) fn field(&self, at: usize) -> Field<'_> {
+        let Some((end, kind)) = self.ends.get(at) else {
+            return Field { bytes: &[], kind: Kind::Null };
+        };
+        let start = at.checked_sub(1).map_or(0, |before| self.ends[before].0);
+        Field { bytes: &self.bytes[start..*end], kind: *kind }
     }
 
-    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &[u8]> {
-        (0..self.len()).map(|at| self.get(at))
+    /// The bytes of a field, or nothing if the record is shorter.
+    pub(super) fn get(&self, at: usize) -> &[u8] {
+        self.field(at).bytes
+    }
+
+    pub(super) fn fields(&self) -> impl DoubleEndedIterator<Item = Field<'_>> {
+        (0..self.len()).map(|at| self.field(at))
     }
 
     /// The bytes of all fields.
@@ -59,7 +113,7 @@ impl Record {
 
     /// The fields as text, for names and messages.
     pub(super) fn texts(&self) -> Vec<String> {
-        self.iter().map(|field| String::from_utf8_lossy(field).trim().to_owned()).collect()
+        self.fields().map(|field| String::from_utf8_lossy(field.bytes).trim().to_owned()).collect()
     }
 }
 
@@ -77,7 +131,7 @@ impl io::Write for Record {
 impl<T: AsRef<[u8]>> FromIterator<T> for Record {
     fn from_iter<I: IntoIterator<Item = T>>(fields: I) -> Self {
         let mut record = Self::default();
-        fields.into_iter().for_each(|field| record.push(field.as_ref()));
+        fields.into_iter().for_each(|field| record.push(field.as_ref(), Kind::Plain));
         record
     }
 }

@@ -16,9 +16,12 @@ const LONGEST: usize = 2000;
 /// The time between two progress lines if standard error is not a terminal.
 const SPARSE: Duration = Duration::from_secs(5);
 
+/// The status if some records of the files are not stored.
+const PARTLY: u8 = 3;
+
 /// How progress is shown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Progress {
+pub(super) enum ProgressLine {
     /// One line that is overwritten.
     Live,
     /// A new line from time to time.
@@ -30,7 +33,7 @@ pub(super) enum Progress {
 pub(super) struct Report<W = io::Stderr> {
     out: W,
     table: String,
-    progress: Progress,
+    progress: ProgressLine,
     quiet: bool,
     began: Instant,
     said: Instant,
@@ -41,6 +44,10 @@ pub(super) struct Report<W = io::Stderr> {
     stored: u64,
     bad: u64,
     expired: u64,
+    /// Totals at the ends of files.
+    left_out: u64,
+    /// Rows whose last fields were missing.
+    short: u64,
     /// Whether there was an error other than bad rows.
     failed: bool,
 }
@@ -48,9 +55,9 @@ pub(super) struct Report<W = io::Stderr> {
 impl Report {
     pub(super) fn new(db: &str, table: &str, progress: bool, quiet: bool) -> Self {
         let progress = match (quiet, io::stderr().is_terminal(), progress) {
-            (true, ..) | (false, false, false) => Progress::None,
-            (_, true, _) => Progress::Live,
-            (_, false, true) => Progress::Lines,
+            (true, ..) | (false, false, false) => ProgressLine::None,
+            (_, true, _) => ProgressLine::Live,
+            (_, false, true) => ProgressLine::Lines,
         };
         let table = if db.is_empty() { table.to_owned() } else { format!("{db}.{table}") };
         Self::on(io::stderr(), table, progress, quiet)
@@ -66,12 +73,16 @@ impl Report {
             ))?;
         }
         writeln!(io::stdout(), "{}", self.summary())?;
-        Ok(if self.good() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        Ok(match self.good() {
+            false => ExitCode::FAILURE,
+            true if self.bad + self.left_out > 0 => PARTLY.into(),
+            true => ExitCode::SUCCESS,
+        })
     }
 }
 
 impl<W: Write> Report<W> {
-    pub(super) fn on(out: W, table: String, progress: Progress, quiet: bool) -> Self {
+    pub(super) fn on(out: W, table: String, progress: ProgressLine, quiet: bool) -> Self {
         let now = Instant::now();
         Self {
             out,
@@ -85,6 +96,8 @@ impl<W: Write> Report<W> {
             stored: 0,
             bad: 0,
             expired: 0,
+            left_out: 0,
+            short: 0,
             failed: false,
         }
     }
@@ -105,6 +118,16 @@ impl<W: Write> Report<W> {
     /// Counts rows that are expired already.
     pub(super) fn expired(&mut self, rows: u64) {
         self.expired += rows;
+    }
+
+    /// Counts totals, which are not stored.
+    pub(super) fn left_out(&mut self, records: u64) {
+        self.left_out += records;
+    }
+
+    /// Counts rows whose last fields were missing, and were taken as null.
+    pub(super) fn short(&mut self, rows: u64) {
+        self.short += rows;
     }
 
     /// Reports a bad row.
@@ -179,12 +202,12 @@ impl<W: Write> Report<W> {
     pub(super) fn progress(&mut self) -> io::Result<()> {
         let text = format!("{} rows, {}/s", self.stored, self.rate());
         match self.progress {
-            Progress::Live => {
+            ProgressLine::Live => {
                 self.live = true;
                 write!(self.out, "\r\x1b[K{text}")?;
                 self.out.flush()
             }
-            Progress::Lines if self.said.elapsed() >= SPARSE => self.say(&text),
+            ProgressLine::Lines if self.said.elapsed() >= SPARSE => self.say(&text),
             _ => Ok(()),
         }
     }
@@ -196,8 +219,12 @@ impl<W: Write> Report<W> {
 
     /// The text of the summary.
     pub(super) fn summary(&self) -> String {
+        let more =
+            [(self.left_out, "left out as totals"), (self.short, "without their last fields")];
+        let more = more.iter().filter(|(rows, _)| *rows > 0);
+        let more: String = more.map(|(rows, what)| format!("{rows} {what}, ")).collect();
         format!(
-            "{} stored in {}, {}, {:.3} s, {} rows/s",
+            "{} stored in {}, {}, {more}{:.3} s, {} rows/s",
             counted(self.stored, "row"),
             self.table,
             counted(self.bad, "bad row"),
@@ -233,12 +260,12 @@ fn counted(n: u64, thing: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use stela_common::code::{Code, Refusal};
+    use stela_types::code::{Code, Refusal};
 
     use super::*;
 
     fn report(quiet: bool) -> Report<Vec<u8>> {
-        Report::on(Vec::new(), "d.t".into(), Progress::None, quiet)
+        Report::on(Vec::new(), "d.t".into(), ProgressLine::None, quiet)
     }
 
     fn said(report: &Report<Vec<u8>>) -> Vec<String> {
@@ -262,6 +289,9 @@ mod tests {
             report.summary()
         );
         assert!(report.good());
+        (report.left_out, report.short) = (2, 3);
+        let summary = report.summary();
+        assert!(summary.contains("50 bad rows, 2 left out as totals, 3 without"), "{summary}");
     }
 
     #[test]

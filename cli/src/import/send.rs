@@ -8,7 +8,7 @@ use std::io::Write;
 use anyhow::{Context, Result};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use stela_client::{Client, Row, TableHandle, WriteError};
-use stela_common::code::Code;
+use stela_types::code::Code;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -57,7 +57,9 @@ pub(super) async fn all<W: Write>(
             read = batches.recv(), if may_read => match read {
                 Some(Read::Batch(batch)) => {
                     report.expired(batch.expired);
-                    if batch.follows {
+                    report.short(batch.short);
+                    // A row may take the place of one that is under way.
+                    if batch.follows || !table.schema().options.replace.is_nothing() {
                         follows = Some(batch);
                         continue;
                     }
@@ -101,7 +103,7 @@ async fn one_by_one(client: &Client, table: &TableHandle, batch: Batch) -> Done 
 }
 
 /// Whether nothing was stored because of the content of the request.
-fn blames_a_row(error: &WriteError) -> bool {
+pub(crate) fn blames_a_row(error: &WriteError) -> bool {
     let codes = [Code::PutFailed, Code::InvalidDimension, Code::TooLarge, Code::InvalidParameter];
     matches!(error, WriteError::Refused(refusal) if codes.contains(&refusal.code))
 }

@@ -2,27 +2,30 @@
 
 use std::io;
 
-use super::csv::Csv;
+use super::document::Document;
 use super::json::Json;
 use super::parquet::Parquet;
 use super::record::Record;
+use super::sections::Sections;
 
 /// The records of an input.
 pub(super) enum Source {
-    Csv(Csv),
+    Csv(Sections),
     Json(Json),
+    Document(Document),
     Parquet(Parquet),
 }
 
 /// A record that was read: its line, or its row in a file without lines, and the mistake in it.
-pub(super) type Found = (u64, Result<(), String>);
+pub(super) type NextRecord = (u64, Result<(), String>);
 
 impl Source {
     /// Reads the next record. `None`: there are no more.
-    pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<Found>> {
+    pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<NextRecord>> {
         match self {
             Self::Csv(csv) => csv.next(record),
             Self::Json(json) => json.next(record),
+            Self::Document(document) => document.next(record),
             Self::Parquet(rows) => Ok(rows.next(record)?.map(|number| (number, Ok(())))),
         }
     }

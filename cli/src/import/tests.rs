@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use stela_client::{Client, Options};
-use stela_common::code::Code;
-use stela_common::schema::Table;
-use stela_common::wire;
 use stela_proto::tablet as pb;
 use stela_test_support::{Act, Metadata, Nameserver, Tablet, put_reply, table_row};
+use stela_types::code::Code;
+use stela_types::schema::Table;
+use stela_types::wire;
 
-use super::batch::{Gather, Rows};
+use super::batch::Gather;
 use super::csv::Delimiter;
 use super::plan::Plan;
-use super::report::{Progress, Report};
+use super::report::{ProgressLine, Report};
 use super::{Args, batch, delimiter, send};
 
 /// The rows that were stored: key, time, value.
@@ -72,9 +72,9 @@ fn import(csv: &str, most: usize, strict: bool) -> Import {
         let file = tempfile::NamedTempFile::new().unwrap();
         stela_common::fs::write(file.path(), csv).unwrap();
         let flags = parse(&["--nameservers=a:1", "--table=t"]).unwrap().flags(false).unwrap();
-        let mut plan = Plan::new(Some(file.path()), table.schema(), &flags).unwrap();
-        let mut report = Report::on(Vec::new(), "db.t".into(), Progress::None, false);
-        let read = Rows { source: plan.rows().unwrap(), mapping: plan.mapping, end: plan.totals };
+        let plan = Plan::new(Some(file.path()), table.schema(), &flags).unwrap();
+        let mut report = Report::on(Vec::new(), "db.t".into(), ProgressLine::None, false);
+        let read = plan.into_rows().unwrap();
         let batches = batch::read(read, table.clone(), Gather { most, strict }).unwrap();
         send::all(&client, &table, batches, &mut report).await.unwrap();
         let said = String::from_utf8_lossy(report.said()).lines().map(Into::into).collect();
@@ -90,9 +90,9 @@ fn stored(rows: &[(&str, u64, &str)]) -> Vec<(String, u64, String)> {
 
 #[test]
 fn every_row_arrives_once() {
-    let rows: String = (0..5000).map(|n| format!("k{n:04},{n},v{n}\n")).collect();
+    let rows: String = (1..=5000).map(|n| format!("k{n:04},{n},v{n}\n")).collect();
     let import = import(&format!("key,time,value\n{rows}"), 100, false);
-    let want: Vec<_> = (0..5000).map(|n| (format!("k{n:04}"), n, format!("v{n}"))).collect();
+    let want: Vec<_> = (1..=5000).map(|n| (format!("k{n:04}"), n, format!("v{n}"))).collect();
     assert!(import.stored == want, "{} rows", import.stored.len());
     assert!(import.good && import.said.is_empty(), "{:?}", import.said);
     assert!(
@@ -107,7 +107,7 @@ fn the_row_that_a_tablet_refuses_is_told_and_those_beside_it_are_stored() {
     let import = import("key,time,value\na,1,x\nb,soon,x\nc,3,bad\nd,4,x\n", 100, false);
     assert_eq!(import.stored, stored(&[("a", 1, "x"), ("d", 4, "x")]));
     assert_eq!(import.said.len(), 2, "{:?}", import.said);
-    assert!(import.said[0].starts_with("line 3: 'soon' is no time"), "{:?}", import.said);
+    assert!(import.said[0].starts_with("line 3: 'soon' is not a valid time"), "{:?}", import.said);
     assert_eq!(import.said[1], "line 4: put failed");
     assert!(
         import.good && import.summary.contains("2 rows stored in db.t, 2 bad rows"),
@@ -165,7 +165,7 @@ fn parse(args: &[&str]) -> Result<Args, clap::Error> {
 fn the_flags_of_old_scripts_are_taken() {
     let args =
         parse(&["--zk_cluster=a:1,b:2", "--zk_root_path", "/x", "--table", "t", "-"]).unwrap();
-    assert_eq!((args.of.nameservers.len(), args.of.cluster.as_deref()), (2, Some("/x")));
+    assert_eq!((args.of.at.nameservers.len(), args.of.at.cluster.as_deref()), (2, Some("/x")));
     assert!(parse(&["--table", "t"]).is_err());
     assert!(parse(&["--nameservers=a:1", "--table=t", "--batch=0"]).is_err());
     assert!(parse(&["--nameservers=a:1", "--table=t", "--quiet", "--progress"]).is_err());

@@ -15,7 +15,7 @@ use super::server::{Role, Server};
 /// The time after which a server that was asked to stop is killed.
 const STOP: Duration = Duration::from_secs(3);
 /// The request timeout of the client: longer than any failover.
-const PATIENCE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The running processes by name.
 pub(crate) type Processes = Vec<(String, u32)>;
@@ -117,7 +117,7 @@ impl Cluster {
     /// A client of the cluster.
     pub(crate) async fn client(&self) -> Result<Client> {
         let options =
-            Options { timeout: PATIENCE, ..Options::new(self.endpoints(Role::Nameserver)) };
+            Options { timeout: REQUEST_TIMEOUT, ..Options::new(self.endpoints(Role::Nameserver)) };
         Ok(Client::connect(options).await?)
     }
 
@@ -136,7 +136,7 @@ impl Cluster {
 
     /// Lets the servers outlive this process.
     pub(crate) fn release(mut self) {
-        self.servers.iter_mut().for_each(Server::release);
+        self.servers.iter_mut().for_each(|server| drop(server.release()));
     }
 
     /// Removes the files.

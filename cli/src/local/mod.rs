@@ -7,6 +7,7 @@ pub(crate) mod address;
 pub(crate) mod bound;
 pub(crate) mod cluster;
 pub(crate) mod home;
+pub mod process;
 pub(crate) mod screen;
 pub(crate) mod server;
 pub(crate) mod signals;

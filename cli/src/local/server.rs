@@ -1,37 +1,20 @@
-//! One server: a child process, its directory, and its log.
+//! One server: its process, its directory, and its log.
 
 use std::ffi::OsString;
+use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
-use rustix::process::{Pid, Signal, kill_process};
-use stela_common::fs;
+use anyhow::{Context, Result};
+use rustix::process::Signal;
 
 use super::address::TABLETS;
 use super::bound;
+use super::process::Process;
+pub(crate) use super::process::Role;
 
 /// The time limit for a server to become ready.
 const START: Duration = Duration::from_secs(20);
-/// The number of log lines that are shown after a failure.
-const TAIL: usize = 12;
-
-/// The kind of server.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Role {
-    Nameserver,
-    Tablet,
-}
-
-impl Role {
-    pub(crate) fn word(self) -> &'static str {
-        match self {
-            Self::Nameserver => "nameserver",
-            Self::Tablet => "tablet",
-        }
-    }
-}
 
 /// One server.
 pub(crate) struct Server {
@@ -39,33 +22,37 @@ pub(crate) struct Server {
     /// Its number among the servers of its kind, from 1.
     pub(crate) number: usize,
     pub(crate) endpoint: String,
-    pub(crate) log: PathBuf,
     dir: PathBuf,
-    child: Option<Child>,
-    /// The number of "ready" lines from earlier runs.
-    ready_before: usize,
+    process: Process,
+}
+
+impl Deref for Server {
+    type Target = Process;
+
+    fn deref(&self) -> &Process {
+        &self.process
+    }
+}
+
+impl DerefMut for Server {
+    fn deref_mut(&mut self) -> &mut Process {
+        &mut self.process
+    }
 }
 
 impl Server {
     pub(crate) fn new(role: Role, number: usize, endpoint: String, home: &Path) -> Self {
         let name = format!("{}{number}", role.word());
         let (dir, log) = (home.join(&name), home.join(format!("{name}.log")));
-        Self { role, number, endpoint, log, dir, child: None, ready_before: 0 }
+        Self { role, number, endpoint, dir, process: Process::new(log) }
     }
 
     pub(crate) fn name(&self) -> String {
         format!("{} {}", self.role.word(), self.number)
     }
 
-    pub(crate) fn pid(&self) -> Option<u32> {
-        self.child.as_ref().map(Child::id)
-    }
-
     /// Starts the process.
     pub(crate) fn launch(&mut self, program: &Path, nameservers: &str, bound: bool) -> Result<()> {
-        self.ready_before = self.times_ready();
-        let output = fs::open_append(&self.log)
-            .with_context(|| format!("cannot write {}", self.log.display()))?;
         let mut directory = OsString::from("--db_root_path=");
         directory.push(&self.dir);
         let mut arguments: Vec<OsString> = vec![
@@ -83,100 +70,25 @@ impl Server {
                 arguments.push(format!("--threads={threads}").into());
             }
         }
-        let mut command = bound::command(program, &arguments, bound);
-        command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        let child =
-            command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
-        self.child = Some(child);
-        Ok(())
+        self.process.launch(bound::command(program, &arguments, bound))
     }
 
     /// Waits until the server reports that it is ready.
     pub(crate) async fn ready(&mut self) -> Result<()> {
-        let deadline = Instant::now() + START;
-        while self.times_ready() <= self.ready_before {
-            if let Some(status) = self.ended() {
-                bail!(
-                    "{} ended with {status} before it was ready; it said:\n{}",
-                    self.name(),
-                    self.tail()
-                );
-            }
-            if Instant::now() >= deadline {
-                bail!(
-                    "{} is not ready after {} s; it said:\n{}",
-                    self.name(),
-                    START.as_secs(),
-                    self.tail()
-                );
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        Ok(())
-    }
-
-    /// How the process ended, if it ended by itself.
-    pub(crate) fn ended(&mut self) -> Option<ExitStatus> {
-        self.child.as_mut()?.try_wait().ok().flatten()
-    }
-
-    /// Kills the process with SIGKILL. Returns its id.
-    pub(crate) fn kill(&mut self) -> Option<u32> {
-        let mut child = self.child.take()?;
-        // It may have ended by itself already.
-        let _ = child.kill();
-        let _ = child.wait();
-        Some(child.id())
+        let name = self.name();
+        self.process.ready(START).await.context(name)
     }
 
     /// Sends SIGTERM: the server stops cleanly.
     pub(crate) fn terminate(&self) {
-        let pid = self.pid().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
-        if let Some(pid) = pid {
-            // It may have ended by itself.
-            let _ = kill_process(pid, Signal::TERM);
-        }
-    }
-
-    /// Lets the process outlive this value.
-    pub(crate) fn release(&mut self) {
-        self.child = None;
-    }
-
-    fn text(&self) -> String {
-        fs::read(&self.log)
-            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
-            .unwrap_or_default()
-    }
-
-    fn times_ready(&self) -> usize {
-        let start = format!("stela {} ready at ", self.role.word());
-        self.text().lines().filter(|line| line.starts_with(&start)).count()
-    }
-
-    /// The last lines of its log, indented.
-    pub(crate) fn tail(&self) -> String {
-        let text = self.text();
-        let lines: Vec<&str> = text.lines().collect();
-        lines[lines.len().saturating_sub(TAIL)..]
-            .iter()
-            .map(|line| format!("  | {line}\n"))
-            .collect()
+        // It may have ended by itself.
+        let _ = self.signal(Signal::TERM);
     }
 
     /// The log lines in which it reports a panic.
     pub(crate) fn panics(&self) -> Vec<String> {
-        let lines = self.text();
-        lines
-            .lines()
-            .filter(|l| l.contains("panicked at"))
-            .map(|l| format!("{}: {l}", self.name()))
-            .collect()
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.kill();
+        let printed = self.printed();
+        let panics = printed.lines().filter(|l| l.contains("panicked at"));
+        panics.map(|l| format!("{}: {l}", self.name())).collect()
     }
 }

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use stela_common::schema::{Column, ColumnType, Index, Table, Ttl, TtlKind};
-use stela_common::wire;
 use stela_proto::nameserver::SetTtl;
 use stela_proto::nameserver::alter_table_request::Change;
+use stela_types::schema::{Column, ColumnType, Index, Table, Ttl, TtlKind};
+use stela_types::wire;
 
 use super::{Session, view};
 use crate::print::Answer;

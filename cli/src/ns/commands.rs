@@ -8,7 +8,7 @@ use crate::print::Answer;
 use crate::shell::commands::Place::{self, Database, Endpoint, Free, Table};
 use crate::shell::commands::{self, Command, exit, now};
 
-const KEY: Place = Place::Words(&["auto_failover", "auto_balance"]);
+const KEY: Place = Place::Words(&["auto_failover", "auto_balance", "leaders_together"]);
 const TRUTH: Place = Place::Words(&["true", "false"]);
 
 /// All commands, in the order in which `help` lists them.
@@ -38,6 +38,21 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         |s, args, _| Box::pin(manual::addreplica(s, args)),
     ),
     Command::new(
+        "agg",
+        "compute averages and other aggregates of rows",
+        &[
+            "agg table_name [key=key]... [index_name=name] [start=ms] [end=ms] function=column... [option=value]...",
+            "functions: count (count=true for rows), sum, avg, min, max, first, last, distinct, median, p95 and alike",
+            "options: every=length, window=length, zone=name, by=column, fill=true, where=condition",
+        ],
+        &[
+            "agg readings key=roof every=1h avg=celsius",
+            "agg readings by=sensor every=1d zone=Europe/Lisbon count=true where=\"celsius > 20\"",
+        ],
+        &[Table],
+        |s, args, _| Box::pin(data::agg(s, args)),
+    ),
+    Command::new(
         "cancelop",
         "cancel the op",
         &["cancelop op_id"],
@@ -58,7 +73,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         "create table",
         &[
             "create table_meta_file_path",
-            "create table_name ttl partition_num replica_num [colname:coltype:index] [ack=all|leader] [sync=commit|interval:ms] [min_insync=n] [read=permit|confirm]",
+            "create table_name ttl partition_num replica_num [colname:coltype:index] [ack=all|leader] [sync=commit|interval:ms] [min_insync=n] [read=permit|confirm] [replace=time]",
         ],
         &[
             "create ./table_meta.txt",
@@ -95,6 +110,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &[
             "count name key1",
             "count name key1 true",
+            "count name key1 --where=\"celsius > 20\"",
             "count table_name=table1 key=key1 index_name=idx1 filter_expired_data=true",
         ],
         &[Table],
@@ -261,6 +277,7 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
         &[
             "scan table1 key1 0 0",
             "scan table2 card1 card 1528858466000 1528858300000 10",
+            "scan table2 card1 card 0 0 --where=\"amount > 20\"",
             "scan table_name=table2 key=card1 index_name=card st=0 et=0",
         ],
         &[Table],

@@ -1,6 +1,6 @@
 //! `confget` and `confset`.
 
-use stela_common::code::Code;
+use stela_types::code::Code;
 
 use super::Session;
 use crate::print::{Answer, Cell, Table};

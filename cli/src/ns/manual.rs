@@ -3,8 +3,8 @@
 //! Arguments are checked here, everything else by the nameserver. "ok" means that the operation is recorded;
 //! `showopstatus` shows its progress.
 
-use stela_common::code::Refusal;
 use stela_proto::nameserver as pb;
+use stela_types::code::Refusal;
 
 use super::Session;
 use crate::print::Answer;

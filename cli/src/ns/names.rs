@@ -12,7 +12,7 @@ use crate::shell::Names;
 use crate::shell::commands::{Place, complete, hint};
 
 /// The longest wait for a completion.
-const PATIENCE: Duration = Duration::from_millis(300);
+const COMPLETION_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Asks the cluster for its names.
 pub(super) struct Cluster {
@@ -49,6 +49,6 @@ impl Cluster {
             };
             let _ = found.send(names.unwrap_or_default());
         });
-        names.recv_timeout(PATIENCE).unwrap_or_default()
+        names.recv_timeout(COMPLETION_TIMEOUT).unwrap_or_default()
     }
 }

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use stela_client::secure;
 use stela_common::clock::wall_ms;
-use stela_common::code::{Code, Refusal};
-use stela_common::schema::Table as Definition;
-use stela_common::secure;
-use stela_common::wire::Malformed;
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_client::NameserverClient;
+use stela_types::code::{Code, Refusal};
+use stela_types::schema::Table as Definition;
+use stela_types::wire::Malformed;
 use tonic::transport::Endpoint;
 
 use super::{Session, database};
@@ -17,7 +17,7 @@ use crate::print::{Answer, Cell, Layout, Table};
 use crate::shell::unsigned;
 
 /// A nameserver that does not answer within this time counts as offline.
-const PATIENCE: Duration = Duration::from_millis(500);
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The partitions or operations that are named together.
 const NAMED: usize = 5;
 
@@ -102,7 +102,7 @@ async fn version(endpoint: &str) -> Option<String> {
             .await
             .ok()
     };
-    let reply = tokio::time::timeout(PATIENCE, ask).await.ok()??.into_inner();
+    let reply = tokio::time::timeout(ANSWER_TIMEOUT, ask).await.ok()??.into_inner();
     // An earlier one does not tell its commit.
     Some(if reply.build.is_empty() { reply.version } else { reply.build })
 }

@@ -1,6 +1,6 @@
 //! The answer of a command.
 
-use stela_common::code::{Code, Refusal};
+use stela_types::code::{Code, Refusal};
 
 use super::Table;
 

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stela_common::endpoint;
 use stela_common::guard::Guard;
 use stela_meta::LONGEST_ROUND_TRIP_MS;
+use stela_types::endpoint;
 
 use crate::credentials;
 use crate::flags::{FlagError, Flags};
@@ -103,7 +103,7 @@ pub(super) fn is_open(flags: &Flags) -> Option<String> {
     let local = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
     let guarded = ["peer_secrets", "tls_ca"].iter().any(|name| flags.is_given(name));
     (!local && !guarded && !flags.truth("insecure")).then(|| {
-        format!("everybody who reaches {at} can read and change everything: see docs/security.md, or silence this with --insecure")
+        format!("anyone who can reach {at} can read and change everything: see docs/security.md, or silence this with --insecure")
     })
 }
 
@@ -136,8 +136,8 @@ pub(super) fn tablet(flags: &Flags) -> Result<stela_tablet::Config, FlagError> {
         number => Ok(number),
     };
     config.heartbeat = Duration::from_millis(positive("tablet_heartbeat_interval")?);
-    config.timing.replica_lag = positive("replica_lag_ms")?;
-    config.timing.slow_follower = flags.number("slow_follower_ms");
+    config.timing.replica_lag = Duration::from_millis(positive("replica_lag_ms")?);
+    config.timing.slow_follower = Duration::from_millis(flags.number("slow_follower_ms"));
     config.transfer_bytes_s = flags.number("snapshot_transfer_mb_s").saturating_mul(1 << 20);
     let bytes = |name: &str| Ok::<_, FlagError>(positive(name)?.saturating_mul(1 << 20));
     config.snapshots.grown = bytes("snapshot_min_log_mb")?;

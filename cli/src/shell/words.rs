@@ -8,6 +8,17 @@ use std::str::FromStr;
 const NAMED: [&str; 8] =
     ["table_name", "key", "index_name", "ts", "st", "et", "limit", "filter_expired_data"];
 
+/// Further ones of some commands. In others, such a word may be a value, whose quotes are stored.
+fn also_named(before: &[Cow<'_, str>]) -> &'static [&'static str] {
+    let by_name = before.get(1).is_some_and(|word| word.starts_with("table_name="));
+    match before.first().map_or("", AsRef::as_ref) {
+        "agg" => &["where", "--where"],
+        "scan" | "count" if by_name => &["where", "--where"],
+        "scan" | "count" | "get" => &["--where"],
+        _ => &[],
+    }
+}
+
 /// The most digits of a character's number.
 const DIGITS: usize = 8;
 
@@ -25,10 +36,11 @@ pub(crate) struct Words<'a> {
 impl<'a> Words<'a> {
     /// The words of a line.
     pub(crate) fn new(line: &'a str) -> Self {
-        let (mut words, mut rest) = (Vec::new(), line.trim_start_matches(' '));
+        let (mut words, mut rest) = (Vec::<Cow<'a, str>>::new(), line.trim_start_matches(' '));
         let mut open = Open::new();
         while !rest.is_empty() {
-            let (word, end) = word(rest, &mut open);
+            let names = also_named(&words);
+            let (word, end) = word(rest, names, &mut open);
             words.push(word);
             rest = rest[end..].trim_start_matches(' ');
         }
@@ -56,12 +68,12 @@ impl<'a> Words<'a> {
 type Open = Vec<char>;
 
 /// The first word of a text, and where it ends.
-fn word<'a>(text: &'a str, open: &mut Open) -> (Cow<'a, str>, usize) {
+fn word<'a>(text: &'a str, names: &[&str], open: &mut Open) -> (Cow<'a, str>, usize) {
     if let Some((word, end)) = quoted(text, open) {
         return (word.into(), end);
     }
     let named = |name: &&str| Some((name.len(), text.strip_prefix(name)?.strip_prefix('=')?));
-    if let Some((name, value)) = NAMED.iter().find_map(named)
+    if let Some((name, value)) = NAMED.iter().chain(names).find_map(named)
         && let Some((value, end)) = quoted(value, open)
     {
         let name = &text[..name];
@@ -168,7 +180,7 @@ pub(crate) fn pid_group(text: &str) -> Result<Vec<u32>, String> {
     };
     let pids: BTreeSet<u32> = if let Some((from, to)) = text.split_once('-') {
         let (from, to) = (number(from)?, number(to)?);
-        if to.saturating_sub(from) >= stela_common::schema::limits::PARTITIONS {
+        if to.saturating_sub(from) >= stela_types::schema::limits::PARTITIONS {
             return Err(wrong());
         }
         (from..=to).collect()

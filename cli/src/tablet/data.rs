@@ -1,8 +1,8 @@
 //! Rows of one partition: `count` and `delete`. They use this tablet's replica, whether it leads or not.
 
 use bytes::Bytes;
-use stela_common::code::{Code, Refusal};
 use stela_proto::tablet as pb;
+use stela_types::code::{Code, Refusal};
 
 use super::{Session, partition, table};
 use crate::print::Answer;

@@ -5,12 +5,12 @@
 //! the request, even while `auto_failover` is on. "ok" means that the request is recorded there.
 
 use stela_client::{Admin, Client, Options};
-use stela_common::code::Refusal;
-use stela_common::schema::{Ttl, TtlKind};
-use stela_common::wire;
 use stela_proto::nameserver as ns;
 use stela_proto::nameserver::alter_table_request::Change;
 use stela_proto::tablet as pb;
+use stela_types::code::Refusal;
+use stela_types::schema::{Ttl, TtlKind};
+use stela_types::wire;
 
 use super::{Session, partition};
 use crate::print::{Answer, Part};

@@ -1,7 +1,7 @@
 //! Adds and removes the replica of a partition on this tablet: `loadtable` and `drop`.
 
-use stela_common::code::Refusal;
 use stela_proto::tablet as pb;
+use stela_types::code::Refusal;
 
 use super::{Session, line, partition};
 use crate::print::Answer;

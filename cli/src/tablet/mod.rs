@@ -17,12 +17,12 @@ use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use stela_common::code::{Code, Refusal};
-use stela_common::secure::{self, Channel, Security};
-use stela_common::wire;
+use stela_client::secure::{self, Channel, Security};
 use stela_proto::common::Status;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_client::TabletClient;
+use stela_types::code::{Code, Refusal};
+use stela_types::wire;
 use tonic::transport::Endpoint;
 
 use self::commands::COMMANDS;
@@ -91,7 +91,7 @@ impl Session {
             Ok(health) if health.contains("\"role\":\"tablet\"") => {
                 format!("the tablet {endpoint} has an older version, which does not know this")
             }
-            _ => format!("{endpoint} is no tablet: another program answers there"),
+            _ => format!("{endpoint} is not a tablet: another program answers there"),
         }
     }
 }

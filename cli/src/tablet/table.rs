@@ -1,9 +1,9 @@
 //! The table as one replica knows it: `showschema`, and `setexpire`, which turns expiry on or off there.
 
-use stela_common::code::Refusal;
-use stela_common::schema::Table;
-use stela_common::wire::Malformed;
 use stela_proto::tablet as pb;
+use stela_types::code::Refusal;
+use stela_types::schema::Table;
+use stela_types::wire::Malformed;
 
 use super::{Session, line, partition};
 use crate::print::Answer;

@@ -1,9 +1,9 @@
 //! Tests of what each command prints, against a tablet in memory.
 
-use stela_common::ids::TableId;
-use stela_common::schema::{Column, ColumnType, Index, Table, Ttl, TtlKind};
 use stela_proto::nameserver as ns;
 use stela_test_support::ClosedPort;
+use stela_types::ids::TableId;
+use stela_types::schema::{Column, ColumnType, Index, Table, Ttl, TtlKind};
 
 use super::*;
 use crate::fake::{self, Fake};

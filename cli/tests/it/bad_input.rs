@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::process::{Outcome, PATIENCE, address, run};
+use crate::process::{LONGEST_WAIT, Outcome, address, run};
 
 /// One line on standard error, nothing on standard output, and the status.
 fn refused(outcome: &Outcome, status: i32, parts: &[&str]) {
@@ -15,7 +15,7 @@ fn refused(outcome: &Outcome, status: i32, parts: &[&str]) {
         assert!(outcome.err.contains(part), "{part}: {outcome:?}");
     }
     // Two seconds is the promise; this machine may be busy with other tests.
-    assert!(outcome.took < PATIENCE / 3, "{outcome:?}");
+    assert!(outcome.took < LONGEST_WAIT / 3, "{outcome:?}");
 }
 
 fn server(role: &str, endpoint: &str, list: &str, dir: &Path) -> Outcome {
@@ -88,7 +88,7 @@ fn help_and_version() {
         let outcome = run(args);
         let known = format!("stela version {} (", stela::VERSION);
         assert!(outcome.status == 0 && outcome.out.starts_with(&known), "{outcome:?}");
-        let level = format!("format level {})\n", stela_common::level::Level::KNOWN);
+        let level = format!("format level {})\n", stela_types::level::Level::KNOWN);
         assert!(outcome.out.ends_with(&level), "{outcome:?}");
     }
 }

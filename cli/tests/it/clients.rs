@@ -136,7 +136,7 @@ fn a_session_through_a_pipe_and_commands_one_by_one() {
     let preview = cluster.one("preview t 1", &["--database=db"]);
     let lines: Vec<&str> = preview.out.lines().collect();
     assert_eq!((cells(lines[1]), cells(lines[3])[3]), (vec!["#", "key", "ts", "data"], "v2"));
-    let pid = stela_common::route::partition_of(b"k", 2).to_string();
+    let pid = stela_types::route::partition_of(b"k", 2).to_string();
     for (command, want) in [
         ("loadtable t TID PID 0 8 false", "LoadTable ok"),
         (
@@ -227,7 +227,7 @@ mod terminal {
     use rustix::fs::{Mode, OFlags};
     use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 
-    use crate::process::{PATIENCE, stela};
+    use crate::process::{LONGEST_WAIT, stela};
 
     pub struct Terminal {
         child: Child,
@@ -275,7 +275,7 @@ mod terminal {
 
         /// What was printed up to and with `mark`.
         pub fn until(&mut self, mark: &str) -> String {
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + LONGEST_WAIT;
             loop {
                 if let Some(at) = self.text.find(mark) {
                     return self.text.drain(..at + mark.len()).collect();
@@ -289,7 +289,7 @@ mod terminal {
         }
 
         pub fn status(&mut self) -> i32 {
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + LONGEST_WAIT;
             loop {
                 if let Some(status) = self.child.try_wait().unwrap() {
                     return status.code().unwrap_or(-1);

@@ -4,13 +4,13 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use crate::process::{PATIENCE, Server, address, run};
+use crate::process::{LONGEST_WAIT, Server, address, run};
 use crate::servers::{nameserver, tablet, words};
 
 /// Sends bytes and reads until the other end closes. Empty: it closed without a word.
 fn raw(endpoint: &str, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(endpoint).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(LONGEST_WAIT)).unwrap();
     // It may have answered, and closed, before it has everything.
     let _ = stream.write_all(bytes);
     let mut answer = Vec::new();
@@ -21,7 +21,7 @@ fn raw(endpoint: &str, bytes: &[u8]) -> String {
 /// The beginning of the answer to some bytes. The connection stays open, as the sender may continue.
 fn begin(endpoint: &str, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(endpoint).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(LONGEST_WAIT)).unwrap();
     let _ = stream.write_all(bytes);
     let mut answer = [0; 13];
     stream.read_exact(&mut answer).unwrap();
@@ -78,7 +78,7 @@ fn tools_post_json_to_the_ports_of_grpc() {
         )
     };
     // The tablet learns of a new table a moment after the client that created it.
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + LONGEST_WAIT;
     let (status, loaded) = loop {
         let (status, loaded) = load(&meta("t", 1));
         if loaded["code"] != 138 || Instant::now() > deadline {

@@ -65,7 +65,7 @@ fn files_as_people_have_them() {
         assert!(cluster.one("drop t", &["--database=db"]).out.contains("drop ok"));
         count += 1;
     }
-    assert!(count >= 20);
+    assert!(count >= 40);
     let help = run(&["import", "--help"]);
     assert!(help.out.contains("--dry-run"));
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Generous: whatever is waited for takes milliseconds on an idle machine.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const LONGEST_WAIT: Duration = Duration::from_secs(30);
 
 /// The binary, with nothing of the test's own environment that would change what it does.
 pub fn stela(args: &[&str]) -> Command {
@@ -57,7 +57,7 @@ fn finish(mut child: Child, lines: &str) -> Outcome {
     let (done, watched) = channel::<()>();
     // A process that does not end by itself fails its test, and not the whole run.
     let watch = thread::spawn(move || {
-        if watched.recv_timeout(PATIENCE) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
+        if watched.recv_timeout(LONGEST_WAIT) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
             signal(id, Signal::KILL);
         }
     });
@@ -104,7 +104,7 @@ impl Server {
 
     /// The next line that it prints on standard output.
     pub fn line(&mut self) -> String {
-        match self.lines.recv_timeout(PATIENCE) {
+        match self.lines.recv_timeout(LONGEST_WAIT) {
             Ok(line) => line,
             Err(e) => {
                 let _ = self.child.kill();
@@ -129,7 +129,7 @@ impl Server {
     /// SIGTERM: its status, and what it had to say on standard error.
     pub fn stop(mut self) -> (i32, String) {
         signal(self.child.id(), Signal::TERM);
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + LONGEST_WAIT;
         let status = loop {
             if let Some(status) = self.child.try_wait().unwrap() {
                 break status.code().unwrap_or(-1);

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::process::{PATIENCE, Server, address, run};
+use crate::process::{LONGEST_WAIT, Server, address, run};
 
 /// The arguments of a nameserver of a cluster of one.
 pub fn nameserver(ip: &str, root: &Path) -> Vec<String> {
@@ -62,7 +62,7 @@ fn a_log_file_is_opened_again_after_it_was_rotated() {
     nameserver.line();
     stela_common::fs::rename(&log, &old).unwrap();
     nameserver.hang_up();
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + LONGEST_WAIT;
     while !log.exists() {
         assert!(std::time::Instant::now() < deadline, "no new file");
         std::thread::sleep(std::time::Duration::from_millis(5));

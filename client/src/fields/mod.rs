@@ -4,7 +4,6 @@
 //! the field `time`, in ms since 1970. Conversions never lose anything silently: a number that does not fit its column is an error.
 
 use std::fmt;
-use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -12,6 +11,7 @@ use serde::{Serialize, de, ser};
 use stela_types::code::{Code, Refusal};
 use stela_types::row::{self, Value};
 use stela_types::schema::{Column, ColumnType, Index, Table};
+use stela_types::time_unit;
 
 mod give;
 mod take;
@@ -193,33 +193,18 @@ fn plain(table: &Table, mut fields: Vec<(String, Field)>) -> Result<Fields, Mism
 /// Refuses the time of a row that is in another unit: the present in seconds would be a day in 1970, and in
 /// microseconds one in many thousand years.
 pub(super) fn check_time(time: u64) -> Result<(), Mismatch> {
-    let unit = match time {
-        1_000_000_000..10_000_000_000 => "seconds",
-        100_000_000_000_000..100_000_000_000_000_000 => "microseconds",
-        100_000_000_000_000_000.. => "nanoseconds",
-        _ => return Ok(()),
-    };
+    let Some(unit) = time_unit::of_row(time) else { return Ok(()) };
     Err(Mismatch(format!("{time} seems to be in {unit}: the time of a row is in ms since 1970")))
 }
-
-/// The last moments that languages have. As the end of a range they mean that it has none.
-const LAST: [RangeInclusive<u64>; 6] = [
-    // The year 9999 ends, in any time zone: Python and others.
-    253_402_200_000_000..=253_402_387_200_000,
-    // Chrono's last date, JavaScript's, and its greatest safe integer.
-    8_210_266_876_799_999..=8_210_266_876_799_999,
-    8_640_000_000_000_000..=8_640_000_000_000_000,
-    9_007_199_254_740_991..=9_007_199_254_740_991,
-    // The greatest integers of 64 bits.
-    i64::MAX.cast_unsigned()..=i64::MAX.cast_unsigned(),
-    u64::MAX..=u64::MAX,
-];
 
 /// Refuses a bound of a range that is in another unit than the times of the index, by the rule for rows. A deletion of
 /// "the last hour" in seconds would delete everything since 1970.
 pub(super) fn check_bound(table: &Table, index: &Index, time: u64) -> Result<(), Mismatch> {
-    let is_last = LAST.iter().any(|last| last.contains(&time));
-    if is_last || !is_in_ms(table, index) { Ok(()) } else { check_time(time) }
+    if time_unit::of_bound(time).is_none() || !is_in_ms(table, index) {
+        Ok(())
+    } else {
+        check_time(time)
+    }
 }
 
 /// Whether the times of an index are certainly in ms. A column of integers may have any unit.

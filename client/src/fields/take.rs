@@ -32,9 +32,21 @@ const NO_ROW: &str =
     "a row is a struct or a map with a field for each column, or a tuple of all columns";
 
 macro_rules! refuse {
-    ($why:expr; $($method:ident($($of:ty)?)),*) => {
-        $(fn $method(self $(, _: $of)?) -> Result<Self::Ok, Mismatch> { Err(Mismatch($why.into())) })*
+    ($why:expr; $($method:ident($($of:ty),*) $(-> $part:ident)?),* $(,)?) => {
+        $(fn $method(self $(, _: $of)*) -> Result<refuse!(@ $($part)?), Mismatch> { Err(Mismatch($why.into())) })*
+
+        fn serialize_newtype_variant<T: Serialize + ?Sized>(
+            self,
+            _: &'static str,
+            _: u32,
+            _: &'static str,
+            _: &T,
+        ) -> Result<Self::Ok, Mismatch> {
+            Err(Mismatch($why.into()))
+        }
     };
+    (@) => { Self::Ok };
+    (@ $part:ident) => { Self::$part };
 }
 
 impl Serializer for RowWriter {
@@ -52,16 +64,10 @@ impl Serializer for RowWriter {
         serialize_bool(bool), serialize_i8(i8), serialize_i16(i16), serialize_i32(i32), serialize_i64(i64),
         serialize_u8(u8), serialize_u16(u16), serialize_u32(u32), serialize_u64(u64), serialize_f32(f32),
         serialize_f64(f64), serialize_char(char), serialize_str(&str), serialize_bytes(&[u8]), serialize_none(),
-        serialize_unit(), serialize_unit_struct(&'static str)
-    }
-
-    fn serialize_unit_variant(
-        self,
-        _: &'static str,
-        _: u32,
-        _: &'static str,
-    ) -> Result<Self::Ok, Mismatch> {
-        Err(Mismatch(NO_ROW.into()))
+        serialize_unit(), serialize_unit_struct(&'static str),
+        serialize_unit_variant(&'static str, u32, &'static str),
+        serialize_tuple_variant(&'static str, u32, &'static str, usize) -> SerializeTupleVariant,
+        serialize_struct_variant(&'static str, u32, &'static str, usize) -> SerializeStructVariant,
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, row: &T) -> Result<Self::Ok, Mismatch> {
@@ -76,16 +82,6 @@ impl Serializer for RowWriter {
         row.serialize(self)
     }
 
-    fn serialize_newtype_variant<T: Serialize + ?Sized>(
-        self,
-        _: &'static str,
-        _: u32,
-        _: &'static str,
-        _: &T,
-    ) -> Result<Self::Ok, Mismatch> {
-        Err(Mismatch(NO_ROW.into()))
-    }
-
     fn serialize_seq(self, _: Option<usize>) -> Result<Listed, Mismatch> {
         Ok(Listed(Vec::new()))
     }
@@ -98,32 +94,12 @@ impl Serializer for RowWriter {
         Ok(Listed(Vec::new()))
     }
 
-    fn serialize_tuple_variant(
-        self,
-        _: &'static str,
-        _: u32,
-        _: &'static str,
-        _: usize,
-    ) -> Result<Self::SerializeTupleVariant, Mismatch> {
-        Err(Mismatch(NO_ROW.into()))
-    }
-
     fn serialize_map(self, _: Option<usize>) -> Result<Named, Mismatch> {
         Ok(Named::default())
     }
 
     fn serialize_struct(self, _: &'static str, len: usize) -> Result<Named, Mismatch> {
         Ok(Named { fields: Vec::with_capacity(len), key: None })
-    }
-
-    fn serialize_struct_variant(
-        self,
-        _: &'static str,
-        _: u32,
-        _: &'static str,
-        _: usize,
-    ) -> Result<Self::SerializeStructVariant, Mismatch> {
-        Err(Mismatch(NO_ROW.into()))
     }
 }
 
@@ -248,7 +224,14 @@ impl Serializer for FieldWriter {
         Ok(Field::Null)
     }
 
-    refuse! { NO_FIELD; serialize_unit_struct(&'static str) }
+    refuse! { NO_FIELD;
+        serialize_unit_struct(&'static str),
+        serialize_tuple_struct(&'static str, usize) -> SerializeTupleStruct,
+        serialize_tuple_variant(&'static str, u32, &'static str, usize) -> SerializeTupleVariant,
+        serialize_map(Option<usize>) -> SerializeMap,
+        serialize_struct(&'static str, usize) -> SerializeStruct,
+        serialize_struct_variant(&'static str, u32, &'static str, usize) -> SerializeStructVariant,
+    }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<Field, Mismatch> {
         value.serialize(self)
@@ -272,62 +255,12 @@ impl Serializer for FieldWriter {
         value.serialize(self)
     }
 
-    fn serialize_newtype_variant<T: Serialize + ?Sized>(
-        self,
-        _: &'static str,
-        _: u32,
-        _: &'static str,
-        _: &T,
-    ) -> Result<Field, Mismatch> {
-        Err(Mismatch(NO_FIELD.into()))
-    }
-
     fn serialize_seq(self, len: Option<usize>) -> Result<ByteWriter, Mismatch> {
         Ok(ByteWriter(Vec::with_capacity(len.unwrap_or(0).min(1 << 20))))
     }
 
     fn serialize_tuple(self, len: usize) -> Result<ByteWriter, Mismatch> {
         self.serialize_seq(Some(len))
-    }
-
-    fn serialize_tuple_struct(
-        self,
-        _: &'static str,
-        _: usize,
-    ) -> Result<Self::SerializeTupleStruct, Mismatch> {
-        Err(Mismatch(NO_FIELD.into()))
-    }
-
-    fn serialize_tuple_variant(
-        self,
-        _: &'static str,
-        _: u32,
-        _: &'static str,
-        _: usize,
-    ) -> Result<Self::SerializeTupleVariant, Mismatch> {
-        Err(Mismatch(NO_FIELD.into()))
-    }
-
-    fn serialize_map(self, _: Option<usize>) -> Result<Self::SerializeMap, Mismatch> {
-        Err(Mismatch(NO_FIELD.into()))
-    }
-
-    fn serialize_struct(
-        self,
-        _: &'static str,
-        _: usize,
-    ) -> Result<Self::SerializeStruct, Mismatch> {
-        Err(Mismatch(NO_FIELD.into()))
-    }
-
-    fn serialize_struct_variant(
-        self,
-        _: &'static str,
-        _: u32,
-        _: &'static str,
-        _: usize,
-    ) -> Result<Self::SerializeStructVariant, Mismatch> {
-        Err(Mismatch(NO_FIELD.into()))
     }
 }
 

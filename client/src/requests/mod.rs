@@ -2,6 +2,10 @@
 //!
 //! Each is a builder that sends the request when it is awaited.
 
+mod aggregate;
+pub(super) mod exchange;
+mod newest;
+mod place;
 mod read;
 mod write;
 
@@ -14,23 +18,27 @@ use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use stela_query::RowFilter;
 use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
 use stela_types::schema::{Column, Index};
 
+pub use self::aggregate::AggregateRows;
+pub(super) use self::newest::{apart, may_share};
+use self::place::Place;
 pub use self::read::{CountRows, FindRow, Page, ScanRows};
 pub use self::write::{DeleteRows, PutRows};
 use super::fields;
-use super::read::{Filter, Get, Range, ReadFrom};
+use super::read::{Filter, Get, Range, ReadFrom, Selection};
 use super::watch::WatchRows;
 use super::write::When;
-use super::{Deletion, Key, TableHandle, WriteError};
+use super::{Deletion, GivenKey, Key, TableHandle, WriteError};
 
 /// How many keys are read at a time.
 const AT_ONCE: usize = 256;
 
 /// The key, the time and the stored bytes of a row.
-type Found = (Bytes, u64, Bytes);
+type ScannedRow = (Bytes, u64, Bytes);
 pub(super) type Sending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 impl TableHandle {
@@ -71,12 +79,7 @@ impl TableHandle {
     /// # Errors
     /// The same as [`get`](Self::get).
     pub fn scan<T: DeserializeOwned>(&self, key: impl Key) -> ScanRows<'_, T> {
-        ScanRows {
-            at: self.place(key),
-            range: Range::default(),
-            limit: usize::MAX,
-            of: PhantomData,
-        }
+        ScanRows::new(self.place(key), Range::default(), usize::MAX)
     }
 
     /// Counts the rows of a key.
@@ -85,6 +88,46 @@ impl TableHandle {
     /// The refusal of the cluster.
     pub fn count(&self, key: impl Key) -> CountRows<'_> {
         CountRows { at: self.place(key), filter: Filter::default() }
+    }
+
+    /// Asks about the rows of a key: their number, averages and other aggregates, all of them or for each hour or month.
+    /// The tablets compute them where the rows are. Each answer has the field `time`, at which its bucket begins.
+    ///
+    /// ```no_run
+    /// # async fn f(readings: &stela_client::TableHandle) -> Result<(), stela_client::Refusal> {
+    /// #[derive(serde::Deserialize)]
+    /// struct Hour {
+    ///     time: u64,
+    ///     avg_celsius: Option<f64>,
+    /// }
+    /// let hours: Vec<Hour> = readings.aggregate("roof").every("1h").avg("celsius").await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The refusal of the cluster, for example as there is no such column, or that an answer does not fit the type.
+    pub fn aggregate<T: DeserializeOwned>(&self, key: impl Key) -> AggregateRows<'_, T> {
+        self.aggregate_keys([key])
+    }
+
+    /// Asks about the rows of several keys together, or with [`by`](AggregateRows::by) about each. Otherwise it is like
+    /// [`aggregate`](Self::aggregate).
+    ///
+    /// # Errors
+    /// The same.
+    pub fn aggregate_keys<T: DeserializeOwned>(
+        &self,
+        keys: impl IntoIterator<Item = impl Key>,
+    ) -> AggregateRows<'_, T> {
+        AggregateRows::new(self.place(""), Some(keys.into_iter().map(|key| key.given()).collect()))
+    }
+
+    /// Asks about all rows of the table. Otherwise it is like [`aggregate`](Self::aggregate).
+    ///
+    /// # Errors
+    /// The same.
+    pub fn aggregate_all<T: DeserializeOwned>(&self) -> AggregateRows<'_, T> {
+        AggregateRows::new(self.place(""), None)
     }
 
     /// Deletes the rows of a key, from all indexes.
@@ -107,7 +150,7 @@ impl TableHandle {
         expected: Option<&T>,
         row: &T,
     ) -> Result<bool, WriteError> {
-        write::put_if_newest(self, expected, row).await
+        exchange::put_if_newest(self, expected, row, &[]).await
     }
 
     /// Reads the newest row of each of these keys, in their order. It takes hardly longer than that of one key.
@@ -127,7 +170,7 @@ impl TableHandle {
     pub fn newest<T: DeserializeOwned + Send>(&self) -> BoxStream<'_, Result<T, Refusal>> {
         // Tablets of the first release return the older rows as well.
         let mut last = Bytes::new();
-        let newest = self.pages(true).try_filter(move |(key, ..)| {
+        let newest = self.pages(true, None).try_filter(move |(key, ..)| {
             let other = std::mem::replace(&mut last, key.clone()) != *key;
             future::ready(other)
         });
@@ -138,17 +181,51 @@ impl TableHandle {
     /// be missing.
     #[must_use]
     pub fn rows<T: DeserializeOwned + Send>(&self) -> BoxStream<'_, Result<T, Refusal>> {
-        self.read(self.pages(false))
+        self.read(self.pages(false, None))
+    }
+
+    /// Reads the newest row of every key, if that row meets a condition such as `celsius > 20`.
+    #[must_use]
+    pub fn newest_where<T: DeserializeOwned + Send>(
+        &self,
+        condition: impl Into<String>,
+    ) -> BoxStream<'_, Result<T, Refusal>> {
+        self.read_where(true, condition.into())
+    }
+
+    /// Reads the [`rows`](Self::rows) that meet a condition such as `celsius > 20`.
+    #[must_use]
+    pub fn rows_where<T: DeserializeOwned + Send>(
+        &self,
+        condition: impl Into<String>,
+    ) -> BoxStream<'_, Result<T, Refusal>> {
+        self.read_where(false, condition.into())
+    }
+
+    fn read_where<T: DeserializeOwned + Send>(
+        &self,
+        newest: bool,
+        condition: String,
+    ) -> BoxStream<'_, Result<T, Refusal>> {
+        let filter = stream::once(async move { self.row_filter(&[condition], None).await });
+        self.read(filter.map_ok(move |filter| self.pages(newest, filter)).try_flatten())
     }
 
     /// The rows of the first index, partition by partition. Those of a key follow each other, newest first.
-    fn pages(&self, newest: bool) -> impl Stream<Item = Result<Found, Refusal>> + Send + '_ {
+    fn pages(
+        &self,
+        newest: bool,
+        filter: Option<RowFilter>,
+    ) -> impl Stream<Item = Result<ScannedRow, Refusal>> + Send + '_ {
         let index = self.first_index();
         let pages = stream::iter(0..self.schema().partition_num).flat_map(move |pid| {
-            stream::try_unfold(Some(Bytes::new()), move |cursor| async move {
+            let first = (Some(Bytes::new()), filter.clone());
+            stream::try_unfold(first, move |(cursor, filter)| async move {
                 let Some(cursor) = cursor else { return Ok(None) };
-                let page = self.client.page(self, pid, index, 0, cursor, newest).await?;
-                Ok::<_, Refusal>(Some((page.rows, page.next)))
+                let selection = Selection { newest, filter: filter.as_ref() };
+                let page = self.client.page(self, pid, index, 0, cursor, selection).await?;
+                self.keep_up(page.rows.iter().map(|(_, _, value)| value)).await;
+                Ok::<_, Refusal>(Some((page.rows, (page.next, filter))))
             })
         });
         pages.map_ok(|rows| stream::iter(rows).map(Ok)).try_flatten()
@@ -156,7 +233,7 @@ impl TableHandle {
 
     fn read<'a, T: DeserializeOwned + Send>(
         &'a self,
-        rows: impl Stream<Item = Result<Found, Refusal>> + Send + 'a,
+        rows: impl Stream<Item = Result<ScannedRow, Refusal>> + Send + 'a,
     ) -> BoxStream<'a, Result<T, Refusal>> {
         rows.map(|row| {
             let (key, time, value) = row?;
@@ -174,8 +251,30 @@ impl TableHandle {
     /// values has there. Values are text, as in `ns_client`; `null` is null.
     ///
     /// # Errors
-    /// There is no such index, or a text is no value of its column.
+    /// There is no such index, a text is no value of its column, or the key is null and no text stands for
+    /// that: [`key_of`](Self::key_of) returns it.
     pub fn key_by(&self, columns: &[(&str, &str)]) -> Result<(String, String), Refusal> {
+        let (name, key) = self.key_of(columns)?;
+        let (definition, index) = (self.routes.definition(), self.index(Some(&name))?);
+        let stored = key.stored(&definition, index).0;
+        let text = match key {
+            GivenKey::Columns(mut columns) if columns.len() == 1 => columns.remove(0),
+            _ => None,
+        };
+        let text = text.unwrap_or_else(|| stored.clone());
+        if GivenKey::Text(text.clone()).stored(&definition, index).0 != stored {
+            let text = format!("no text is null in index {name}: take the key None");
+            return Err(Refusal::new(Code::InvalidParameter, text));
+        }
+        Ok((name, String::from_utf8_lossy(&text).into_owned()))
+    }
+
+    /// Finds the index with exactly these columns, in any order, like [`key_by`](Self::key_by). The key that it returns
+    /// also tells rows with these values from others that the index stores under the same key.
+    ///
+    /// # Errors
+    /// There is no such index, or a text is no value of its column.
+    pub fn key_of(&self, columns: &[(&str, &str)]) -> Result<(String, GivenKey), Refusal> {
         let refuse = |code, text: String| Err(Refusal::new(code, text));
         let definition = self.routes.definition();
         let named = |name: &str| columns.iter().find(|(column, _)| *column == name);
@@ -200,11 +299,12 @@ impl TableHandle {
                 .map(|at| Column { not_null: false, ..definition.columns[at].clone() });
             let Some((column, (_, text))) = column.zip(named(name)) else { continue };
             match Value::parse(text, &column) {
-                Ok(value) => key.push(value.text()),
+                Ok(Value::Null) => key.push(None),
+                Ok(value) => key.push(Some(value.text().into())),
                 Err(e) => return refuse(Code::InvalidParameter, e.to_string()),
             }
         }
-        Ok((index.name.clone(), key.join("|")))
+        Ok((index.name.clone(), GivenKey::Columns(key)))
     }
 
     /// The names of the fields that rows have when they are read, in order: the columns, or `key` and `value`; then `time`,
@@ -243,32 +343,16 @@ impl TableHandle {
 
     fn place(&self, key: impl Key) -> Place<'_> {
         let replicas = ReadFrom::Leader;
-        Place { table: self, key: key.to_key(), index: None, times: [None; 2], replicas }
-    }
-}
-
-/// Where the rows of a request are.
-struct Place<'a> {
-    table: &'a TableHandle,
-    key: Bytes,
-    /// The name of the index.
-    index: Option<String>,
-    /// The bounds of the range that the program has named, in ms since 1970.
-    times: [Option<u64>; 2],
-    replicas: ReadFrom,
-}
-
-impl Place<'_> {
-    /// The number of the index. Refuses a range whose bounds are in another unit than its times.
-    fn index(&self) -> Result<u32, Refusal> {
-        let at = self.table.index(self.index.as_deref())?;
-        let table = self.table.routes.definition();
-        if let Some(index) = table.indexes.get(at as usize) {
-            for time in self.times.into_iter().flatten() {
-                fields::check_bound(&table, index, time)?;
-            }
+        Place {
+            table: self,
+            key: key.given(),
+            index: None,
+            times: [None; 2],
+            is_empty: false,
+            above_zero: false,
+            replicas,
+            conditions: Vec::new(),
         }
-        Ok(at)
     }
 }
 
@@ -289,6 +373,18 @@ macro_rules! placed {
             /// The replicas that may answer. By default only the leader does, which has every acknowledged write.
             pub fn read_from(mut self, replicas: ReadFrom) -> Self {
                 self.at.replicas = replicas;
+                self
+            }
+        }
+    };
+    ($name:ident$(<$row:ident>)?, conditions) => {
+        placed!($name$(<$row>)?, replicas);
+
+        impl<'a$(, $row)?> $name<'a$(, $row)?> {
+            /// Only rows that meet a condition, such as `celsius > 20 and room in ('hall', 'attic')`. If there are several,
+            /// rows must meet all.
+            pub fn filter(mut self, condition: impl Into<String>) -> Self {
+                self.at.conditions.push(condition.into());
                 self
             }
         }

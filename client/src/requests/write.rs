@@ -3,16 +3,14 @@
 use std::future::IntoFuture;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use serde::Serialize;
 use stela_types::code::{Code, Refusal};
-use stela_types::row::Value;
 use stela_types::schema::Ack;
 
 use super::super::fields::{self, Fields, Mismatch};
-use super::super::read::{Get, ReadFrom};
 use super::super::write::{How, When, check};
 use super::super::{Deletion, PutOutcome, Row, TableHandle, WriteError};
-use super::{Place, Sending, placed};
+use super::place::{Place, Sought};
+use super::{Sending, placed};
 
 /// Rows are sent in requests of about this size, in bytes.
 const REQUEST: usize = 1 << 20;
@@ -58,7 +56,14 @@ impl PutRows<'_> {
     async fn send(self) -> Result<PutOutcome, WriteError> {
         self.time.map_or(Ok(()), fields::check_time).map_err(refused)?;
         let (table, time) = (self.table, self.time.unwrap_or_else(now));
-        let given = self.rows.map_err(refused)?;
+        let given = match self.rows {
+            Ok(given) => given,
+            Err(e) => {
+                // It may have a column that was added: then it can be put again.
+                let _ = table.refresh().await;
+                return Err(refused(e));
+            }
+        };
         let several = given.len() > 1;
         let rows = given.into_iter().enumerate().map(|(at, fields)| {
             let row = row(table, fields, time).and_then(|row| check(&row).map(|_| row));
@@ -132,6 +137,14 @@ impl DeleteRows<'_> {
         self
     }
 
+    /// Only rows that are older than this time, in ms since 1970.
+    pub fn end(mut self, time: u64) -> Self {
+        self.at.is_empty = time == 0;
+        self.at.times[1] = Some(time);
+        self.which.newest = Some(time.saturating_sub(1));
+        self
+    }
+
     /// Only rows that are newer than this time, in ms since 1970.
     pub fn after(mut self, time: u64) -> Self {
         self.at.times[0] = Some(time);
@@ -153,25 +166,28 @@ impl<'a> IntoFuture for DeleteRows<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let Place { table, key, .. } = &self.at;
-            let index = self.at.index().map_err(WriteError::Refused)?;
-            table.client.delete(table, index, key, self.which).await
+            let Sought { index, key, only } = self.at.sought().map_err(WriteError::Refused)?;
+            if self.at.is_empty {
+                return Ok(PutOutcome { parts: Vec::new(), existed: false });
+            }
+            let table = self.at.table;
+            table.client.delete_only(table, index, &key, only.as_ref(), self.which).await
         })
     }
 }
 
 /// The present, in ms since 1970.
-fn now() -> u64 {
+pub(super) fn now() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn refused(e: Mismatch) -> WriteError {
+pub(super) fn refused(e: Mismatch) -> WriteError {
     WriteError::Refused(e.into())
 }
 
 /// Builds the row. Its time is its own, if it has one, or else `time`.
-fn row(
+pub(super) fn row(
     table: &TableHandle,
     (fields, own): (Fields, Option<u64>),
     time: u64,
@@ -196,49 +212,4 @@ fn build(table: &TableHandle, fields: Fields, time: u64) -> Result<Row, Refusal>
             table.row(&values, time).map_err(|e| Refusal::new(Code::PutFailed, e.to_string()))
         }
     }
-}
-
-/// Whether two values are the same. NaN is, although it does not equal itself.
-fn are_same((one, other): (&Value, &Value)) -> bool {
-    let are_nan = match (one, other) {
-        (Value::Float(one), Value::Float(other)) => one.is_nan() && other.is_nan(),
-        (Value::Double(one), Value::Double(other)) => one.is_nan() && other.is_nan(),
-        _ => false,
-    };
-    are_nan || one == other
-}
-
-pub(super) async fn put_if_newest<T: Serialize + ?Sized>(
-    table: &TableHandle,
-    expected: Option<&T>,
-    new: &T,
-) -> Result<bool, WriteError> {
-    let expected = expected.map(|row| fields::read(table.schema(), row)).transpose();
-    let expected = expected.map_err(refused)?;
-    let new = fields::read_new(table.schema(), new).map_err(refused)?;
-    let new = row(table, new, now()).map_err(WriteError::Refused)?;
-    let Some((index, key)) = new.dimensions.first() else {
-        return Err(WriteError::Refused(Code::InvalidDimension.into()));
-    };
-    // The stored bytes are what the cluster compares. They depend on the version of the table that wrote them.
-    let (client, get) = (&table.client, Get::default());
-    let newest = client.find(table, *index, key, get, ReadFrom::Leader).await;
-    let newest = newest.map_err(WriteError::Refused)?;
-    let same = match (&newest, &expected) {
-        (None, None) => true,
-        (Some((ts, value)), Some((fields, time))) => {
-            let same = match fields {
-                Fields::Plain { key: of, value: expected } => (of, expected) == (key, value),
-                Fields::Columns(values) => table.decode(value).is_ok_and(|stored| {
-                    stored.len() == values.len() && stored.iter().zip(values).all(are_same)
-                }),
-            };
-            same && time.is_none_or(|time| time == *ts)
-        }
-        _ => false,
-    };
-    if !same {
-        return Ok(false);
-    }
-    Ok(!client.put_if_newest(table, new, newest).await?.existed)
 }

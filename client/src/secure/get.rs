@@ -14,7 +14,7 @@ use crate::link::describe;
 use crate::requests::Sending;
 
 /// How long the whole request may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest answer, in bytes.
 const LONGEST: usize = 16 << 20;
 
@@ -24,7 +24,7 @@ impl Security {
     /// # Errors
     /// It does not answer, or with another status than 200.
     pub async fn get(&self, endpoint: &str, path: &str) -> Result<String, String> {
-        let asked = tokio::time::timeout(PATIENCE, self.ask(endpoint, path)).await;
+        let asked = tokio::time::timeout(REQUEST_TIMEOUT, self.ask(endpoint, path)).await;
         asked.unwrap_or_else(|_| Err("it does not answer".into()))
     }
 

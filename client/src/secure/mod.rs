@@ -11,6 +11,7 @@
 mod channel;
 mod files;
 mod get;
+mod link;
 pub mod peer;
 mod stream;
 mod tls;
@@ -30,6 +31,7 @@ use tonic::codegen::http::HeaderValue;
 
 pub use self::channel::{Channel, connect, connect_lazy};
 pub use self::files::Reloaded;
+pub use self::link::{answer_link, asks_for_link};
 pub use self::stream::canonical;
 pub use self::tls::{SYSTEM, certificates, key, provider, roots, trusted};
 pub use self::wire::Wire;
@@ -234,7 +236,7 @@ fn header(text: &str) -> Result<HeaderValue, String> {
 /// There is none, or one is so short that it can be guessed.
 pub fn secrets(file: &[u8]) -> Result<Vec<String>, String> {
     const SHORTEST: usize = 16;
-    let text = std::str::from_utf8(file).map_err(|_| "it is no text".to_owned())?;
+    let text = std::str::from_utf8(file).map_err(|_| "it is not text".to_owned())?;
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
     let secrets: Vec<String> =
         lines.filter(|line| !line.is_empty() && !line.starts_with('#')).map(Into::into).collect();
@@ -261,7 +263,7 @@ mod tests {
             (&b""[..], "no secret"),
             (b"# x\n", "no secret"),
             (b"short", "fewer than 16"),
-            (b"\xff", "no text"),
+            (b"\xff", "not text"),
         ] {
             assert!(secrets(bad).unwrap_err().contains(why));
         }

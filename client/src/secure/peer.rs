@@ -126,7 +126,7 @@ fn values(headers: &[u8]) -> Option<Vec<&str>> {
 }
 
 /// Reads up to the end of the headers. Returns what follows them, too.
-async fn headers(
+pub(super) async fn headers(
     stream: &mut (impl AsyncRead + Unpin),
     mut read: Vec<u8>,
 ) -> io::Result<(Vec<u8>, Vec<u8>)> {
@@ -204,12 +204,8 @@ pub async fn greet(
     bind: impl AsyncFnOnce(Option<SocketAddr>) -> Result<Binding, String>,
 ) -> io::Result<Greeted> {
     let mut read = Vec::with_capacity(512);
-    while read.len() < HELLO.len() {
-        let known = read.len();
-        if stream.read_buf(&mut read).await? == 0 || !same_start(&read) {
-            return Ok(Greeted { rest: read, secret: None });
-        }
-        debug_assert!(read.len() > known, "something was read");
+    if !begins_with(HELLO, stream, &mut read).await? {
+        return Ok(Greeted { rest: read, secret: None });
     }
     let (hello, rest) = headers(stream, read).await?;
     let Some([asker, to, marks]) = values(&hello).and_then(|v| <[&str; 3]>::try_from(v).ok())
@@ -251,10 +247,24 @@ pub async fn greet(
     Ok(Greeted { rest: Vec::new(), secret: Some(secret) })
 }
 
-/// Whether this may become a request for a proof.
-fn same_start(read: &[u8]) -> bool {
-    let common = read.len().min(HELLO.len());
-    read[..common] == HELLO[..common]
+/// Whether a connection begins like this. Reads on until that is known; what was read stays in `read`.
+pub(super) async fn begins_with(
+    hello: &[u8],
+    stream: &mut (impl AsyncRead + Unpin),
+    read: &mut Vec<u8>,
+) -> io::Result<bool> {
+    loop {
+        let common = read.len().min(hello.len());
+        if read[..common] != hello[..common] {
+            return Ok(false);
+        }
+        if common == hello.len() {
+            return Ok(true);
+        }
+        if stream.read_buf(read).await? == 0 {
+            return Ok(false);
+        }
+    }
 }
 
 #[cfg(test)]

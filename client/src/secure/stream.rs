@@ -53,7 +53,11 @@ impl Service<Uri> for Connector {
 }
 
 /// Opens a connection. Returns also whether requests on it have to say who sends them.
-async fn open(security: &Security, source: Option<IpAddr>, to: &Uri) -> io::Result<(Wire, bool)> {
+pub(super) async fn open(
+    security: &Security,
+    source: Option<IpAddr>,
+    to: &Uri,
+) -> io::Result<(Wire, bool)> {
     let wrong = |what: &str| io::Error::new(io::ErrorKind::InvalidInput, what);
     let host = to.host().ok_or_else(|| wrong("the address has no host"))?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -69,7 +73,7 @@ async fn open(security: &Security, source: Option<IpAddr>, to: &Uri) -> io::Resu
     match peer::prove(&mut wire, &secrets.get(), binding).await? {
         Outcome::Proven => Ok((wire, false)),
         Outcome::Unproven(why) if security.0.closed.load(Ordering::Relaxed) => {
-            Err(io::Error::other(format!("{host}:{port} is no server of this cluster: {why}")))
+            Err(io::Error::other(format!("{host}:{port} is not a server of this cluster: {why}")))
         }
         Outcome::Unproven(_) => Ok((wire, false)),
         // It waits for the secret itself.

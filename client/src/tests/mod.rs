@@ -321,6 +321,56 @@ async fn reads_find_and_miss_and_follow_redirects() {
     assert_eq!(get().await, Err(Code::IndexNotFound.into()));
 }
 
+#[tokio::test]
+async fn an_index_that_was_confirmed_as_filled_is_waited_for() {
+    let get = |status| Act::Say(pb::answer::Kind::Get(pb::GetReply { status, ..<_>::default() }));
+    let behind = || get(stela_types::wire::refused(&Code::IndexFilling.into()));
+    let late = vec![
+        behind(),
+        get(stela_types::wire::ok()),
+        no(Code::IndexFilling, "", 1),
+        stored(1),
+        behind(),
+        get(stela_types::wire::ok()),
+        behind(),
+    ];
+    let fake = Tablet::start(steps(late));
+    let row = table_row(&[&fake.endpoint], &[&fake.endpoint]);
+    let (client, table, nameserver) = client(row.clone(), SHORT).await;
+    let get = |index| client.get(&table, index, b"k", 0, ReadFrom::Leader);
+    assert_eq!(get(0).await, Ok(Some((0, "".into()))));
+    client.delete(&table, 0, b"k", Deletion::default()).await.unwrap();
+
+    // While another index is being filled, only that one cannot be read, and nothing can be deleted.
+    let mut filling = row;
+    let table = filling.table.as_mut().unwrap();
+    table.indexes = ["first", "second"]
+        .map(|name| (&stela_types::schema::Index::new(name, &["key"])).into())
+        .into();
+    table.indexes[1].filling = true;
+    nameserver.metadata.lock().tables = vec![filling];
+    assert_eq!(get(0).await, Ok(Some((0, "".into()))));
+    assert_eq!(get(1).await, Err(Code::IndexFilling.into()));
+}
+
+#[tokio::test]
+async fn one_caller_asks_the_nameservers_for_all() {
+    let fake = Tablet::start(|_| {
+        let status = stela_types::wire::refused(&Code::IndexFilling.into());
+        Act::Say(pb::answer::Kind::Get(pb::GetReply { status, ..<_>::default() }))
+    });
+    let mut row = table_row(&[&fake.endpoint], &[&fake.endpoint]);
+    let index = stela_types::schema::Index::new("first", &["key"]);
+    let filling = stela_proto::common::Index { filling: true, ..(&index).into() };
+    row.table.as_mut().unwrap().indexes = vec![filling];
+    let (client, table, nameserver) = client(row, SHORT).await;
+    let before = nameserver.metadata.lock().shown;
+    let all = join_all((0..50).map(|_| client.get(&table, 0, b"k", 0, ReadFrom::Leader))).await;
+    assert!(all.iter().all(|one| *one == Err(Code::IndexFilling.into())));
+    let asked = nameserver.metadata.lock().shown - before;
+    assert!((1..10).contains(&asked), "{asked} questions for 50 callers");
+}
+
 #[cfg(feature = "internals")]
 #[tokio::test]
 async fn a_read_at_one_replica_is_not_repeated() {

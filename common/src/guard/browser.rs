@@ -66,7 +66,9 @@ impl Browsers {
             let trimmed = page.trim_end_matches('/').to_ascii_lowercase();
             match HeaderValue::from_str(&trimmed) {
                 Ok(origin) if is_origin => Ok(origin),
-                _ => Err(format!("'{page}' is no origin of a page, as https://app.example.com is")),
+                _ => Err(format!(
+                    "'{page}' is not the origin of a page, as https://app.example.com is"
+                )),
             }
         };
         let _ = self.pages.set(pages.iter().map(origin).collect::<Result<_, _>>()?);
@@ -179,7 +181,7 @@ mod tests {
     fn a_page_is_named_by_its_origin() {
         for wrong in ["*", "app.example.com", "https://a.example/page", "https://", ""] {
             let error = Browsers::default().allow(&[wrong.to_owned()]).unwrap_err();
-            assert!(error.contains("is no origin"), "{wrong}: {error}");
+            assert!(error.contains("is not the origin"), "{wrong}: {error}");
         }
     }
 }

@@ -30,7 +30,7 @@ const LONGEST: usize = 4 << 20;
 /// The longest message of somebody who asks whether the server is there.
 const GREETING: usize = 1024;
 /// The time limit for a message to arrive.
-const PATIENCE: Duration = Duration::from_secs(10);
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where a request comes from.
 #[derive(Clone, Debug)]
@@ -179,8 +179,8 @@ async fn greet(guard: &Guard, asked: &Asked, request: Request, next: Next) -> Re
 }
 
 async fn received(body: Body, longest: usize) -> Result<Bytes, Refusal> {
-    let Ok(Ok(bytes)) = timeout(PATIENCE, to_bytes(body, longest)).await else {
-        let seconds = PATIENCE.as_secs();
+    let Ok(Ok(bytes)) = timeout(MESSAGE_TIMEOUT, to_bytes(body, longest)).await else {
+        let seconds = MESSAGE_TIMEOUT.as_secs();
         let text = format!(
             "the message is longer than {longest} bytes, or has not arrived within {seconds} s"
         );

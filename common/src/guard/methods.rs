@@ -50,7 +50,7 @@ pub fn label(path: &str) -> Option<&'static str> {
 /// Whether the answer to such a request may be long: it has rows, and is there at once.
 #[must_use]
 pub fn has_rows(label: &str) -> bool {
-    matches!(label, "Get" | "Scan" | "Traverse" | "http" | "LostRead")
+    matches!(label, "Get" | "Scan" | "Traverse" | "Aggregate" | "http" | "LostRead")
 }
 
 /// What a caller needs.
@@ -121,7 +121,9 @@ fn of_tablet(method: &str) -> Option<Need> {
     Some(match method {
         "Identity" => Need::Login,
         // Each call in a session is verified.
-        "Get" | "Scan" | "Count" | "Traverse" | "Changes" | "Session" => Need::Table(Reader),
+        "Get" | "Scan" | "Count" | "Traverse" | "Changes" | "Aggregate" | "Session" => {
+            Need::Table(Reader)
+        }
         "Put" | "Delete" | "PutIfNewest" => Need::Table(Writer),
         "GetTableStatus" | "GetFollower" | "TableSchema" => Need::Cluster(Reader),
         "MakeSnapshot" | "FillIndex" | "LostList" | "LostRead" | "LostRemove" | "LoadTable"

@@ -19,6 +19,7 @@ mod certificate;
 mod connection;
 mod lasting;
 mod layer;
+mod link;
 pub mod methods;
 mod passwords;
 mod rules;
@@ -207,12 +208,6 @@ impl Guard {
     #[must_use]
     pub fn certificate_ends(&self) -> Option<Duration> {
         self.tls.as_ref()?.get().ends
-    }
-
-    /// Whether other servers can prove themselves here.
-    #[must_use]
-    pub fn knows_peers(&self) -> bool {
-        self.certificates || self.secrets.is_some()
     }
 
     /// Whether this server can prove to others that it belongs to the cluster. Then it may do everything there.

@@ -20,7 +20,7 @@ use super::{Access, Guard};
 use crate::clock::Millis;
 
 /// A nameserver that has not heard its group for this long passes no requests for rows on: it may have been removed.
-const OUT_OF_TOUCH: u64 = 10_000;
+const OUT_OF_TOUCH: Duration = Duration::from_secs(10);
 /// How long the answers of others hold.
 const ASKED: Duration = Duration::from_secs(1);
 /// The log says how old the rules are, first after this, ms.
@@ -76,7 +76,7 @@ impl Rules {
     /// How old they are.
     #[must_use]
     pub fn age(&self) -> Duration {
-        Duration::from_millis(Millis::now().since(Millis(self.at.load(Ordering::Relaxed))))
+        Millis::now().since(Millis(self.at.load(Ordering::Relaxed)))
     }
 
     /// Sets the age up to which they hold. `None`: any.
@@ -114,7 +114,7 @@ impl Rules {
     /// Why this nameserver passes no requests for rows on.
     pub(super) fn out_of_touch(&self) -> Option<String> {
         let is_nameserver = self.ask.get().is_some();
-        let silent = !self.is_confirmed() || self.age() > Duration::from_millis(OUT_OF_TOUCH);
+        let silent = !self.is_confirmed() || self.age() > OUT_OF_TOUCH;
         (is_nameserver && silent).then(|| {
             "this nameserver has no connection to its group: ask another server".to_owned()
         })

@@ -13,7 +13,10 @@ use rustls::crypto::aws_lc_rs::kx_group;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, HandshakeKind};
 use stela_client::secure::{self, Credentials, Security, SendsSecret};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tonic::service::Routes;
 use tonic::transport::Server;
@@ -104,7 +107,18 @@ async fn serve(guard: Arc<Guard>) -> String {
     crate::discovery::attach(&mut routes, "test");
     crate::http::attach(&mut routes, Router::new(), guard.clone());
     let server = Server::builder().accept_http1(true).add_routes(routes.routes());
-    tokio::spawn(server.serve_with_incoming(listen::incoming(listener, guard)));
+    let (links, mut opened) = mpsc::unbounded_channel::<listen::Link>();
+    let incoming = listen::incoming(listener, guard.clone(), Some(links));
+    tokio::spawn(server.serve_with_incoming(incoming));
+    tokio::spawn(async move {
+        while let Some(link) = opened.recv().await {
+            let echo = async |wire| {
+                let (mut from, mut to) = tokio::io::split(wire);
+                let _ = tokio::io::copy(&mut from, &mut to).await;
+            };
+            tokio::spawn(link.admitted(guard.clone(), echo));
+        }
+    });
     address
 }
 
@@ -259,6 +273,47 @@ async fn servers_prove_a_secret_that_is_never_sent_until_it_is_removed() {
     file("known", "the second secret");
     until("a removed secret is still good", async || first.get(&at, "/log").await.is_err()).await;
     server("the second secret").get(&at, "/log").await.unwrap();
+}
+
+#[tokio::test]
+async fn only_servers_of_a_closed_cluster_open_links_and_as_long_as_they_may() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = |name: &str, secret: &str| {
+        crate::fs::write(dir.path().join(name), secret).unwrap();
+        Some(dir.path().join(name))
+    };
+    let known = file("known", "the first secret");
+    let files = Files { peer_secrets: known, ..Files::default() };
+    let guard = Arc::new(Guard::new(CLUSTER, &files).unwrap());
+    let at = serve(guard.clone()).await;
+    let with = |credentials| Security::new(&credentials).unwrap();
+    let secret = |name, text| Credentials { peer_secrets: file(name, text), ..Default::default() };
+    let server = with(secret("ours", "the first secret"));
+    let token = || Credentials { token: Some("a token".into()), ..Default::default() };
+    let strangers =
+        [with(Credentials::default()), with(token()), with(secret("other", "the other secret"))];
+    for stranger in &strangers {
+        let refused = stranger.open_link(&at).await.unwrap_err().to_string();
+        assert!(refused.contains("does not know yet"), "{refused}");
+    }
+    let mut link = server.open_link(&at).await.unwrap();
+    guard.learn(&Access { on: true, ..Access::default() });
+    for stranger in &strangers {
+        let refused = stranger.open_link(&at).await.unwrap_err().to_string();
+        assert!(refused.contains("log in"), "{refused}");
+    }
+    let mut echo = [0; 5];
+    link.write_all(b"still").await.unwrap();
+    link.read_exact(&mut echo).await.unwrap();
+    assert_eq!(&echo, b"still");
+    // The server asks now and then whether the secret is still one of the cluster.
+    file("known", "the second secret");
+    assert_eq!(timeout(Duration::from_secs(30), link.read(&mut echo)).await.unwrap().unwrap(), 0);
+
+    guard.learn(&Access::default());
+    for stranger in &strangers {
+        stranger.open_link(&at).await.unwrap();
+    }
 }
 
 #[tokio::test]

@@ -30,7 +30,7 @@ const OF_ALL: usize = 128;
 /// A connection that has taken nothing for this long may be closed, ms.
 const IDLE: u64 = 1_000;
 /// How long a call waits for a place.
-const PATIENCE: Duration = Duration::from_secs(20);
+const PLACE_TIMEOUT: Duration = Duration::from_secs(20);
 const AGAIN: Duration = Duration::from_millis(100);
 
 /// One connection, as far as its answers are concerned.
@@ -105,7 +105,7 @@ pub struct Answers {
 impl Default for Answers {
     fn default() -> Self {
         let places = || Arc::new(Semaphore::new(OF_ALL));
-        Self { rows: places(), health: places(), takers: Mutex::default(), patience: PATIENCE }
+        Self { rows: places(), health: places(), takers: Mutex::default(), patience: PLACE_TIMEOUT }
     }
 }
 

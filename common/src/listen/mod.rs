@@ -21,9 +21,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
+use stela_client::secure::{Wire, answer_link};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpListener;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
@@ -35,7 +36,7 @@ use crate::guard::{Guard, Origin, Proven};
 pub const CALLS: u32 = 4096;
 
 /// A connection that has sent no request is closed after this time.
-const PATIENCE: Duration = Duration::from_secs(10);
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The length of the HTTP/2 preface. A connection that has sent this many bytes has chosen its protocol.
 const OPENING: usize = 24;
 /// The pause after an error of the system before the next attempt.
@@ -78,15 +79,52 @@ pub async fn bind(address: &str) -> io::Result<TcpListener> {
     }
 }
 
-/// Accepts connections, each when there is room for it.
+/// A connection that another server has opened for a link.
+pub struct Link {
+    wire: Wire,
+    origin: Origin,
+    room: Option<OwnedSemaphorePermit>,
+}
+
+impl Link {
+    /// Lets it in if it comes from a server of the cluster, and runs `serve` on it for as long as that holds.
+    pub async fn admitted<F: Future<Output = ()>>(
+        self,
+        guard: Arc<Guard>,
+        serve: impl FnOnce(Wire) -> F,
+    ) {
+        let Self { mut wire, origin, room: _room } = self;
+        let admitted = guard.admit_link(&origin).await;
+        let refusal = admitted.as_ref().err().map(|refusal| refusal.text.as_str());
+        if let Some(why) = refusal {
+            let from = origin.tcp.remote_addr().map(|from| from.to_string()).unwrap_or_default();
+            tracing::warn!(from, why, "a link is refused");
+        }
+        let answered = timeout(FIRST_REQUEST_TIMEOUT, answer_link(&mut wire, refusal)).await;
+        let (Ok(caller), Ok(Ok(()))) = (admitted, answered) else { return };
+        let is_out = async {
+            match caller {
+                Some(caller) => caller.is_out().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            () = serve(wire) => {}
+            () = is_out => tracing::warn!("a link ends: its server is not let in any more"),
+        }
+    }
+}
+
+/// Accepts connections, each when there is room for it. With `links`, servers of the cluster may open links.
 pub fn incoming(
     listener: TcpListener,
     guard: Arc<Guard>,
+    links: Option<mpsc::UnboundedSender<Link>>,
 ) -> impl futures::Stream<Item = io::Result<Connection>> + Send {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let most = files - (files / 2).min(RESERVE);
     let most = usize::try_from(most).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS);
-    bounded(listener, most, PATIENCE, guard)
+    bounded(listener, most, FIRST_REQUEST_TIMEOUT, guard, links)
 }
 
 fn bounded(
@@ -94,6 +132,7 @@ fn bounded(
     most: usize,
     patience: Duration,
     guard: Arc<Guard>,
+    links: Option<mpsc::UnboundedSender<Link>>,
 ) -> impl futures::Stream<Item = io::Result<Connection>> + Send {
     let door = Door {
         listener,
@@ -104,6 +143,7 @@ fn bounded(
         strangers: VecDeque::new(),
         told: None,
         guard,
+        links,
     };
     futures::stream::unfold(door, |mut door| async move {
         let connection = door.next().await;
@@ -122,6 +162,8 @@ struct Door {
     strangers: VecDeque<Weak<Taker>>,
     told: Option<Instant>,
     guard: Arc<Guard>,
+    /// Where links go.
+    links: Option<mpsc::UnboundedSender<Link>>,
 }
 
 impl Door {
@@ -135,18 +177,21 @@ impl Door {
                     self.silent.push_back(silent.clone());
                     let (taker, proven) = (self.guard.answers.connected(), Arc::default());
                     self.strangers.push_back(Arc::downgrade(&taker));
+                    let (tcp, links) = (stream.connect_info(), self.links.clone());
+                    let known = Arc::clone(&proven);
                     return Connection {
-                        tcp: stream.connect_info(),
+                        tcp,
                         taker,
-                        stream: Stream::new(stream, self.guard.clone(), Arc::clone(&proven)),
+                        stream: Stream::new(stream, self.guard.clone(), known, links.is_some()),
                         proven,
+                        links,
                         opening: Some(Opening {
                             read: 0,
                             closed: Box::pin(closed(silent.clone(), self.patience)),
                             ended: false,
                             silent,
                         }),
-                        _room: room,
+                        room: Some(room),
                     };
                 }
                 // The client has closed the connection already. Accept the next one at once.
@@ -259,7 +304,9 @@ pub struct Connection {
     proven: Arc<OnceLock<Proven>>,
     /// Present until the connection has chosen its protocol.
     opening: Option<Opening>,
-    _room: OwnedSemaphorePermit,
+    /// Where it goes if it becomes a link.
+    links: Option<mpsc::UnboundedSender<Link>>,
+    room: Option<OwnedSemaphorePermit>,
 }
 
 impl Connected for Connection {
@@ -284,6 +331,15 @@ impl AsyncRead for Connection {
         let before = buf.filled().len();
         let read = this.stream.poll_read(cx, buf);
         let Some(opening) = &mut this.opening else { return read };
+        if let Some(wire) = this.stream.take_link() {
+            this.opening = None;
+            let (origin, room) = (this.connect_info(), this.room.take());
+            if let Some(links) = this.links.take() {
+                // The server may be stopping.
+                let _ = links.send(Link { wire, origin, room });
+            }
+            return Poll::Ready(Ok(()));
+        }
         if read.is_pending() {
             // Report the end, as if the client had closed the connection.
             if !opening.ended {
@@ -350,7 +406,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         (
             listener.local_addr().unwrap(),
-            Box::pin(bounded(listener, most, patience, Arc::default())),
+            Box::pin(bounded(listener, most, patience, Arc::default(), None)),
         )
     }
 
@@ -367,7 +423,7 @@ mod tests {
 
     #[tokio::test]
     async fn at_the_limit_a_silent_connection_makes_room_and_one_that_speaks_does_not() {
-        let (at, mut incoming) = listen(2, PATIENCE).await;
+        let (at, mut incoming) = listen(2, FIRST_REQUEST_TIMEOUT).await;
         let mut speaks = TcpStream::connect(at).await.unwrap();
         speaks.write_all(&[b'x'; OPENING]).await.unwrap();
         let mut first = incoming.next().await.unwrap().unwrap();

@@ -8,22 +8,45 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use futures::future::BoxFuture;
-use stela_client::secure::Wire;
+use stela_client::secure::{Wire, asks_for_link};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 use crate::guard::{Guard, Proven};
 
 pub(super) enum Stream {
-    Begins(BoxFuture<'static, io::Result<(Wire, Vec<u8>)>>),
+    Begins(BoxFuture<'static, io::Result<(Wire, Vec<u8>, bool)>>),
     /// With what was read at the beginning and has not been taken yet.
     Open(Wire, Vec<u8>),
+    /// The other side asks for a link: this connection ends for HTTP.
+    Link(Wire),
     Failed,
 }
 
 impl Stream {
-    pub(super) fn new(tcp: TcpStream, guard: Arc<Guard>, proven: Arc<OnceLock<Proven>>) -> Self {
-        Self::Begins(Box::pin(async move { guard.begin(tcp, &proven).await }))
+    /// With `links`, the other side may ask for a link instead.
+    pub(super) fn new(
+        tcp: TcpStream,
+        guard: Arc<Guard>,
+        proven: Arc<OnceLock<Proven>>,
+        links: bool,
+    ) -> Self {
+        Self::Begins(Box::pin(async move {
+            let (mut wire, mut read) = guard.begin(tcp, &proven).await?;
+            let is_link = links && asks_for_link(&mut wire, &mut read).await?;
+            Ok((wire, read, is_link))
+        }))
+    }
+
+    /// The connection of a link, once.
+    pub(super) fn take_link(&mut self) -> Option<Wire> {
+        if !matches!(self, Self::Link(_)) {
+            return None;
+        }
+        match std::mem::replace(self, Self::Failed) {
+            Self::Link(wire) => Some(wire),
+            _ => None,
+        }
     }
 
     /// Goes on until bytes can be read and written.
@@ -31,8 +54,8 @@ impl Stream {
         if let Self::Begins(begins) = self {
             let begun = ready!(begins.as_mut().poll(cx));
             *self = Self::Failed;
-            let (wire, read) = begun?;
-            *self = Self::Open(wire, read);
+            let (wire, read, is_link) = begun?;
+            *self = if is_link { Self::Link(wire) } else { Self::Open(wire, read) };
         }
         Poll::Ready(match self {
             Self::Open(wire, read) => Ok((wire, read)),

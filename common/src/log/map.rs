@@ -55,17 +55,10 @@ impl Map {
         }
     }
 
-    /// Prefetches the bytes at this place into the processor's cache. Only a hint.
+    /// [Prefetches](prefetch) the bytes at this place.
     #[inline]
     pub fn fetch(&self, at: usize) {
-        #[cfg(target_arch = "x86_64")]
-        for line in [0, 64] {
-            use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-            if let Some(byte) = self.map.as_ref().and_then(|map| map.get(at + line)) {
-                // SAFETY: it reads nothing that the program sees, and the address is within the map.
-                unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(byte).cast()) };
-            }
-        }
+        prefetch(self.get(at..(at + 128).min(self.len())).unwrap_or_default());
     }
 
     /// All bytes, for a reader that is done with them before the file is written to again.
@@ -99,5 +92,22 @@ impl Map {
 impl std::fmt::Debug for Map {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Map({} bytes)", self.len())
+    }
+}
+
+/// Asks for these bytes to be loaded into the processor's cache, and does not wait for them.
+#[inline]
+pub fn prefetch(bytes: &[u8]) {
+    const LINE: usize = 64;
+    // The last byte may be in a line of its own.
+    for byte in bytes.iter().step_by(LINE).chain(bytes.last()) {
+        #[cfg(target_arch = "x86_64")]
+        {
+            use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+            // SAFETY: it reads nothing that the program sees, and the address is that of a byte.
+            unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(byte).cast()) };
+        }
+        #[cfg(not(target_arch = "x86_64"))]
+        std::hint::black_box(*byte);
     }
 }

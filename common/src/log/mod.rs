@@ -55,7 +55,7 @@ pub use ends::End;
 pub use error::{AppendError, Fatal, OpenError, ReadError};
 pub use handle::{Log, LogSize};
 pub use inspect::{Inspection, inspect};
-pub use map::Map;
+pub use map::{Map, prefetch};
 pub use open::Recovery;
 pub use options::Options;
 pub use position::{LogId, Position};

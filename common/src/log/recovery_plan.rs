@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use super::damage_scope::DamageScope;
 use super::ends::Ends;
-use super::scan::{Found, Scan};
+use super::scan::{FoundSegment, Scan};
 use super::segment::{HEADER, Segment};
 use super::{OpenError, Position, files};
 use crate::ids::PartitionKey;
@@ -42,9 +42,9 @@ pub struct Torn {
 /// What recovery will do and report.
 pub(super) struct RecoveryPlan {
     /// The segments that stay. The log continues after the `end` of the last one.
-    pub(super) kept: Vec<Found>,
+    pub(super) kept: Vec<FoundSegment>,
     /// The segments that are removed with the torn tail.
-    pub(super) dropped: Vec<Found>,
+    pub(super) dropped: Vec<FoundSegment>,
     /// The end of the log.
     pub(super) end: Position,
     /// The start of the tail: nothing after it is known to be synced.

@@ -19,7 +19,7 @@ use std::path::Path;
 
 use super::batch::{self, BATCH_HEADER};
 use super::recovery_plan::{self, RecoveryPlan};
-use super::scan::{Found, Scan};
+use super::scan::{FoundSegment, Scan};
 use super::segment::{FoundHeader, Header};
 use super::{OpenError, Position, spare};
 use crate::fs::{Disk, Why};
@@ -40,7 +40,7 @@ pub(super) fn repair(
     disk.sync_dir(dir, Why::Recover).map_err(OpenError::io(dir))?;
     let whole = plan.clean && plan.torn.is_none();
     if let Some(last) = plan.kept.last_mut() {
-        let io = |last: &Found| OpenError::io(&last.path);
+        let io = |last: &FoundSegment| OpenError::io(&last.path);
         let room = scan.length - BATCH_HEADER as u64;
         if last.end == scan.length && damaged_from(last, scan.length, &plan.damage) <= room {
             last.end = room;
@@ -59,7 +59,7 @@ pub(super) fn repair(
             last.file.sync(Why::Recover).map_err(io(last))?;
         }
     }
-    let named = |found: &Found| matches!(found.header, FoundHeader::Good(_));
+    let named = |found: &FoundSegment| matches!(found.header, FoundHeader::Good(_));
     if !plan.kept.iter().any(named)
         && let Some(found) = plan.kept.iter().rfind(|found| found.readable)
     {
@@ -81,7 +81,7 @@ pub(super) fn repair(
 
 /// The byte from which on all of the segment is damaged. What the disk cannot read and what a file is short of is found
 /// again in any case, and no damage here.
-fn damaged_from(last: &Found, length: u64, damage: &[(Range<u64>, &'static str)]) -> u64 {
+fn damaged_from(last: &FoundSegment, length: u64, damage: &[(Range<u64>, &'static str)]) -> u64 {
     if last.map.unreadable().is_some() || (last.map.len() as u64) < length {
         return length;
     }
@@ -91,7 +91,7 @@ fn damaged_from(last: &Found, length: u64, damage: &[(Range<u64>, &'static str)]
 
 /// Writes the valid bytes from `tail` on again: those between the holes.
 fn write_again(
-    found: &Found,
+    found: &FoundSegment,
     tail: Position,
     length: u64,
     holes: &[Range<u64>],

@@ -21,7 +21,7 @@ use crate::fs::{Disk, File};
 const UNREADABLE: &str = "the disk cannot read it";
 
 /// A segment file as it was found.
-pub(super) struct Found {
+pub(super) struct FoundSegment {
     pub(super) number: u64,
     pub(super) path: PathBuf,
     pub(super) file: File,
@@ -56,7 +56,7 @@ pub(super) struct Opening {
 pub(super) struct Scan {
     pub(super) id: LogId,
     pub(super) length: u64,
-    pub(super) found: Vec<Found>,
+    pub(super) found: Vec<FoundSegment>,
     pub(super) breaks: Vec<Break>,
     /// The largest mark: everything before it was synced.
     pub(super) mark: Position,
@@ -81,7 +81,7 @@ pub(super) fn scan(
 }
 
 /// Reads segments that are open.
-pub(super) fn read(dir: &Path, mut found: Vec<Found>) -> Result<Scan, OpenError> {
+pub(super) fn read(dir: &Path, mut found: Vec<FoundSegment>) -> Result<Scan, OpenError> {
     let (id, length) = identity(dir, &found)?;
     let base = found.first().map_or(0, |first| first.number * length);
     let mut scan = Scan {
@@ -111,7 +111,7 @@ pub(super) fn read(dir: &Path, mut found: Vec<Found>) -> Result<Scan, OpenError>
     Ok(scan)
 }
 
-pub(super) fn open(disk: &Disk, number: u64, path: &Path) -> Result<Found, OpenError> {
+pub(super) fn open(disk: &Disk, number: u64, path: &Path) -> Result<FoundSegment, OpenError> {
     let file = disk.open_write(path).map_err(OpenError::io(path))?;
     let map = Map::new(&file).map_err(OpenError::io(path))?;
     // A segment's header page: no truncation.
@@ -123,11 +123,19 @@ pub(super) fn open(disk: &Disk, number: u64, path: &Path) -> Result<Found, OpenE
             version,
         });
     }
-    Ok(Found { number, path: path.to_owned(), file, map, header, end: HEADER, readable: false })
+    Ok(FoundSegment {
+        number,
+        path: path.to_owned(),
+        file,
+        map,
+        header,
+        end: HEADER,
+        readable: false,
+    })
 }
 
 /// The identity of the log: the one that most headers have, or the oldest of several that are equally frequent.
-fn identity(dir: &Path, found: &[Found]) -> Result<(LogId, u64), OpenError> {
+fn identity(dir: &Path, found: &[FoundSegment]) -> Result<(LogId, u64), OpenError> {
     let headers = || {
         found.iter().filter_map(|found| match found.header {
             FoundHeader::Good(header) => Some((header, found)),
@@ -159,12 +167,12 @@ impl Scan {
         Seed::new(self.id, number)
     }
 
-    fn base(&self, segment: &Found) -> u64 {
+    fn base(&self, segment: &FoundSegment) -> u64 {
         segment.number * self.length
     }
 
     /// The log's own first batch of the segment, if it is readable.
-    pub(super) fn opening(&self, segment: &Found) -> Option<Opening> {
+    pub(super) fn opening(&self, segment: &FoundSegment) -> Option<Opening> {
         let bytes = segment.map.all().get(HEADER as usize..)?;
         let (mut previous, mut checkpoint) = (None, None);
         let see = |record: &Record<'_>| match (record.kind, record.flags) {
@@ -178,7 +186,7 @@ impl Scan {
     }
 
     /// The position as a byte of the segment, if it is in the segment.
-    fn within(&self, segment: &Found, at: Position) -> Option<u64> {
+    fn within(&self, segment: &FoundSegment, at: Position) -> Option<u64> {
         let byte = at.0.checked_sub(self.base(segment))?;
         (HEADER..=self.length).contains(&byte).then_some(byte)
     }
@@ -200,7 +208,7 @@ impl Scan {
 
     /// Takes pages that the disk cannot read for damage. Returns the end of the segment, which is at `byte` or behind
     /// those pages.
-    fn unreadable(&mut self, segment: &Found, byte: u64, wanted: u64) -> u64 {
+    fn unreadable(&mut self, segment: &FoundSegment, byte: u64, wanted: u64) -> u64 {
         let Some(pages) = segment.map.unreadable() else { return byte };
         tracing::error!(path = %segment.path.display(), ?pages, "{UNREADABLE}");
         let (from, to) = (pages.start as u64, wanted.min(pages.end as u64));
@@ -224,7 +232,7 @@ impl Scan {
     /// Scans one segment, which should begin at `begin`, and ends at `limit` if that is known. Returns its real end.
     fn segment(
         &mut self,
-        segment: &Found,
+        segment: &FoundSegment,
         begin: Option<u64>,
         limit: Option<u64>,
     ) -> Result<u64, OpenError> {

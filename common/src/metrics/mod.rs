@@ -104,6 +104,15 @@ impl Text {
         }
     }
 
+    /// Those whose names begin so, and of which a manual has no row. For tests.
+    #[must_use]
+    pub fn missing_in(&self, manual: &str, prefix: &str) -> Vec<&str> {
+        let types = self.text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
+        let names = types.filter_map(|kind| kind.split(' ').next());
+        let is_missing = |name: &&str| !manual.contains(&format!("\n| `{name}` |"));
+        names.filter(|name| name.starts_with(prefix)).filter(is_missing).collect()
+    }
+
     /// The answer to the request.
     #[must_use]
     pub fn answer(mut self) -> Response {

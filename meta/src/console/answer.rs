@@ -8,11 +8,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use stela_common::ids::TabletId;
-use stela_common::schema::Table;
 use stela_common::version;
 use stela_meta_state::state::State;
 use stela_proto::nameserver as pb;
+use stela_types::ids::TabletId;
+use stela_types::schema::Table;
 
 use super::live::Live;
 use super::operations::{Operations, operations};

@@ -4,22 +4,22 @@
 //! answers or another one forwards to it.
 //!
 //! **Invariants**
-//! * [`Live::ask`] returns after [`PATIENCE`] with what has arrived by then, and a reason if something is missing.
+//! * [`Live::ask`] returns after [`LEADER_TIMEOUT`] with what has arrived by then, and a reason if something is missing.
 //! * Of a reply only the figures are kept, so a cluster with many tables needs memory for one reply at a time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use stela_common::code::Refusal;
-use stela_common::ids::{PartitionId, PartitionKey, TableId, TabletId};
-use stela_common::wire;
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_server::Nameserver;
+use stela_types::code::Refusal;
+use stela_types::ids::{PartitionId, PartitionKey, TableId, TabletId};
+use stela_types::wire;
 use tokio::time::{Instant, timeout_at};
 use tonic::Request;
 
 /// How long the leading nameserver may take.
-const PATIENCE: Duration = Duration::from_millis(1500);
+const LEADER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The answers of the leading nameserver.
 #[derive(Default, Debug)]
@@ -53,7 +53,7 @@ pub(super) struct Figures {
 impl Live {
     /// Asks the leading nameserver for everything.
     pub async fn ask(service: &impl Nameserver) -> Self {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + LEADER_TIMEOUT;
         let mut live = Self::default();
         let members = Box::pin(service.members(Request::new(pb::MembersRequest {})));
         let tablets = Box::pin(service.show_tablet(Request::new(pb::ShowTabletRequest {})));

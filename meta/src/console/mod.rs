@@ -97,7 +97,7 @@ async fn make(service: &NameserverService) -> (Bytes, u32) {
 fn here(group: &Group) -> Here {
     let leader = group.leadership().borrow().leader.clone();
     let voters = group.voters();
-    let member = |(id, endpoint): (stela_common::ids::NodeId, String)| pb::MemberRow {
+    let member = |(id, endpoint): (stela_types::ids::NodeId, String)| pb::MemberRow {
         id: id.0,
         voter: voters.contains(&id.0),
         leader: Some(&endpoint) == leader.as_ref(),

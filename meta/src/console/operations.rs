@@ -3,10 +3,10 @@
 //! **Invariant**: at most [`RUNNING`] and [`FAILED`] of them are sent. All are counted.
 
 use serde::Serialize;
-use stela_common::ids::TabletId;
 use stela_meta_state::job::Job;
 use stela_meta_state::op::{Op, OpStatus};
 use stela_meta_state::state::State;
+use stela_types::ids::TabletId;
 
 /// The most open operations that are sent.
 const RUNNING: usize = 20;

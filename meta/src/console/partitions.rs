@@ -8,9 +8,9 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use stela_common::ids::{PartitionKey, TableId, TabletId};
-use stela_common::schema::Table;
 use stela_meta_state::state::{Partition, State};
+use stela_types::ids::{PartitionKey, TableId, TabletId};
+use stela_types::schema::Table;
 
 use super::live::{Figures, Live};
 

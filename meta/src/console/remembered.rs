@@ -3,7 +3,7 @@
 //! **Invariant**: one answer is made at a time. Who asks meanwhile gets it too, so many consoles cost as much as one.
 
 use bytes::Bytes;
-use stela_common::clock::Millis;
+use stela_common::clock::{Millis, ms};
 use tokio::sync::Mutex;
 
 /// The shortest time for which an answer is used again, ms.
@@ -30,7 +30,7 @@ impl Remembered {
         }
         let (answer, partitions) = make.await;
         // The time begins when the answer is made, however long that took: others have waited for it.
-        let until = now().plus(SHORTEST + u64::from(partitions) / PARTITIONS);
+        let until = now().plus(ms(SHORTEST + u64::from(partitions) / PARTITIONS));
         *last = Some((until, answer.clone()));
         answer
     }

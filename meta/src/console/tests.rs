@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use stela_common::ids::{Incarnation, PartitionKey, TabletId};
-use stela_common::schema::Table;
 use stela_meta_state::command::{Batch, Command, Proposal, Register, Reply};
 use stela_meta_state::state::State;
 use stela_proto::nameserver as pb;
+use stela_types::ids::{Incarnation, PartitionKey, TabletId};
+use stela_types::schema::Table;
 
 use super::answer::{Here, answer};
 use super::live::{Figures, Live};
@@ -25,11 +25,7 @@ fn tablets(state: &mut State, number: u64) -> Vec<TabletId> {
         starts: vec![Incarnation(n)],
         dir_uuid: format!("d{n}"),
         boot_id: "b".into(),
-        clean: false,
-        damaged: Vec::new(),
-        highest: 0.into(),
-        level: Default::default(),
-        log_end: Default::default(),
+        ..Default::default()
     };
     let registered = (1..=number).map(|n| match apply(state, Command::Register(register(n))) {
         Reply::Registered(id) => id,

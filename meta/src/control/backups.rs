@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use stela_backup::create::{self, Progress, Wanted};
+use stela_backup::create::{self, BackupProgress, Wanted};
 use stela_backup::manifest::Backup;
 use stela_backup::noted::{Made, Proven};
 use stela_backup::place::Settings;
@@ -200,12 +200,12 @@ async fn make(control: &Control, schedule: &Schedule) -> Result<u64, Error> {
         without_passwords: is_closed && schedule.by_admin != Some(true),
         ..Wanted::default()
     };
-    let done = Mutex::new(Progress::default());
+    let done = Mutex::new(BackupProgress::default());
     let show = |progress| *done.lock() = progress;
     let made = Box::pin(create::create(&client, &place, &wanted, &show));
     let told = async {
         loop {
-            let Progress { done, partitions, .. } = *done.lock();
+            let BackupProgress { done, partitions, .. } = *done.lock();
             note(control, schedule, OpStatus::Doing, format!("{done}/{partitions}"), String::new())
                 .await;
             tokio::time::sleep(NOTE).await;

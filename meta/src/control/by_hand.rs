@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Epoch, PartitionKey, TabletId};
 use stela_meta_state::plan::Drain;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, PartitionKey, TabletId};
 
 use super::Control;
 

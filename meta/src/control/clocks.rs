@@ -6,16 +6,17 @@
 //! The time is an input.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_common::ids::TabletId;
+use stela_types::ids::TabletId;
 
-/// A clock that was not heard for this long does not count, ms.
-const OLD: u64 = 10_000;
+/// A clock that was not heard for this long does not count.
+const OLD: Duration = Duration::from_secs(10);
 /// A clock that differs by more than this is reported, ms.
 const WRONG: u64 = 5_000;
-/// It is reported again after this, ms.
-const AGAIN: u64 = 60_000;
+/// It is reported again after this.
+const AGAIN: Duration = Duration::from_secs(60);
 
 /// The clocks of the tablets, compared with that of this nameserver.
 #[derive(Debug, Default)]
@@ -103,8 +104,8 @@ mod tests {
     #[test]
     fn a_clock_that_is_not_heard_any_more_does_not_count() {
         let clocks = clocks(&[-HOURS, -HOURS]);
-        assert_eq!(clocks.time(WALL, Millis(100 + OLD)), WALL.saturating_add_signed(-HOURS));
-        assert_eq!(clocks.time(WALL, Millis(101 + OLD)), WALL);
+        assert_eq!(clocks.time(WALL, Millis(100).plus(OLD)), WALL.saturating_add_signed(-HOURS));
+        assert_eq!(clocks.time(WALL, Millis(101).plus(OLD)), WALL);
     }
 
     #[test]
@@ -112,8 +113,8 @@ mod tests {
         let mut clocks = clocks(&[HOURS, 3, 0]);
         assert_eq!(clocks.wrong(TabletId(2), Millis(100)), None);
         assert_eq!(clocks.wrong(TabletId(1), Millis(100)), Some(HOURS));
-        assert_eq!(clocks.wrong(TabletId(1), Millis(99 + AGAIN)), None);
-        assert_eq!(clocks.wrong(TabletId(1), Millis(100 + AGAIN)), Some(HOURS));
+        assert_eq!(clocks.wrong(TabletId(1), Millis(99).plus(AGAIN)), None);
+        assert_eq!(clocks.wrong(TabletId(1), Millis(100).plus(AGAIN)), Some(HOURS));
         assert_eq!(clocks.wrong(TabletId(9), Millis(100)), None);
     }
 }

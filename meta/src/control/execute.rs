@@ -9,15 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stela_common::ids::{OpId, PartitionKey};
-use stela_common::secure::{self, Channel};
-use stela_common::{failpoint, wire};
+use stela_client::secure::{self, Channel};
+use stela_common::failpoint;
 use stela_meta_state::command::Command;
 use stela_meta_state::op::{OpKind, OpStatus};
 use stela_meta_state::state::State;
 use stela_proto::common::Status;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_client::TabletClient;
+use stela_types::ids::{OpId, PartitionKey};
+use stela_types::wire;
 use tonic::transport::Endpoint;
 
 use super::Control;
@@ -26,7 +27,7 @@ use super::failpoints::{self, When};
 /// A tablet that is alive accepts a connection within this time.
 const CONNECT: Duration = Duration::from_millis(1500);
 /// A large snapshot takes minutes; an operation is given up after ten.
-const PATIENCE: Duration = Duration::from_secs(600);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Filling an index from a large partition takes hours at most. After this the call is repeated.
 const FILLING: Duration = Duration::from_secs(86_400);
 /// A tablet that answers no ping for this long is not alive.
@@ -102,7 +103,7 @@ fn wanted(state: &State) -> Vec<(OpId, PartitionKey, String, Call)> {
 async fn ask(endpoint: &str, key: PartitionKey, call: &Call) -> Result<(), String> {
     let address = Endpoint::from_shared(format!("http://{endpoint}")).map_err(|e| e.to_string())?;
     let patience = match call {
-        Call::MakeSnapshot => PATIENCE,
+        Call::MakeSnapshot => SNAPSHOT_TIMEOUT,
         Call::FillIndex(_) => FILLING,
     };
     let address = address.connect_timeout(CONNECT).timeout(patience);

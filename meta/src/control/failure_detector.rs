@@ -15,39 +15,47 @@
 //! Pure: the time is an input.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use stela_common::clock::Millis;
-use stela_common::ids::{Incarnation, TabletId};
+use stela_common::clock::{Millis, ms};
 use stela_meta_state::plan::Seen;
 use stela_meta_state::state::State;
+use stela_types::ids::{Incarnation, TabletId};
 
 use super::PULSE;
 
-/// A tablet may take this long to carry out an update, ms.
-pub const CONFIRMS: u64 = 10_000;
+/// A tablet may take this long to carry out an update.
+pub const CONFIRMS: Duration = Duration::from_secs(10);
 
-/// Intervals, ms.
+/// Intervals.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {
     /// The length of a lease for the tablet, from the moment at which it sent the heartbeat.
-    pub lease: u64,
+    pub lease: Duration,
     /// The interval between heartbeats of a tablet.
-    pub heartbeat: u64,
-    /// The replicas of a tablet that is offline for this long are rebuilt on others; 0: never.
-    pub replace_after: u64,
-    /// A dropped table can be brought back for this long, ms.
-    pub drop_keep: u64,
+    pub heartbeat: Duration,
+    /// The replicas of a tablet that is offline for this long are rebuilt on others; zero: never.
+    pub replace_after: Duration,
+    /// A dropped table can be brought back for this long.
+    pub drop_keep: Duration,
 }
 
 impl Timing {
+    /// These two in ms; nothing is rebuilt elsewhere, and a dropped table is gone.
+    #[must_use]
+    pub const fn new(lease: u64, heartbeat: u64) -> Self {
+        let (replace_after, drop_keep) = (Duration::ZERO, Duration::ZERO);
+        Self { lease: ms(lease), heartbeat: ms(heartbeat), replace_after, drop_keep }
+    }
+
     /// The length of a lease for the nameserver that grants it.
     #[must_use]
-    pub fn granted(&self) -> u64 {
+    pub fn granted(&self) -> Duration {
         self.lease + self.lease / 10
     }
 
     /// A tablet that was heard within this time can be given a role.
-    fn lately(&self) -> u64 {
+    fn lately(&self) -> Duration {
         self.lease / 2
     }
 }
@@ -75,7 +83,7 @@ struct Contact {
 
 impl Contact {
     /// Returns whether it must be probed: its stream ended, or it has had enough time to open one.
-    fn suspect(&self, now: Millis, waits: u64) -> bool {
+    fn suspect(&self, now: Millis, waits: Duration) -> bool {
         self.stream.is_none() && (self.ended || now.since(self.heard) > waits)
     }
 
@@ -119,7 +127,7 @@ impl FailureDetector {
         let gap = now.since(self.ticked);
         self.ticked = now;
         // A late tick is no pause, however short the lease is.
-        let gap = if gap > 2 * u64::from(PULSE.subsec_millis()) { gap } else { 0 };
+        let gap = if gap > 2 * PULSE { gap } else { Duration::ZERO };
         let long = gap > self.timing.lease / 2;
         if long {
             self.since = now;
@@ -263,7 +271,7 @@ impl FailureDetector {
     pub fn seen_as(&self, tablet: TabletId, incarnation: Incarnation, now: Millis) -> Seen {
         let contact = self.contacts.get(&tablet).filter(|c| c.incarnation == incarnation);
         let heard = contact.map_or(self.since, |c| c.heard.max(self.since));
-        let silence = contact.map_or(u64::MAX, |c| now.since(c.heard));
+        let silence = contact.map_or(Duration::MAX, |c| now.since(c.heard));
         Seen {
             incarnation,
             alive: contact.is_some_and(|c| c.stream.is_some()) && silence <= self.timing.lately(),
@@ -305,7 +313,8 @@ mod tests {
     const T: TabletId = TabletId(1);
     const RUN: Incarnation = Incarnation(10);
     const NEXT: Incarnation = Incarnation(11);
-    const TIMING: Timing = Timing { lease: 2000, heartbeat: 200, replace_after: 0, drop_keep: 0 };
+    const OWES: u64 = CONFIRMS.as_millis() as u64;
+    const TIMING: Timing = Timing::new(2000, 200);
 
     fn ms(at: u64) -> Millis {
         Millis(1_000_000 + at)
@@ -316,16 +325,9 @@ mod tests {
             endpoint: "t:1".into(),
             incarnation,
             starts: vec![incarnation],
-            dir_uuid: String::new(),
-            boot_id: String::new(),
             healthy: true,
-            since: 0,
             version: 1.into(),
-            past: Vec::new(),
-            leaving: false,
-            sdk_endpoint: String::new(),
-            level: Default::default(),
-            synced: Default::default(),
+            ..Default::default()
         };
         State { tablets: BTreeMap::from([(T, tablet)]), ..State::default() }
     }
@@ -422,8 +424,8 @@ mod tests {
             detector.told(T, RUN, 70 + at, ms(at));
             detector.heard(T, StreamId(at), ms(at));
             let it = seen(&detector, at);
-            assert_eq!(it.alive, at <= CONFIRMS + 1_000, "at {at}");
-            assert_eq!(it.silent, at > CONFIRMS + 2_200, "at {at}");
+            assert_eq!(it.alive, at <= OWES + 1_000, "at {at}");
+            assert_eq!(it.silent, at > OWES + 2_200, "at {at}");
             detector.confirmed(T, RUN, 69);
             detector.confirmed(T, NEXT, 100_000);
             detector.closed(T, StreamId(at));
@@ -445,7 +447,7 @@ mod tests {
             // A file every 4 s, until it hangs.
             detector.progressed(T, RUN, at.min(40_000) / 4_000, ms(at));
             detector.heard(T, StreamId(1), ms(at));
-            assert_eq!(detector.is_stuck(T, ms(at)), at > 40_000 + CONFIRMS, "at {at}");
+            assert_eq!(detector.is_stuck(T, ms(at)), at > 40_000 + OWES, "at {at}");
         }
     }
 

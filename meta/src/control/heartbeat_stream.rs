@@ -15,15 +15,15 @@ use std::time::Duration;
 use futures::stream::FuturesOrdered;
 use futures::{Stream, StreamExt};
 use stela_common::clock::{Millis, wall_ms};
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId, Version};
-use stela_common::level::Level;
 use stela_common::log::Position;
-use stela_common::wire;
 use stela_meta_state::apply::ACCESS;
 use stela_meta_state::plan::{Drain, Report};
 use stela_meta_state::state::State;
 use stela_proto::heartbeat as pb;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId, Version};
+use stela_types::level::Level;
+use stela_types::wire;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -163,7 +163,9 @@ impl VolatileState {
         let decisive = self.report(state, tablet, up.reports.iter().map(|r| report(run, r)));
         let slow = up.slow.iter().map(|id| TabletId(*id)).collect();
         let slow = self.set_slow(tablet, slow, now);
-        Ok(self.logs.due(state, now).is_some() || decisive || informed || slow)
+        let load = up.load.checked_sub(1);
+        let loaded = load.is_some_and(|load| self.set_load(state, tablet, load, now));
+        Ok(self.logs.due(state, now).is_some() || decisive || informed || slow || loaded)
     }
 
     /// R12: the partitions that a tablet must surrender. Every message to it repeats them until they have another leader.
@@ -343,7 +345,7 @@ impl Visit {
 
     /// News and lease are taken at the same moment. Which tablets are denied leases is forgotten when this nameserver
     /// stops being the active controller, so it grants none afterwards.
-    fn news_with_lease(&mut self) -> (News, Option<u64>) {
+    fn news_with_lease(&mut self) -> (News, Option<Duration>) {
         let store = self.control.group.store();
         let volatile = self.control.volatile.lock();
         let is_active = *self.control.active.borrow() == Some(self.active);
@@ -365,7 +367,7 @@ impl Visit {
         &mut self,
         answers: &Answers,
         news: News,
-        lease: Option<(u64, u64)>,
+        lease: Option<(u64, Duration)>,
     ) -> Result<(), Refusal> {
         if !news.is_empty() {
             let mut volatile = self.control.volatile.lock();
@@ -385,7 +387,7 @@ impl Visit {
         if !access.is_empty() {
             self.access.clone_from(&access);
         }
-        let (lease_sent, lease_ms) = lease.unwrap_or_default();
+        let (lease_sent, length) = lease.unwrap_or_default();
         let down = pb::HeartbeatDown {
             controller_epoch: self.active.epoch,
             index: news.index,
@@ -393,7 +395,7 @@ impl Visit {
             drops: news.drops,
             tablets: news.tablets,
             lease_sent,
-            lease_ms: u32::try_from(lease_ms).unwrap_or(u32::MAX),
+            lease_ms: u32::try_from(length.as_millis()).unwrap_or(u32::MAX),
             status: wire::ok(),
             hint: String::new(),
             drains: self.drains(),

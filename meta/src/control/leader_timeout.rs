@@ -9,14 +9,15 @@
 //! Pure: the time is an input.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_common::ids::{Epoch, PartitionKey};
 use stela_meta_state::plan::{Observed, PassedOver, Report};
 use stela_meta_state::state::{Partition, State};
+use stela_types::ids::{Epoch, PartitionKey};
 
-/// A leader gets this long to begin to serve the first time, ms.
-const PATIENCE: u64 = 2_000;
+/// A leader gets this long to begin to serve the first time.
+const SERVES: Duration = Duration::from_secs(2);
 /// The time is doubled at most this often.
 const DOUBLED: u32 = 4;
 
@@ -34,7 +35,7 @@ struct Trial {
 }
 
 /// The progress of a leader.
-enum Progress {
+enum LeaderStage {
     /// It serves.
     Serves,
     /// It waits for something that it cannot change.
@@ -53,10 +54,10 @@ impl LeaderTimeouts {
         let (mut serve, mut owe) = (Vec::new(), Vec::new());
         for (key, partition, report) in observed.with_leaders(state) {
             match progress(state, observed, partition, report) {
-                Progress::Serves if observed.passed_over.is_empty() => {}
-                Progress::Serves => serve.push((key, partition.leader)),
-                Progress::Waits => {}
-                Progress::Owes => owe.push((key, partition)),
+                LeaderStage::Serves if observed.passed_over.is_empty() => {}
+                LeaderStage::Serves => serve.push((key, partition.leader)),
+                LeaderStage::Waits => {}
+                LeaderStage::Owes => owe.push((key, partition)),
             }
         }
         for replica in serve {
@@ -92,7 +93,7 @@ impl LeaderTimeouts {
         let before = before.unwrap_or_default();
         // The count for this epoch itself does not lengthen its time.
         let turns = before.times - u32::from(before.epoch == trial.epoch && before.times > 0);
-        let until = trial.since.plus(PATIENCE << turns.min(DOUBLED));
+        let until = trial.since.plus(SERVES * (1 << turns.min(DOUBLED)));
         if now < until {
             return Some(until);
         }
@@ -112,24 +113,24 @@ fn progress(
     observed: &Observed,
     partition: &Partition,
     report: Option<&Report>,
-) -> Progress {
+) -> LeaderStage {
     let (leader, run) = (partition.leader, partition.leader_incarnation);
     let alive = observed.tablets.get(&leader).is_some_and(|s| s.alive && s.incarnation == run);
     if !alive || !state.is_healthy(leader) {
-        return Progress::Waits;
+        return LeaderStage::Waits;
     }
     let report = report.filter(|r| r.incarnation == run && r.epoch == partition.epoch);
     match report {
-        Some(report) if report.serving => Progress::Serves,
-        Some(r) if r.waits_for_others || r.surrendered == partition.epoch => Progress::Waits,
-        _ => Progress::Owes,
+        Some(report) if report.serving => LeaderStage::Serves,
+        Some(r) if r.waits_for_others || r.surrendered == partition.epoch => LeaderStage::Waits,
+        _ => LeaderStage::Owes,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use stela_common::ids::{Incarnation, TabletId};
     use stela_meta_state::plan::Seen;
+    use stela_types::ids::{Incarnation, TabletId};
 
     use super::*;
     use crate::control::volatile_state::tests::{KEY, state};

@@ -11,11 +11,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::TabletId;
-use stela_common::level::Level;
 use stela_meta_state::command::{Command, Reply};
 use stela_meta_state::state::State;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::TabletId;
+use stela_types::level::Level;
 use tokio::time::Instant;
 
 use super::volatile_state::VolatileState;

@@ -6,21 +6,22 @@
 //! * They wait for one lease at most. They do not wait once another nameserver cannot reach any of these tablets either
 //!   and a quorum has confirmed since that this one leads. Two of three tablets that are lost must fail over (H15).
 //! * A tablet that was not heard recently counts as silent here, as tablets that fail together do not fall silent at
-//!   the same moment.
+//!   the same moment. They do not return at the same moment either: the last ones wait as long as the first ones did.
 //!
 //! Pure: the time is an input.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_common::ids::TabletId;
 use stela_meta_state::plan::Seen;
 use stela_meta_state::state::State;
+use stela_types::ids::TabletId;
 
 /// The least number of silent tablets that counts as a mass failure.
 const MASS: usize = 3;
-/// Another nameserver is asked at this interval, ms.
-const ASKS: u64 = 500;
+/// Another nameserver is asked at this interval.
+const ASKS: Duration = Duration::from_millis(500);
 
 /// The decision about silent tablets.
 #[derive(Debug, Default)]
@@ -43,7 +44,7 @@ impl MassFailure {
         &mut self,
         state: &State,
         seen: &mut BTreeMap<TabletId, Seen>,
-        lease: u64,
+        lease: Duration,
         now: Millis,
     ) {
         let healthy = |id: &TabletId| state.tablets.get(id).is_some_and(|t| t.healthy);
@@ -55,7 +56,8 @@ impl MassFailure {
         let all = state.tablets.values().filter(|t| t.healthy).count();
         let judged = missing.iter().any(|id| seen.get(id).is_some_and(|s| s.silent));
         let mass = missing.len() >= MASS && missing.len() * 2 > all;
-        if !mass || (self.doubt.is_none() && !judged) {
+        let stands = if self.doubt.is_some() { mass || judged } else { mass && judged };
+        if !stands {
             self.doubt = None;
             return;
         }
@@ -97,7 +99,7 @@ impl MassFailure {
 
 #[cfg(test)]
 mod tests {
-    use stela_common::ids::Incarnation;
+    use stela_types::ids::Incarnation;
 
     use super::*;
     use crate::control::volatile_state::tests::tablet;
@@ -128,7 +130,12 @@ mod tests {
             };
             let mut all: BTreeMap<TabletId, Seen> =
                 self.state.tablets.keys().map(|id| (*id, seen(id.0))).collect();
-            self.mass_failure.weigh(&self.state, &mut all, LEASE, Millis(at));
+            self.mass_failure.weigh(
+                &self.state,
+                &mut all,
+                Duration::from_millis(LEASE),
+                Millis(at),
+            );
             all.iter().filter(|(_, s)| s.silent).map(|(id, _)| id.0).collect()
         }
     }
@@ -149,10 +156,17 @@ mod tests {
         assert!(scene.silent(&lost, 100).is_empty());
         assert!(scene.silent(&lost, 100 + LEASE).is_empty());
         assert_eq!(scene.silent(&lost, 101 + LEASE), lost);
-        // One tablet is back: the others are too few for a mass failure.
+    }
+
+    #[test]
+    fn r19_those_who_return_one_after_the_other_get_the_same_time() {
         let mut scene = Scene::of(5);
-        assert!(scene.silent(&lost, 0).is_empty());
-        assert_eq!(scene.silent(&[1, 2], 10), [1, 2]);
+        assert!(scene.silent(&[1, 2, 3], 0).is_empty());
+        assert!(scene.silent(&[1, 2], 10).is_empty(), "too few for a mass failure that begins");
+        assert_eq!(scene.silent(&[1], 1 + LEASE), [1]);
+        assert!(scene.silent(&[], 2 + LEASE).is_empty());
+        assert_eq!(scene.silent(&[1, 2], 3 + LEASE), [1, 2], "all were back before");
+        assert!(scene.silent(&[1, 2, 3], 4 + LEASE).is_empty(), "another mass failure");
     }
 
     #[test]

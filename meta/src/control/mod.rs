@@ -45,10 +45,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stela_common::clock::Millis;
-use stela_common::ids::{Incarnation, PartitionKey, TabletId};
+use stela_common::clock::{Millis, ms};
 use stela_meta_state::plan::Report;
 use stela_meta_state::state::State;
+use stela_types::ids::{Incarnation, PartitionKey, TabletId};
 use tokio::sync::watch;
 
 use self::failure_detector::{StreamId, Timing};
@@ -91,10 +91,10 @@ impl Control {
     #[must_use]
     pub fn start(group: Group, config: &Config) -> Arc<Self> {
         let timing = Timing {
-            lease: config.lease_ms,
-            heartbeat: config.heartbeat_ms,
-            replace_after: config.replace_after_ms,
-            drop_keep: config.drop_keep_ms,
+            lease: ms(config.lease_ms),
+            heartbeat: ms(config.heartbeat_ms),
+            replace_after: ms(config.replace_after_ms),
+            drop_keep: ms(config.drop_keep_ms),
         };
         let this = Arc::new(Self {
             group,
@@ -149,7 +149,7 @@ impl Control {
         let settled = removed.iter().copied().filter_map(|tablet| {
             let (endpoint, run) = self.healthy(tablet)?;
             Some(async move {
-                if self.probes.look(endpoint, run).await == probe::Found::Gone {
+                if self.probes.look(endpoint, run).await == probe::Handshake::Gone {
                     self.await_offline(tablet).await;
                 }
             })
@@ -171,7 +171,7 @@ impl Control {
         });
         let deadline = tokio::time::Instant::now() + ENDING;
         for (endpoint, known) in others {
-            while probe::probe(&endpoint, known).await == probe::Found::There {
+            while probe::probe(&endpoint, known).await == probe::Handshake::There {
                 if tokio::time::Instant::now() >= deadline {
                     return Some(endpoint);
                 }
@@ -229,7 +229,7 @@ impl Control {
         };
         let (this, begun) = (self.clone(), Millis::now());
         tokio::spawn(async move {
-            if probe::probe(&endpoint, run).await == probe::Found::Gone {
+            if probe::probe(&endpoint, run).await == probe::Handshake::Gone {
                 this.volatile.lock().detector.refused(tablet, run, begun);
                 this.signs.send_replace(());
             }

@@ -16,20 +16,20 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream;
 use stela_common::clock::Millis;
-use stela_common::ids::{Incarnation, TabletId};
 use stela_meta_state::plan::Seen;
+use stela_types::ids::{Incarnation, TabletId};
 
 use super::Control;
-use crate::probe::{self, Found};
+use crate::probe::{self, Handshake};
 
 /// The interval between two rounds of handshakes.
 const ROUND: Duration = Duration::from_millis(300);
-/// A tablet that was reached is tried again after this, ms.
-const REACHED: u64 = 10_000;
-/// A port that refuses connections for this long is not the tablet's, ms.
-const REFUSES: u64 = 1_000;
-/// A port that does not answer for this long cannot be reached, ms. A busy tablet answers sooner.
-const SILENT: u64 = 15_000;
+/// A tablet that was reached is tried again after this.
+const REACHED: Duration = Duration::from_secs(10);
+/// A port that refuses connections for this long is not the tablet's.
+const REFUSES: Duration = Duration::from_secs(1);
+/// A port that does not answer for this long cannot be reached. A busy tablet answers sooner.
+const SILENT: Duration = Duration::from_secs(15);
 /// The most handshakes of a round. With hundreds of tablets they would delay the heartbeats of a nameserver that has
 /// just become controller.
 const AT_ONCE: usize = 8;
@@ -71,18 +71,18 @@ impl Reachability {
     }
 
     /// A handshake with that run has ended.
-    pub fn tried(&mut self, tablet: TabletId, run: Incarnation, found: Found, now: Millis) {
+    pub fn tried(&mut self, tablet: TabletId, run: Incarnation, found: Handshake, now: Millis) {
         let new = || Port { run, tried: now, fails: None, confirmed: false };
         let port = self.0.entry(tablet).or_insert_with(new);
         if port.run != run {
             *port = new();
         }
         port.tried = now;
-        if found == Found::There {
+        if found == Handshake::There {
             (port.fails, port.confirmed) = (None, false);
             return;
         }
-        let refuses = found == Found::Gone;
+        let refuses = found == Handshake::Gone;
         let since = port.fails.filter(|(_, before)| *before == refuses).map_or(now, |(at, _)| at);
         port.fails = Some((since, refuses));
     }
@@ -192,11 +192,11 @@ mod tests {
     #[test]
     fn one_whose_port_refuses_for_a_second_counts_as_silent_until_it_is_reached() {
         let mut it = Reachability::default();
-        it.tried(A, RUN, Found::There, Millis(0));
-        it.tried(B, RUN, Found::Gone, Millis(0));
-        it.tried(B, RUN, Found::Gone, Millis(900));
+        it.tried(A, RUN, Handshake::There, Millis(0));
+        it.tried(B, RUN, Handshake::Gone, Millis(0));
+        it.tried(B, RUN, Handshake::Gone, Millis(900));
         assert!(it.question(Millis(900)).is_empty());
-        it.tried(B, RUN, Found::Gone, Millis(1_000));
+        it.tried(B, RUN, Handshake::Gone, Millis(1_000));
         assert_eq!(it.question(Millis(1_000)), [B].into());
         assert!(seen(&it, B).alive, "another nameserver may reach it");
         assert!(it.why(A, RUN).is_none());
@@ -204,20 +204,20 @@ mod tests {
         assert!(seen(&it, B).silent && !seen(&it, B).alive && seen(&it, A).alive);
         assert!(it.why(B, RUN).unwrap().contains("--listen"));
         assert_eq!(it.why(B, Incarnation(6)), None);
-        it.tried(B, RUN, Found::There, Millis(2_000));
+        it.tried(B, RUN, Handshake::There, Millis(2_000));
         assert!(seen(&it, B).alive && it.why(B, RUN).is_none());
     }
 
     #[test]
     fn a_busy_one_has_more_time_and_none_is_judged_by_a_nameserver_that_reaches_nobody() {
         let mut it = Reachability::default();
-        it.tried(A, RUN, Found::There, Millis(0));
-        it.tried(B, RUN, Found::Unclear, Millis(0));
-        assert!(it.question(Millis(SILENT - 1)).is_empty());
-        assert_eq!(it.question(Millis(SILENT)), [B].into());
-        it.tried(A, RUN, Found::Unclear, Millis(SILENT));
-        it.tried(B, RUN, Found::Unclear, Millis(SILENT));
-        assert!(it.question(Millis(SILENT)).is_empty());
+        it.tried(A, RUN, Handshake::There, Millis(0));
+        it.tried(B, RUN, Handshake::Unclear, Millis(0));
+        assert!(it.question(Millis(0).plus(SILENT - Duration::from_millis(1))).is_empty());
+        assert_eq!(it.question(Millis(0).plus(SILENT)), [B].into());
+        it.tried(A, RUN, Handshake::Unclear, Millis(0).plus(SILENT));
+        it.tried(B, RUN, Handshake::Unclear, Millis(0).plus(SILENT));
+        assert!(it.question(Millis(0).plus(SILENT)).is_empty());
         assert!(it.why(B, RUN).is_some() && seen(&it, B).alive, "it is shown all the same");
     }
 
@@ -225,9 +225,9 @@ mod tests {
     fn one_that_was_reached_is_left_alone_for_a_while() {
         let mut it = Reachability::default();
         assert_eq!(it.due(A, RUN, Millis(0)), Some(Millis(0)));
-        it.tried(A, RUN, Found::There, Millis(0));
-        assert_eq!(it.due(A, RUN, Millis(REACHED - 1)), None);
-        assert!(it.due(A, RUN, Millis(REACHED)).is_some());
+        it.tried(A, RUN, Handshake::There, Millis(0));
+        assert_eq!(it.due(A, RUN, Millis(0).plus(REACHED - Duration::from_millis(1))), None);
+        assert!(it.due(A, RUN, Millis(0).plus(REACHED)).is_some());
         assert!(it.due(A, Incarnation(6), Millis(1)).is_some(), "another run");
         it.retain(&[B].into());
         assert!(it.due(A, RUN, Millis(1)).is_some());

@@ -6,16 +6,17 @@
 //! Pure: the time is an input.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_common::ids::{Incarnation, TabletId};
-use stela_common::level::Level;
 use stela_common::log::Position;
 use stela_meta_state::command::{Command, SyncedLog};
 use stela_meta_state::state::State;
+use stela_types::ids::{Incarnation, TabletId};
+use stela_types::level::Level;
 
-/// The shortest time between two of these commands, ms.
-const EVERY: u64 = 1_000;
+/// The shortest time between two of these commands.
+const EVERY: Duration = Duration::from_secs(1);
 /// The first format level with this command.
 const NOTES: Level = Level(3);
 

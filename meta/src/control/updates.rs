@@ -15,13 +15,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
-use stela_common::ids::{Epoch, PartitionKey, TableId, TabletId, Version};
-use stela_common::level::Level;
-use stela_common::schema::Table;
 use stela_meta_state::object::Key;
 use stela_meta_state::state::State;
 use stela_proto::common;
 use stela_proto::heartbeat as pb;
+use stela_types::ids::{Epoch, PartitionKey, TableId, TabletId, Version};
+use stela_types::level::Level;
+use stela_types::schema::Table;
 
 /// A tablet that knows this level accepts an update in several messages.
 const PARTS: Level = Level(2);
@@ -255,11 +255,11 @@ impl Told {
 
 #[cfg(test)]
 mod tests {
-    use stela_common::ids::Incarnation;
-    use stela_common::schema::{Ack, Column, ColumnType, OptionChanges};
     use stela_meta_state::command::{Batch, Command, Elect, Proposal, Register, Reply};
     use stela_meta_state::object::Changed;
     use stela_meta_state::order::{Order, TableRef};
+    use stela_types::ids::Incarnation;
+    use stela_types::schema::{Ack, Column, ColumnType, OptionChanges};
 
     use super::*;
 
@@ -299,13 +299,8 @@ mod tests {
             let register = Register {
                 endpoint: endpoint.into(),
                 starts: vec![Incarnation(run)],
-                dir_uuid: String::new(),
-                boot_id: String::new(),
                 clean: true,
-                damaged: Vec::new(),
-                highest: 0.into(),
-                level: Default::default(),
-                log_end: Default::default(),
+                ..Default::default()
             };
             match self.apply(Command::Register(register)) {
                 Reply::Registered(id) => id,
@@ -408,15 +403,7 @@ mod tests {
         assert!(news.is_empty() && news.index == meta.state.applied);
         let key = PartitionKey::new(tid, 0);
         let expected = meta.state.partitions[&key].version;
-        let elect = Elect {
-            key,
-            expected,
-            leader: b,
-            incarnation: Incarnation(2),
-            auto: true,
-            surrendered: None,
-            unclean: None,
-        };
+        let elect = Elect::automatic(key, expected, (b, Incarnation(2)));
         meta.apply(Command::Elect(elect));
         let news = meta.news(&mut told);
         assert_eq!(told_partitions(&news), [(tid, 0)]);
@@ -464,15 +451,8 @@ mod tests {
         };
         assert_eq!(leads(meta.news(&mut told)), [(Some(0), true, a.0, 1)]);
         assert!(meta.news(&mut told).is_empty());
-        let elect = Elect {
-            key,
-            expected: meta.state.partitions[&key].version,
-            leader: b,
-            incarnation: Incarnation(2),
-            auto: true,
-            surrendered: None,
-            unclean: None,
-        };
+        let expected = meta.state.partitions[&key].version;
+        let elect = Elect::automatic(key, expected, (b, Incarnation(2)));
         meta.apply(Command::Elect(elect));
         assert_eq!(leads(meta.news(&mut told)), [(Some(0), true, b.0, 2)]);
         meta.apply(Command::ConfirmRemoved { key, tablet: c });

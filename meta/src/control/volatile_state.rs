@@ -11,12 +11,9 @@
 //! Pure: the time is an input.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_common::ids::{
-    Epoch, Incarnation, JobId, Offset, OpId, PartitionKey, TableId, TabletId, Version,
-};
-use stela_common::level::Level;
 use stela_meta_state::command::Command;
 use stela_meta_state::job::Job;
 use stela_meta_state::mutations::{Mutations, NoMutations};
@@ -24,6 +21,10 @@ use stela_meta_state::op::{OpKind, OpStatus};
 use stela_meta_state::order::Order;
 use stela_meta_state::plan::{self, Drain, Observed, Report, Seen};
 use stela_meta_state::state::State;
+use stela_types::ids::{
+    Epoch, Incarnation, JobId, Offset, OpId, PartitionKey, TableId, TabletId, Version,
+};
+use stela_types::level::Level;
 
 use super::by_hand::ByHand;
 use super::clocks::Clocks;
@@ -33,20 +34,24 @@ use super::mass_failure::MassFailure;
 use super::reachability::Reachability;
 use super::synced_logs::SyncedLogs;
 
-/// A planned switch is given up after this, ms (R12).
-const SWITCH: u64 = 10_000;
-/// A snapshot that an operator ordered is given up after this, ms.
-const SNAPSHOT: u64 = 600_000;
-/// A new replica that does not become in sync is given up after this, ms (OpenMLDB's `name_server_op_execute_timeout`).
-const COPY: u64 = 7_200_000;
-/// A job that has made no progress for this long, ms, is stalled.
-const STANDS: u64 = 30_000;
-/// Leaders are spread again when no tablet has come or gone for this long, ms.
-const SETTLED: u64 = 60_000;
-/// A partition without a leader is logged after this, ms. An ordinary election takes less.
-const BLOCKED: u64 = 5_000;
-/// It is logged again after this, ms.
-const AGAIN: u64 = 60_000;
+/// A planned switch is given up after this (R12).
+const SWITCH_TAKES: Duration = Duration::from_secs(10);
+/// A snapshot that an operator ordered is given up after this.
+const SNAPSHOT_TAKES: Duration = Duration::from_secs(600);
+/// A new replica that does not become in sync is given up after this (OpenMLDB's `name_server_op_execute_timeout`).
+const COPY_TAKES: Duration = Duration::from_secs(7_200);
+/// A job that has made no progress for this long is stalled.
+const STALLED_AFTER: Duration = Duration::from_secs(30);
+/// Leaders are spread again when no tablet has come or gone for this long.
+const SETTLED_AFTER: Duration = Duration::from_secs(60);
+/// The load of a tablet counts again this long after leaders have moved. Tablets report what the last 10 s were like.
+const LOADS_AGAIN: Duration = Duration::from_secs(15);
+/// A difference of this much load may change a decision, in percent of the time of the threads.
+const NEW_LOAD: u32 = 5;
+/// A partition without a leader is logged after this. An ordinary election takes less.
+const BLOCKED_SAID_AFTER: Duration = Duration::from_secs(5);
+/// It is logged again after this.
+const BLOCKED_SAID_AGAIN: Duration = Duration::from_secs(60);
 
 /// Everything that the active controller knows and that is not replicated.
 #[derive(Debug)]
@@ -78,6 +83,8 @@ pub struct VolatileState {
     by_hand: ByHand,
     /// The followers for whose disks the writes of each tablet wait.
     slow: BTreeMap<TabletId, BTreeSet<TabletId>>,
+    /// From then on the loads of tablets count.
+    loads_from: Millis,
     /// Tablets that lack memory or disk space.
     short: BTreeSet<TabletId>,
     /// Open operations, and since when this nameserver has known them.
@@ -138,6 +145,7 @@ impl VolatileState {
             by_hand: ByHand::default(),
             short: BTreeSet::new(),
             slow: BTreeMap::new(),
+            loads_from: now,
             ops: BTreeMap::new(),
             jobs: BTreeMap::new(),
             health: Health::default(),
@@ -207,10 +215,25 @@ impl VolatileState {
         true
     }
 
+    /// A tablet reports its load. Returns whether leaders may have to move.
+    pub fn set_load(&mut self, state: &State, tablet: TabletId, load: u32, now: Millis) -> bool {
+        if !state.leaders_together() || now < self.loads_from {
+            return false;
+        }
+        let before = self.observed.loads.get(&tablet);
+        let is_new = before.is_none_or(|before| before.abs_diff(load) >= NEW_LOAD);
+        if is_new {
+            self.observed.loads.insert(tablet, load);
+            self.revision += 1;
+        }
+        is_new
+    }
+
     /// Finds hidden tables that are not kept any longer. `wall` is the wall time of this nameserver, ms.
     pub fn watch_dropped(&mut self, state: &State, wall: u64, now: Millis) {
         let time = self.clocks.time(wall, now);
-        let expired = plan::expired(state, time, self.timing.drop_keep, &self.short);
+        let keep = self.timing.drop_keep.as_millis() as u64;
+        let expired = plan::expired(state, time, keep, &self.short);
         if expired != self.observed.expired {
             self.observed.expired = expired;
             self.revision += 1;
@@ -322,6 +345,14 @@ impl VolatileState {
             Command::Elect(elect) => !self.by_hand.decides(elect.key),
             _ => true,
         });
+        let moves_leaders = |command: &Command| match command {
+            Command::Maintain { work } => work.iter().any(|w| w.kind == OpKind::ChangeLeader),
+            _ => false,
+        };
+        if commands.iter().any(moves_leaders) {
+            self.observed.loads.clear();
+            self.loads_from = now.plus(LOADS_AGAIN);
+        }
         self.drains = plan::drains(state, &self.observed);
         self.note_blocked(obstacles, now);
         self.idle = commands.is_empty().then_some(basis);
@@ -331,7 +362,7 @@ impl VolatileState {
     fn note_blocked(&mut self, obstacles: Vec<(PartitionKey, String)>, now: Millis) {
         let mut before = std::mem::take(&mut self.blocked);
         let noted = obstacles.into_iter().map(|(key, why)| {
-            let says = before.remove(&key).map_or(now.plus(BLOCKED), |b| b.says);
+            let says = before.remove(&key).map_or(now.plus(BLOCKED_SAID_AFTER), |b| b.says);
             (key, Blocked { why, says })
         });
         self.blocked = noted.collect();
@@ -353,7 +384,7 @@ impl VolatileState {
     pub fn complaints(&mut self, now: Millis) -> BTreeMap<String, usize> {
         let mut complaints = BTreeMap::new();
         for blocked in self.blocked.values_mut().filter(|b| b.says <= now) {
-            blocked.says = now.plus(AGAIN);
+            blocked.says = now.plus(BLOCKED_SAID_AGAIN);
             *complaints.entry(blocked.why.clone()).or_default() += 1;
         }
         complaints
@@ -386,13 +417,13 @@ impl VolatileState {
     /// it starts again with a new controller. Returns when the next one is overdue.
     fn watch_ops(&mut self, state: &State, now: Millis) -> Option<Millis> {
         let current = state.partitions.values().filter_map(|p| state.current_op(p));
-        let going: BTreeMap<OpId, u64> = current
+        let going: BTreeMap<OpId, Duration> = current
             .filter(|(_, op)| op.status == OpStatus::Doing)
             .map(|(id, op)| {
                 let time = match op.kind {
-                    OpKind::MakeSnapshot => SNAPSHOT,
-                    kind if kind.is_switch() => SWITCH,
-                    _ => COPY,
+                    OpKind::MakeSnapshot => SNAPSHOT_TAKES,
+                    kind if kind.is_switch() => SWITCH_TAKES,
+                    _ => COPY_TAKES,
                 };
                 (id, time)
             })
@@ -427,7 +458,7 @@ impl VolatileState {
             if known.0 != left {
                 *known = (left, now);
             }
-            let until = known.1.plus(STANDS);
+            let until = known.1.plus(STALLED_AFTER);
             if until <= now {
                 self.observed.standing.insert(id);
             } else {
@@ -450,13 +481,13 @@ impl VolatileState {
         for (id, _) in before.iter().filter(|(_, (_, healthy))| !healthy) {
             offline.entry(*id).or_insert(now);
         }
-        let settled = changed.plus(SETTLED);
+        let settled = changed.plus(SETTLED_AFTER);
         self.observed.settled = now >= settled;
-        self.observed.failed = failed.is_some_and(|at| now.since(at) < SETTLED);
+        self.observed.failed = failed.is_some_and(|at| now.since(at) < SETTLED_AFTER);
         let replace = self.timing.replace_after;
-        let gone = |since: &Millis| replace > 0 && now.since(*since) >= replace;
+        let gone = |since: &Millis| !replace.is_zero() && now.since(*since) >= replace;
         self.observed.gone = offline.iter().filter(|(_, at)| gone(at)).map(|(id, _)| *id).collect();
-        let due = offline.values().filter(|since| replace > 0 && !gone(since));
+        let due = offline.values().filter(|since| !replace.is_zero() && !gone(since));
         let due = due.map(|since| since.plus(replace));
         due.chain((now < settled).then_some(settled)).min()
     }
@@ -508,7 +539,7 @@ impl VolatileState {
         tablet: TabletId,
         incarnation: Incarnation,
         now: Millis,
-    ) -> Option<u64> {
+    ) -> Option<Duration> {
         let registered = state.tablets.get(&tablet).is_some_and(|t| t.incarnation == incarnation);
         let denied = self.denied_leases.contains(&tablet) || self.by_hand.denies(tablet);
         (registered && !denied && !self.detector.is_stuck(tablet, now)).then_some(self.timing.lease)
@@ -542,49 +573,37 @@ fn decisive(report: Report) -> (Incarnation, Epoch, [bool; 5], Epoch, Option<Off
 #[cfg(test)]
 pub(crate) mod tests {
     use stela_meta_state::command::Elect;
-    use stela_meta_state::state::{Leadership, Partition, Replica, Tablet, Tombstone};
+    use stela_meta_state::state::{
+        LEADERS_TOGETHER, Leadership, Partition, Replica, Setting, Tablet, Tombstone,
+    };
 
     use super::*;
     use crate::control::failure_detector::StreamId;
 
-    const TIMING: Timing = Timing { lease: 2000, heartbeat: 200, replace_after: 0, drop_keep: 0 };
+    const TIMING: Timing = Timing::new(2000, 200);
     pub(crate) const KEY: PartitionKey =
-        PartitionKey { tid: TableId(1), pid: stela_common::ids::PartitionId(0) };
+        PartitionKey { tid: TableId(1), pid: stela_types::ids::PartitionId(0) };
 
     pub(in crate::control) fn tablet(n: u32) -> Tablet {
         Tablet {
             endpoint: format!("t:{n}"),
             incarnation: Incarnation(u64::from(n)),
             starts: vec![Incarnation(u64::from(n))],
-            dir_uuid: String::new(),
-            boot_id: String::new(),
             healthy: true,
-            since: 0,
             version: Version(1),
-            past: Vec::new(),
-            leaving: false,
-            sdk_endpoint: String::new(),
-            level: Default::default(),
-            synced: Default::default(),
+            ..Default::default()
         }
     }
 
     /// Two tablets with one partition, led by the first.
     pub(crate) fn state() -> State {
         let both = [TabletId(1), TabletId(2)];
-        let member = |t: TabletId| stela_common::wire::Member {
+        let member = |t: TabletId| stela_types::wire::Member {
             tablet: t,
             incarnation: Incarnation(t.0.into()),
             untrusted: false,
         };
-        let began = Leadership {
-            epoch: 1.into(),
-            leader: both[0],
-            unclean: false,
-            surrendered: None,
-            start: None,
-            spread: false,
-        };
+        let began = Leadership { epoch: 1.into(), leader: both[0], ..Default::default() };
         let partition = Partition {
             replicas: both
                 .map(|t| Replica { tablet: t, was_leader: false, held: false, doubt: None })
@@ -595,15 +614,7 @@ pub(crate) mod tests {
             in_sync: both.map(member).to_vec(),
             version: Version(1),
             history: vec![began],
-            refused_shrink_at: 0,
-            refused_shrink_epoch: 0.into(),
-            last_unclean: 0.into(),
-            uncleans: 0,
-            switch: None,
-            queue: Vec::new(),
-            may_lose_tail: false,
-            copies_unknown: false,
-            began_again: None,
+            ..Default::default()
         };
         State {
             tablets: [(TabletId(1), tablet(1)), (TabletId(2), tablet(2))].into(),
@@ -626,30 +637,63 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn after_leaders_have_moved_the_loads_are_measured_again() {
+        let mut state = state();
+        let second = state.partitions[&KEY].clone();
+        let (leader, leader_incarnation) = (TabletId(2), Incarnation(2));
+        let key = PartitionKey { pid: 1.into(), ..KEY };
+        state.partitions.insert(key, Partition { leader, leader_incarnation, ..second });
+        state.level = Level(3);
+        let mut volatile = volatile();
+        volatile.plan(&state, Millis(0));
+        let later = Millis(0).plus(SETTLED_AFTER);
+        for (n, key) in [(1, KEY), (2, key)] {
+            volatile.detector.heard(TabletId(n), StreamId(n.into()), later);
+            let (incarnation, epoch) = (Incarnation(n.into()), 1.into());
+            let serves =
+                Report { incarnation, epoch, leading: true, serving: true, ..Report::default() };
+            volatile.report(&state, TabletId(n), [(key, serves)]);
+            assert!(!volatile.set_load(&state, TabletId(n), 5, later), "nobody asks for that");
+        }
+        let on = Setting { value: "true".into(), by: String::new(), at: 0 };
+        state.config.insert(LEADERS_TOGETHER.into(), on);
+        assert_eq!(volatile.plan(&state, later), []);
+        let told = |volatile: &mut VolatileState, now: Millis| {
+            [1, 2].map(|n| volatile.set_load(&state, TabletId(n), 5, now))
+        };
+        assert_eq!(told(&mut volatile, later), [true; 2]);
+        assert_eq!(told(&mut volatile, later), [false; 2], "it is as before");
+        let planned = volatile.plan(&state, later);
+        let [Command::Maintain { work }] = &planned[..] else { panic!("{planned:?}") };
+        assert_eq!(
+            (work[0].kind, work[0].key, work[0].to),
+            (OpKind::ChangeLeader, key, Some(TabletId(1)))
+        );
+        assert_eq!(told(&mut volatile, later), [false; 2], "a part of that time was before");
+        assert_eq!(told(&mut volatile, later.plus(LOADS_AGAIN)), [true; 2]);
+    }
+
+    #[test]
     fn whoever_a_decision_is_directed_against_gets_no_lease_until_it_is_settled() {
         let (state, mut volatile) = (state(), volatile());
         let leases = |volatile: &VolatileState| {
             [1, 2].map(|n| volatile.lease(&state, TabletId(n), Incarnation(n.into()), Millis(0)))
         };
-        assert_eq!(leases(&volatile), [Some(2000), Some(2000)]);
+        assert_eq!(leases(&volatile), [Some(TIMING.lease), Some(TIMING.lease)]);
         let (leader, incarnation) = (TabletId(2), Incarnation(2));
-        let elect = Elect {
-            key: KEY,
-            expected: Version(1),
-            leader,
-            incarnation,
-            auto: true,
-            surrendered: None,
-            unclean: None,
-        };
+        let elect = Elect::automatic(KEY, Version(1), (leader, incarnation));
         volatile.deny_leases(&state, &[Command::Elect(elect)]);
-        assert_eq!(leases(&volatile), [None, Some(2000)], "the leader that must be replaced");
+        assert_eq!(
+            leases(&volatile),
+            [None, Some(TIMING.lease)],
+            "the leader that must be replaced"
+        );
         volatile.allow_leases();
         volatile
             .deny_leases(&state, &[Command::Offline { tablet: leader, incarnation, auto: true }]);
-        assert_eq!(leases(&volatile), [Some(2000), None]);
+        assert_eq!(leases(&volatile), [Some(TIMING.lease), None]);
         volatile.allow_leases();
-        assert_eq!(leases(&volatile), [Some(2000), Some(2000)]);
+        assert_eq!(leases(&volatile), [Some(TIMING.lease), Some(TIMING.lease)]);
         assert_eq!(
             volatile.lease(&state, TabletId(1), Incarnation(9), Millis(0)),
             None,

@@ -14,8 +14,9 @@ use std::time::Duration;
 
 use openraft::ChangeMembers;
 use parking_lot::Mutex;
-use stela_common::{endpoint, version};
+use stela_common::version;
 use stela_proto::raft as pb;
+use stela_types::endpoint;
 use tokio::time::{sleep, timeout};
 
 use super::error::DEADLINE;
@@ -32,10 +33,10 @@ const HINTS: usize = 16;
 
 /// The addresses that were found. Clones share them.
 #[derive(Clone, Default)]
-pub struct Addresses(Arc<Mutex<Found>>);
+pub struct Addresses(Arc<Mutex<KnownAddresses>>);
 
 #[derive(Default)]
-struct Found {
+struct KnownAddresses {
     by_uuid: BTreeMap<String, String>,
     /// The version of the process with each directory, as it has said last.
     versions: BTreeMap<String, String>,

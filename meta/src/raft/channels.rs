@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stela_common::secure::{self, Channel};
+use stela_client::secure::{self, Channel};
 use stela_proto::raft::raft_client::RaftClient;
 use tonic::Status;
 use tonic::transport::Endpoint;
@@ -67,7 +67,9 @@ impl Channels {
             None => {
                 let address = Endpoint::from_shared(format!("http://{endpoint}"))
                     .map_err(|e| {
-                        Status::invalid_argument(format!("'{endpoint}' is no address: {e}"))
+                        Status::invalid_argument(format!(
+                            "'{endpoint}' is not a valid address: {e}"
+                        ))
                     })?
                     .connect_timeout(self.stretched(CONNECT))
                     .tcp_nodelay(true)

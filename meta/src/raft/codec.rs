@@ -9,9 +9,9 @@ use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use openraft::{CommittedLeaderId, EntryPayload};
 use prost::Message as _;
-use stela_common::level::Level;
-use stela_common::wire::Malformed;
 use stela_proto::raft as pb;
+use stela_types::level::Level;
+use stela_types::wire::Malformed;
 
 use super::levels::Said;
 use super::types::{
@@ -202,7 +202,7 @@ pub fn append_reply(r: &AppendEntriesResponse<u64>, said: Said) -> pb::AppendRep
     };
     pb::AppendReply {
         outcome,
-        status: stela_common::wire::ok(),
+        status: stela_types::wire::ok(),
         partial_none,
         level: said.known.0,
         holds: said.holds,
@@ -246,7 +246,7 @@ pub fn vote_reply(r: &VoteResponse<u64>) -> pb::VoteReply {
         vote: Some(vote(&r.vote)),
         granted: r.vote_granted,
         last: r.last_log_id.as_ref().map(log_id),
-        status: stela_common::wire::ok(),
+        status: stela_types::wire::ok(),
     }
 }
 

@@ -148,7 +148,7 @@ impl RaftNode {
         let receive = async {
             let mut chunks = client.state(request).await?.into_inner();
             let head = chunks.message().await?.and_then(|head| head.meta);
-            let head = head.ok_or(stela_common::wire::Malformed("state.meta"))?;
+            let head = head.ok_or(stela_types::wire::Malformed("state.meta"))?;
             let meta = codec::snapshot_meta_of(&head)?;
             Ok::<_, tonic::Status>((meta, service::receive(&mut chunks).await?))
         };

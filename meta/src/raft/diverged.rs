@@ -126,7 +126,7 @@ impl RaftNode {
             Some((endpoint, identity)) => {
                 timeout(ANSWER, self.state_of(endpoint, identity.clone(), 0)).await
             }
-            None => Ok(Err("it is no member here".into())),
+            None => Ok(Err("it is not a member here".into())),
         };
         let theirs = theirs.unwrap_or_else(|_| Err("it takes too long".into()));
         let theirs = theirs.and_then(|(meta, image)| {

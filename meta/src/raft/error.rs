@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use stela_common::code::{Code, Refusal};
+use stela_types::code::{Code, Refusal};
 
 /// After this time the outcome of a command is unknown, and a read fails.
 pub const DEADLINE: Duration = Duration::from_secs(5);

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use stela_common::clock::wall_ms;
-use stela_common::code::Code;
-use stela_common::wire;
 use stela_meta_state::command::{Command, Proposal, Reply, RequestId};
 use stela_proto::raft as pb;
+use stela_types::code::Code;
+use stela_types::wire;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Status};
 
@@ -27,8 +27,11 @@ const PAUSE: Duration = Duration::from_millis(20);
 const TRY: Duration = Duration::from_millis(1500);
 
 impl RaftNode {
-    /// See [`Group::propose`](crate::Group::propose).
-    pub(crate) async fn propose(
+    /// Proposes a command from any nameserver. Returns the reply and the index at which the command was applied.
+    ///
+    /// # Errors
+    /// See [`ProposeError`].
+    pub async fn propose(
         &self,
         command: Command,
         request: Option<RequestId>,
@@ -80,8 +83,11 @@ impl RaftNode {
         replies.pop().map(|reply| (reply, index)).ok_or(ProposeError::Unknown)
     }
 
-    /// See [`Group::propose_batch`](crate::Group::propose_batch).
-    pub(crate) async fn propose_here(
+    /// Proposes commands in one entry, in order. Only the leader can do this.
+    ///
+    /// # Errors
+    /// See [`ProposeError`].
+    pub async fn propose_batch(
         &self,
         commands: Vec<Command>,
     ) -> Result<(Vec<Reply>, u64), ProposeError> {
@@ -148,8 +154,12 @@ impl RaftNode {
         }
     }
 
-    /// See [`Group::linearizable`](crate::Group::linearizable).
-    pub(crate) async fn linearizable(&self) -> Result<u64, NotLeading> {
+    /// On any nameserver: afterwards [`store`](Self::store) shows everything that was acknowledged before the call. Returns
+    /// the applied index.
+    ///
+    /// # Errors
+    /// No leader with a quorum was found before the deadline, or this nameserver did not catch up.
+    pub async fn linearizable(&self) -> Result<u64, NotLeading> {
         let deadline = Instant::now() + DEADLINE;
         let mut leadership = self.leadership();
         loop {

@@ -66,11 +66,12 @@ impl RaftNode {
         self.owner().get().hold
     }
 
-    /// An operator holds the level back, or releases it. Returns when the others know.
+    /// An operator holds the format level back (`true`), or releases it. Returns when every nameserver that answers has
+    /// stored that, unless its version is too old.
     ///
     /// # Errors
     /// The disk refused, or another operator has decided otherwise meanwhile.
-    pub(crate) async fn hold_level(&self, holds: bool) -> Result<(), String> {
+    pub async fn hold_level(&self, holds: bool) -> Result<(), String> {
         for _ in 0..ATTEMPTS {
             self.store_hold(move |known| known.followed_by(holds, wall_ms())).await?;
             self.exchange(self.others()).await;
@@ -93,8 +94,8 @@ impl RaftNode {
         Ok(self.hold())
     }
 
-    /// No hold is stored here until the guard is dropped. `None`: there is one already.
-    pub(crate) async fn no_hold(&self) -> Option<MutexGuard<'_, ()>> {
+    /// Until the guard is dropped, this nameserver stores no hold of the format level. `None`: there is one.
+    pub async fn no_hold(&self) -> Option<MutexGuard<'_, ()>> {
         let deciding = self.deciding.lock().await;
         (!self.hold().holds).then_some(deciding)
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use stela_common::level::Level;
+use stela_types::level::Level;
 
 use crate::config::RaftConfig;
 

@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::ServerState;
-use stela_common::ids::NodeId;
 use stela_proto::raft as pb;
+use stela_types::ids::NodeId;
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -24,14 +24,17 @@ pub struct Leadership {
     /// The endpoint of the leader; `None`: there is none, or none is known.
     pub leader: Option<String>,
     /// This nameserver leads. It may have lost the leadership without knowing:
-    /// [`Group::confirm`](crate::group::Group::confirm) finds out (O5).
+    /// [`RaftNode::confirm`] finds out (O5).
     pub here: bool,
     /// The Raft term, for display only: no check uses it (O8).
     pub term: u64,
 }
 
 impl RaftNode {
-    pub(crate) fn members(&self) -> Vec<(NodeId, String)> {
+    /// The nameservers, voters and learners, as the group knows them here: each endpoint once, in the order of their
+    /// numbers. Empty before this nameserver is a member.
+    #[must_use]
+    pub fn members(&self) -> Vec<(NodeId, String)> {
         let mut by_endpoint: BTreeMap<String, (bool, NodeId)> = BTreeMap::new();
         self.with_membership(|m| {
             let voters: BTreeSet<u64> = m.voter_ids().collect();
@@ -47,8 +50,8 @@ impl RaftNode {
         members.into_iter().collect()
     }
 
-    /// The version that each member runs, by its address; empty: it has not told one.
-    pub(crate) fn versions(&self) -> BTreeMap<String, String> {
+    /// The version that each nameserver runs, by its address; empty: it has not told one.
+    pub fn versions(&self) -> BTreeMap<String, String> {
         let version = |(_, peer): (&u64, &Peer)| {
             (self.addresses().of(peer), self.addresses().version_of(&peer.dir_uuid))
         };
@@ -57,7 +60,7 @@ impl RaftNode {
 
     /// The numbers of the voters that the newest committed change left, as far as it is known here. A change in force
     /// that is not committed is not shown: if the leader died, the others might still need the voters before it.
-    pub(crate) fn voters(&self) -> BTreeSet<u64> {
+    pub fn voters(&self) -> BTreeSet<u64> {
         self.store().membership().membership().voter_ids().collect()
     }
 

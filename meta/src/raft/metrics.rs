@@ -13,12 +13,15 @@ const SILENT: u64 = 5000;
 const SOON: u64 = 1000;
 
 impl RaftNode {
-    pub(crate) fn guard(&self) -> &Guard {
+    /// Whom this nameserver lets in.
+    #[must_use]
+    pub fn guard(&self) -> &Guard {
         &self.config().guard
     }
 
     /// Whether it was elected, and no majority has answered it for some time.
-    pub(crate) fn is_cut_off(&self) -> bool {
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
         let Some(member) = self.member() else { return false };
         let metrics = member.raft.metrics();
         let now = metrics.borrow();
@@ -26,8 +29,9 @@ impl RaftNode {
             && now.millis_since_quorum_ack.is_some_and(|silent| silent >= SILENT)
     }
 
-    /// See [`Group::has_majority`](crate::group::Group::has_majority).
-    pub(crate) fn has_majority(&self) -> bool {
+    /// Whether it follows a leader, or leads and is answered by a majority. `false` within a second after that has ended.
+    #[must_use]
+    pub fn has_majority(&self) -> bool {
         let Some(member) = self.member() else { return false };
         let metrics = member.raft.metrics();
         let now = metrics.borrow();
@@ -37,7 +41,8 @@ impl RaftNode {
         }
     }
 
-    pub(crate) fn metrics(&self, text: &mut Text) {
+    /// Writes the figures of the Raft group.
+    pub(crate) fn raft_metrics(&self, text: &mut Text) {
         let Some(member) = self.member() else { return };
         let now = member.raft.metrics().borrow().clone();
         // Only known at the leader.

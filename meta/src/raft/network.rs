@@ -22,10 +22,10 @@ use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use stela_common::level::Level;
-use stela_common::secure::Channel;
+use stela_client::secure::Channel;
 use stela_proto::raft as pb;
 use stela_proto::raft::raft_client::RaftClient;
+use stela_types::level::Level;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Request, Status};

@@ -19,10 +19,10 @@ use openraft::SnapshotPolicy;
 use openraft::error::{CheckIsLeaderError, RaftError};
 use parking_lot::Mutex;
 use stela_common::fs::Disk;
-use stela_common::ids::NodeId;
-use stela_common::level::Level;
 use stela_common::version;
 use stela_meta_state::command::{Proposal, Reply};
+use stela_types::ids::NodeId;
+use stela_types::level::Level;
 use tokio::sync::{SetOnce, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -356,15 +356,17 @@ impl RaftNode {
         self.levels.of(id).is_some()
     }
 
-    /// What each nameserver reports about the format level, including this one.
-    pub(crate) fn levels(&self) -> Vec<(String, Option<Said>)> {
+    /// The format level that each nameserver reports; `None`: it does not answer. Only the leader asks.
+    #[must_use]
+    pub fn levels(&self) -> Vec<(String, Option<Said>)> {
         let own = self.node();
         let said =
             |id: NodeId| if Some(id) == own { Some(self.said()) } else { self.levels.of(id.0) };
         self.members().into_iter().map(|(id, endpoint)| (endpoint, said(id))).collect()
     }
 
-    pub(crate) fn set_level_waits(&self, waits: String) {
+    /// Stores why the format level cannot be raised, for requests that need a higher one.
+    pub fn set_level_waits(&self, waits: String) {
         *self.level_waits.lock() = waits;
     }
 
@@ -410,8 +412,12 @@ impl RaftNode {
         }
     }
 
-    /// See [`Group::confirm`](crate::Group::confirm).
-    pub(crate) async fn confirm(&self) -> Result<u64, NotLeading> {
+    /// R17: a quorum confirms, after this call, that this nameserver leads. Returns an index; everything that was
+    /// acknowledged before the call is applied here up to it. Concurrent calls share one round.
+    ///
+    /// # Errors
+    /// This nameserver does not lead, or no quorum answered twice.
+    pub async fn confirm(&self) -> Result<u64, NotLeading> {
         match self.member().filter(|_| !self.is_wrong()) {
             Some(member) => member.confirms.join().await.unwrap_or(Err(NotLeading { hint: None })),
             None => Err(NotLeading { hint: None }),
@@ -423,15 +429,21 @@ impl RaftNode {
         self.member()?.asks.join().await?
     }
 
-    pub(crate) fn store(&self) -> Arc<Store> {
+    /// The applied state of this nameserver.
+    #[must_use]
+    pub fn store(&self) -> Arc<Store> {
         self.store.clone()
     }
 
-    pub(crate) fn leadership(&self) -> watch::Receiver<Leadership> {
+    /// The leader. Changes are published at once.
+    #[must_use]
+    pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.subscribe()
     }
 
-    pub(crate) fn waiting(&self) -> watch::Receiver<Option<String>> {
+    /// What this nameserver waits for: to become a member, or for entries that its directory lacks; `None`: for nothing.
+    #[must_use]
+    pub fn waiting(&self) -> watch::Receiver<Option<String>> {
         self.waiting.subscribe()
     }
 
@@ -449,19 +461,27 @@ impl RaftNode {
         self.waiting.send_if_modified(|now| now.take().is_some());
     }
 
-    pub(crate) fn cluster(&self) -> &str {
+    /// The cluster's name.
+    #[must_use]
+    pub fn cluster(&self) -> &str {
         &self.config.cluster
     }
 
-    pub(crate) fn endpoint(&self) -> &str {
+    /// The endpoint of this nameserver.
+    #[must_use]
+    pub fn endpoint(&self) -> &str {
         &self.config.endpoint
     }
 
-    pub(crate) fn node(&self) -> Option<NodeId> {
+    /// The number of this nameserver in the group; `None`: it is not a member yet.
+    #[must_use]
+    pub fn node(&self) -> Option<NodeId> {
         self.member().map(|m| NodeId(m.id))
     }
 
-    pub(crate) fn stop(&self) -> CancellationToken {
+    /// Cancelled when this process must stop. Everything that was started with the group ends then.
+    #[must_use]
+    pub fn stop(&self) -> CancellationToken {
         self.stop.clone()
     }
 

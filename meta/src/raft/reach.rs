@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::{self, FuturesUnordered};
-use stela_common::ids::{Incarnation, TabletId};
 use stela_proto::raft as pb;
+use stela_types::ids::{Incarnation, TabletId};
 use tonic::Request;
 
 use super::channels::Lane;
 use super::node::RaftNode;
-use crate::probe::{Found, probe};
+use crate::probe::{Handshake, probe};
 
 /// A nameserver that is alive answers within this time, as a handshake takes 400 ms at most.
 const ANSWER: Duration = Duration::from_millis(1000);
@@ -21,8 +21,8 @@ const ANSWER: Duration = Duration::from_millis(1000);
 const AT_ONCE: usize = 256;
 
 impl RaftNode {
-    /// See [`Group::reached_by_another`](crate::Group::reached_by_another).
-    pub(crate) async fn reached_by_another(&self, tablets: &BTreeSet<TabletId>) -> Option<bool> {
+    /// R19: whether the first other nameserver that answers can reach any of these tablets; `None`: none answers.
+    pub async fn reached_by_another(&self, tablets: &BTreeSet<TabletId>) -> Option<bool> {
         let tablets: Vec<u32> = tablets.iter().map(|t| t.0).collect();
         let ask = |(endpoint, from): (String, pb::Identity)| {
             let tablets = tablets.clone();
@@ -52,7 +52,7 @@ impl RaftNode {
         });
         let looks = known
             .into_iter()
-            .map(|(endpoint, run)| async move { probe(&endpoint, run).await == Found::There });
+            .map(|(endpoint, run)| async move { probe(&endpoint, run).await == Handshake::There });
         let mut found = stream::iter(looks).buffer_unordered(AT_ONCE);
         while let Some(there) = found.next().await {
             if there {

@@ -20,10 +20,10 @@ use openraft::storage::{RaftLogStorage as _, RaftStateMachine as _};
 use openraft::{CommittedLeaderId, RaftLogReader as _};
 use stela_common::clock::wall_ms;
 use stela_common::fs::{self, Disk};
-use stela_common::ids::Epoch;
-use stela_common::level::Level;
 use stela_meta_state::apply::ACCESS;
 use stela_meta_state::state::State;
+use stela_types::ids::Epoch;
+use stela_types::level::Level;
 
 use super::log::LogStore;
 use super::machine::{Machine, Store};
@@ -240,7 +240,7 @@ async fn begin(file: &Path, dir: &Path, endpoint: &str) -> Result<Left, StartErr
     if state.level < Level(2) {
         return Err(refuse(file, "it has format level 1, from which no group can begin"));
     }
-    stela_common::endpoint::check(endpoint).map_err(|e| wrong(&e))?;
+    stela_types::endpoint::check(endpoint).map_err(|e| wrong(&e))?;
     if fs::exists(dir) && !fs::read_dir(dir).map_err(StartError::io(dir))?.is_empty() {
         return Err(refuse(dir, "it is not empty: name a new directory"));
     }

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use openraft::raft::AppendEntriesResponse;
-use stela_common::code::Refusal;
-use stela_common::wire::{self, Malformed};
 use stela_meta_state::command::Proposal;
 use stela_proto::raft as pb;
 use stela_proto::raft::raft_server::{Raft, RaftServer};
+use stela_types::code::Refusal;
+use stela_types::wire::{self, Malformed};
 use tokio::time::{Instant, timeout};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};

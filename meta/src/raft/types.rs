@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use stela_common::level::Level;
 use stela_meta_state::command::{Batch, Command, Reply};
 use stela_meta_state::state::State;
+use stela_types::level::Level;
 
 use super::snapshot::{ReadError, Snapshots};
 

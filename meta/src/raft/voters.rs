@@ -12,8 +12,8 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use openraft::ChangeMembers;
-use stela_common::code::{Code, Refusal};
 use stela_proto::raft as pb;
+use stela_types::code::{Code, Refusal};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::channels::Lane;
@@ -128,7 +128,7 @@ pub(super) fn after(members: &[Member], change: &Change) -> Result<BTreeSet<u64>
     let answer = members.iter().filter(|m| m.answers && voters.contains(&m.id)).count();
     if answer * 2 <= voters.len() {
         return Err(format!(
-            "{} nameservers would vote, and only {answer} of them answer: that is no majority",
+            "{} nameservers would vote, and only {answer} of them answer: that is not a majority",
             voters.len()
         ));
     }
@@ -190,7 +190,7 @@ impl RaftNode {
 
     /// The same after all changes that are in force now are committed: an operator who reads that a new member votes may
     /// stop another one.
-    pub(crate) async fn committed_members(&self) -> Result<Vec<Member>, NotLeading> {
+    pub async fn committed_members(&self) -> Result<Vec<Member>, NotLeading> {
         self.linearizable().await?;
         let members = self.seen_members();
         let in_force = self.member().and_then(|me| {
@@ -213,29 +213,40 @@ impl RaftNode {
         .flatten()
     }
 
-    /// Carries out an operator's change, at the leader.
+    /// The members, after the other voters have had the time to answer: a nameserver that has just been elected has not
+    /// heard from all of them yet.
+    async fn settled_members(&self) -> Vec<Member> {
+        let begun = Instant::now();
+        loop {
+            let members = self.seen_members();
+            let is_silent = |m: &Member| m.voter && !(m.answers && m.behind.is_some());
+            let late = begun.elapsed() >= self.channels().stretched(HEARS);
+            if late || !members.iter().any(is_silent) {
+                return members;
+            }
+            sleep(AGAIN).await;
+        }
+    }
+
+    /// Changes which nameservers vote. Only the leader can do this.
     ///
     /// # Errors
     /// It would do harm, or the group does not agree in time.
-    pub(crate) async fn change_members(&self, change: &Change) -> Result<(), Refusal> {
+    pub async fn change_members(&self, change: &Change) -> Result<(), Refusal> {
         let refused = |text: String| Refusal::new(Code::InvalidParameter, text);
-        // A nameserver that has just been elected has not heard from all others yet.
-        let begun = Instant::now();
-        let silent = |members: &[Member]| members.iter().any(|m| m.voter && !m.answers);
-        while begun.elapsed() < self.channels().stretched(HEARS) && silent(&self.seen_members()) {
-            sleep(AGAIN).await;
-        }
-        let members = self.seen_members();
+        let members = self.settled_members().await;
         let voters = after(&members, change).map_err(refused)?;
         let leads = members.iter().find(|m| m.leader).ok_or(Code::NotLeader)?;
         let gone = change.removes().map(|old| named(&members, old)).unwrap_or_default();
         if gone.contains(&leads.id) {
             // The next leader removes this one.
-            self.hand_over(None).await?;
+            self.hand_over_among(&members, None).await?;
             return Err(Code::NotLeader.into());
         }
         let Some(_alone) = self.admission.begin() else {
-            return Err(refused("another change of the nameservers goes on: try again".into()));
+            return Err(refused(
+                "another change of the nameservers is in progress: try again".into(),
+            ));
         };
         self.set_voters(voters).await?;
         let learners = self.with_membership(|m| m.learner_ids().collect::<BTreeSet<u64>>());
@@ -264,9 +275,12 @@ impl RaftNode {
     ///
     /// # Errors
     /// There is none, or it has not taken over in time.
-    pub(crate) async fn hand_over(&self, to: Option<&str>) -> Result<(), Refusal> {
+    pub async fn hand_over(&self, to: Option<&str>) -> Result<(), Refusal> {
+        self.hand_over_among(&self.settled_members().await, to).await
+    }
+
+    async fn hand_over_among(&self, members: &[Member], to: Option<&str>) -> Result<(), Refusal> {
         let refused = |text: String| Refusal::new(Code::InvalidParameter, text);
-        let members = self.seen_members();
         let others = members.iter().filter(|m| m.voter && !m.leader && m.has_caught_up());
         let next = others
             .filter(|m| to.is_none_or(|to| to == m.endpoint))
@@ -374,7 +388,7 @@ mod tests {
         assert_eq!(after(&members, &remove("3:1")), Ok(set([1, 2])));
         assert!(after(&members, &remove("9:1")).unwrap_err().contains("no nameserver is known"));
         members[1].answers = false;
-        assert!(after(&members, &remove("3:1")).unwrap_err().contains("no majority"));
+        assert!(after(&members, &remove("3:1")).unwrap_err().contains("not a majority"));
         assert_eq!(after(&members, &remove("2:1")), Ok(set([1, 3])), "the one that is gone");
         assert!(after(&three()[..1], &remove("1:1")).is_err(), "the last one");
         members[2].endpoint = "2:1".into();

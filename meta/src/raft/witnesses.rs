@@ -192,8 +192,8 @@ impl RaftNode {
         self.witnesses().known.lock().led = true;
     }
 
-    /// See [`Known::tablet_has`].
-    pub(crate) fn tablet_has(&self, term: u64, index: u64, endpoint: &str) {
+    /// A tablet knows the decisions up to this term and index. A nameserver that has fewer is not elected (O20).
+    pub fn tablet_has(&self, term: u64, index: u64, endpoint: &str) {
         self.witnesses().known.lock().tablet_has(term, index, endpoint);
         let last = self.log().ends().last.map_or(0, |id| id.index);
         if index > last && self.leadership().borrow().here {

@@ -3,14 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use stela_client::secure;
+use stela_client::secure::SendsSecret;
 use stela_common::clock::wall_ms;
-use stela_common::code::{Code, Refusal};
 use stela_common::guard::{
     Access, Guard, PEER, Role, Token, UNKNOWN, User, WHO, hashed, new_token, token_hash,
 };
-use stela_common::level::PROOFS;
-use stela_common::secure::SendsSecret;
-use stela_common::{secure, wire};
 use stela_meta_state::apply::ACCESS;
 use stela_meta_state::command::{AccessChange, Command, Reply};
 use stela_meta_state::state::State;
@@ -18,6 +16,9 @@ use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_client::NameserverClient;
 use stela_proto::tablet::IdentityRequest;
 use stela_proto::tablet::tablet_client::TabletClient;
+use stela_types::code::{Code, Refusal};
+use stela_types::level::PROOFS;
+use stela_types::wire;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Endpoint;
 
@@ -25,7 +26,7 @@ use super::NameserverService;
 use crate::group::Group;
 
 /// How long a server may take to say whether it knows this one.
-const PATIENCE: Duration = Duration::from_secs(2);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a near nameserver may take to say whether the cluster is open.
 pub(crate) const ANSWER: Duration = Duration::from_millis(500);
@@ -144,7 +145,9 @@ async fn knows_us(endpoint: &str, is_tablet: bool) -> Result<bool, String> {
             None => Err("its version has no users: upgrade it".into()),
         }
     };
-    tokio::time::timeout(PATIENCE, ask).await.unwrap_or_else(|_| Err("it does not answer".into()))
+    tokio::time::timeout(ANSWER_TIMEOUT, ask)
+        .await
+        .unwrap_or_else(|_| Err("it does not answer".into()))
 }
 
 impl NameserverService {
@@ -254,7 +257,7 @@ impl NameserverService {
             _ if role.is_empty() => Ok((db, None)),
             Some(role) => Ok((db, Some(role))),
             None => {
-                refused(format!("'{role}' is no role: it is reader, writer, operator or admin"))
+                refused(format!("'{role}' is not a role: it is reader, writer, operator or admin"))
             }
         };
         let roles = request.roles.into_iter().map(role).collect::<Result<_, _>>()?;

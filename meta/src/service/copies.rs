@@ -5,11 +5,11 @@
 
 use std::time::{Duration, Instant};
 
-use stela_common::code::{Code, Refusal};
 use stela_meta_state::command::Command;
 use stela_meta_state::order::Order;
 use stela_meta_state::state::State;
 use stela_proto::nameserver as pb;
+use stela_types::code::{Code, Refusal};
 
 use super::nameserver::{NameserverService, written};
 use crate::control::PULSE;

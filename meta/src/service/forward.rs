@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stela_common::code::{Code, Refusal};
-use stela_common::secure::{self, Channel};
+use stela_client::secure::{self, Channel};
 use stela_proto::nameserver::nameserver_client::NameserverClient;
+use stela_types::code::{Code, Refusal};
 use tonic::Request;
 use tonic::transport::Endpoint;
 
@@ -17,7 +17,7 @@ use crate::group::Group;
 /// Marks a forwarded request.
 const FORWARDED: &str = "stela-forwarded";
 /// The leader's own longest deadline, for an unclean election, and a margin.
-const PATIENCE: Duration = Duration::from_secs(30);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a connection to a near nameserver may take to open.
 const CONNECT: Duration = Duration::from_millis(500);
 /// The longest reply: the rows of many tables.
@@ -32,7 +32,7 @@ pub(super) struct Forward {
 
 impl Forward {
     pub(super) fn new(group: &Group) -> Self {
-        Self { clients: Mutex::default(), connect: group.stretched(CONNECT) }
+        Self { clients: Mutex::default(), connect: group.channels().stretched(CONNECT) }
     }
 
     /// Returns whether the request was forwarded to this nameserver.
@@ -53,7 +53,7 @@ impl Forward {
         let client = self.client(to)?;
         let mut request = Request::new(request);
         request.metadata_mut().insert(FORWARDED, tonic::metadata::MetadataValue::from_static("1"));
-        request.set_timeout(PATIENCE);
+        request.set_timeout(FORWARD_TIMEOUT);
         let unreachable = |e: tonic::Status| {
             Refusal::new(
                 Code::NotLeader,

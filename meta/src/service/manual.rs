@@ -9,15 +9,15 @@
 use std::time::{Duration, Instant};
 
 use stela_common::clock::Millis;
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Incarnation, PartitionId, PartitionKey, TabletId, Version};
-use stela_common::level::Level;
-use stela_common::wire;
 use stela_meta_state::command::{Command, Elect};
 use stela_meta_state::order::Order;
 use stela_meta_state::plan::Report;
 use stela_meta_state::state::{Doubt, Partition, State};
 use stela_proto::nameserver as pb;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Incarnation, PartitionId, PartitionKey, TabletId, Version};
+use stela_types::level::Level;
+use stela_types::wire;
 
 use super::nameserver::{NameserverService, written};
 use crate::control::PULSE;
@@ -296,7 +296,7 @@ pub(super) fn answered(outcome: Result<pb::WriteReply, Refusal>) -> pb::WriteRep
 
 #[cfg(test)]
 mod tests {
-    use stela_common::schema::Table;
+    use stela_types::schema::Table;
 
     use super::*;
     use crate::control::failure_detector::{StreamId, Timing};
@@ -310,7 +310,7 @@ mod tests {
         state.tables.insert(KEY.tid, table);
         let (old, next) = (TabletId(1), TabletId(2));
         state.tablets.get_mut(&old).unwrap().healthy = false;
-        let timing = Timing { lease: 0, heartbeat: 200, replace_after: 0, drop_keep: 0 };
+        let timing = Timing::new(0, 200);
         let mut volatile = VolatileState::new(timing, Millis(0));
         volatile.detector.opened(old, Incarnation(1), StreamId(1), Millis(0));
         let lease = |volatile: &VolatileState, tablet: TabletId| {

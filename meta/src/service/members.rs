@@ -1,10 +1,10 @@
 //! The nameservers as members of their group: showing and changing them. The leading one answers.
 
-use stela_common::code::Refusal;
-use stela_common::wire;
 use stela_meta_state::command::Reply;
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::change_members_request::Change as Asked;
+use stela_types::code::Refusal;
+use stela_types::wire;
 
 use super::nameserver::{NameserverService, written};
 use crate::raft::voters::{Change, Member};
@@ -19,7 +19,7 @@ impl NameserverService {
             answers: m.answers,
             behind: m.behind,
         };
-        let members = self.group().seen_members().await?.into_iter().map(row).collect();
+        let members = self.group().committed_members().await?.into_iter().map(row).collect();
         Ok(pb::MembersReply { status: wire::ok(), members })
     }
 

@@ -17,9 +17,9 @@ mod show;
 
 use std::sync::Arc;
 
-use stela_common::schema::limits;
 use stela_proto::heartbeat::registry_server::RegistryServer;
 use stela_proto::nameserver::nameserver_server::NameserverServer;
+use stela_types::schema::limits;
 
 pub(crate) use self::access::{ANSWER, others_are_open, teach};
 pub use self::nameserver::NameserverService;

@@ -10,23 +10,23 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use stela_client::secure::Channel;
 use stela_common::clock::{Millis, wall_ms};
-use stela_common::code::{Code, Refusal};
 use stela_common::guard::{ALL, Caller, Role, may_read};
-use stela_common::ids::{TableId, TabletId};
-use stela_common::level::Level;
-use stela_common::schema::{Hidden, Table, check_name};
-use stela_common::secure::Channel;
 use stela_common::version;
-use stela_common::wire::{self, Member};
 use stela_meta_state::apply::{ACCESS, BACKUP_SCHEDULE};
 use stela_meta_state::command::{Command, Reply, RequestId};
 use stela_meta_state::order::Order;
-use stela_meta_state::state::{AUTO_BALANCE, State};
+use stela_meta_state::state::{AUTO_BALANCE, LEADERS_TOGETHER, State};
 use stela_meta_state::{placement, plan};
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_client::NameserverClient;
 use stela_proto::nameserver::nameserver_server::Nameserver;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{TableId, TabletId};
+use stela_types::level::Level;
+use stela_types::schema::{Hidden, Table, check_name};
+use stela_types::wire::{self, Member};
 use tonic::{Request, Response, Status};
 
 use super::forward::Forward;
@@ -226,7 +226,8 @@ impl NameserverService {
         self.group.linearizable().await?;
         Ok(self.control.look(|volatile, state| {
             let (tables, more) = show::tables(volatile, state, &request, Millis::now());
-            pb::ShowTableReply { status: wire::ok(), tables, index: state.applied, more }
+            let (index, level) = (state.applied, state.level.0);
+            pb::ShowTableReply { status: wire::ok(), tables, index, more, level }
         }))
     }
 
@@ -335,7 +336,7 @@ impl Nameserver for NameserverService {
     ) -> Result<Response<pb::ClusterReply>, Status> {
         let leader = self.group.leadership().borrow().leader.clone().unwrap_or_default();
         let voters = self.group.voters();
-        let row = |(id, endpoint): (stela_common::ids::NodeId, String)| pb::NameserverRow {
+        let row = |(id, endpoint): (stela_types::ids::NodeId, String)| pb::NameserverRow {
             id: id.0,
             voter: voters.contains(&id.0),
             leader: endpoint == leader,
@@ -389,13 +390,14 @@ impl Nameserver for NameserverService {
         request: Request<pb::ConfGetRequest>,
     ) -> Result<Response<pb::ConfGetReply>, Status> {
         let key = request.into_inner().key;
-        let rows = if ["", "auto_failover", AUTO_BALANCE].contains(&&*key) {
+        let rows = if ["", "auto_failover", AUTO_BALANCE, LEADERS_TOGETHER].contains(&&*key) {
             let switches = |state: &State| {
-                let balance = state.auto_balance();
+                let (balance, together) = (state.auto_balance(), state.leaders_together());
                 let shown = [
                     ("auto_failover", state.auto_failover(), true),
                     // Programs of released versions expect one row.
                     (AUTO_BALANCE, balance, !balance && state.level >= Level(3)),
+                    (LEADERS_TOGETHER, together, together),
                 ];
                 let shown = shown
                     .iter()

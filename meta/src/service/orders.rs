@@ -1,13 +1,13 @@
 //! Converts the operators' commands from the wire to an [`Order`]. Names are looked up when the order is applied.
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Epoch, JobId, OpId, TableId};
-use stela_common::schema::{Column, Index, Table, Ttl};
-use stela_common::wire::{Malformed, ttl_of};
 use stela_meta_state::job::JobKind;
 use stela_meta_state::op::OpStatus;
 use stela_meta_state::order::{Adopted, Alter, Candidate, Order, Row, TableRef, Which};
 use stela_proto::nameserver as pb;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, JobId, OpId, TableId};
+use stela_types::schema::{Column, Index, Table, Ttl};
+use stela_types::wire::{Malformed, ttl_of};
 
 /// A request that is an operator's command.
 pub(super) trait Ordered {

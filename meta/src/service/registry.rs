@@ -6,14 +6,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Epoch, Incarnation, PartitionKey, TableId, TabletId, Version};
-use stela_common::level::Level;
 use stela_common::log::Position;
-use stela_common::wire;
 use stela_meta_state::command::{ChangeInSync, Command, Register, Reply, Verdict};
 use stela_proto::heartbeat as pb;
 use stela_proto::heartbeat::registry_server::Registry;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, Incarnation, PartitionKey, TableId, TabletId, Version};
+use stela_types::level::Level;
+use stela_types::wire;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};

@@ -6,11 +6,11 @@
 
 use prost::Message as _;
 use stela_common::clock::Millis;
-use stela_common::ids::{OpId, PartitionId, PartitionKey};
-use stela_common::schema::{Hidden, Table};
 use stela_meta_state::op::{Op, OpStatus};
 use stela_meta_state::state::{Doubt, Partition, Replica, State};
 use stela_proto::nameserver as pb;
+use stela_types::ids::{OpId, PartitionId, PartitionKey};
+use stela_types::schema::{Hidden, Table};
 
 use crate::control::volatile_state::VolatileState;
 
@@ -156,16 +156,16 @@ fn replica(
 
 #[cfg(test)]
 mod tests {
-    use stela_common::ids::{Epoch, Incarnation, Offset, TabletId};
-    use stela_common::schema::{Column, ColumnType};
-    use stela_common::wire;
     use stela_meta_state::command::{Batch, Command, Elect, Proposal, Register, Reply};
     use stela_meta_state::plan::Report;
+    use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
+    use stela_types::schema::{Column, ColumnType};
+    use stela_types::wire;
 
     use super::*;
     use crate::control::failure_detector::{StreamId, Timing};
 
-    const TIMING: Timing = Timing { lease: 2000, heartbeat: 200, replace_after: 0, drop_keep: 0 };
+    const TIMING: Timing = Timing::new(2000, 200);
 
     fn apply(state: &mut State, command: Command) -> Reply {
         let index = state.applied + 1;
@@ -180,11 +180,7 @@ mod tests {
             starts: runs.iter().map(|r| Incarnation(*r)).collect(),
             dir_uuid: "d".into(),
             boot_id: "b".into(),
-            clean: false,
-            damaged: Vec::new(),
-            highest: 0.into(),
-            level: Default::default(),
-            log_end: Default::default(),
+            ..Default::default()
         };
         match apply(state, Command::Register(register)) {
             Reply::Registered(id) => id,
@@ -220,15 +216,7 @@ mod tests {
         let key = PartitionKey::new(1, 0);
         apply(&mut state, Command::Offline { tablet: a, incarnation: Incarnation(1), auto: true });
         let expected = state.partitions[&key].version;
-        let elect = Elect {
-            key,
-            expected,
-            leader: b,
-            incarnation: Incarnation(2),
-            auto: true,
-            surrendered: None,
-            unclean: None,
-        };
+        let elect = Elect::automatic(key, expected, (b, Incarnation(2)));
         apply(&mut state, Command::Elect(elect));
         let row = shown(&VolatileState::new(TIMING, Millis(0)), &state);
         let cells: Vec<_> = row

@@ -5,13 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use stela_common::ids::{PartitionKey, TabletId};
-use stela_common::level::Level;
-use stela_common::schema::{Hidden, Sync, Table};
+use stela_types::ids::{PartitionKey, TabletId};
+use stela_types::level::Level;
+use stela_types::schema::{Hidden, Sync, Table};
 
 use crate::apply::{ACCESS, BACKUP_SETTINGS, NEWER_BACKUP_SETTINGS};
 use crate::op::{Op, OpKind, OpStatus};
-use crate::state::{AUTO_BALANCE, HISTORY, JOBS, OPS, PAST, Partition, SESSIONS, State, Tablet};
+use crate::state::{
+    AUTO_BALANCE, HISTORY, JOBS, LEADERS_TOGETHER, OPS, PAST, Partition, SESSIONS, State, Tablet,
+};
 
 /// An invariant that does not hold.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -38,7 +40,7 @@ pub fn state(state: &State) -> Result<(), Broken> {
             let goes_on = state.ops.get(&switch.op).is_some_and(|op| !op.status.is_final());
             holds!(
                 goes_on && switches.insert(switch.op),
-                "the switch of {key} is no op that goes on"
+                "the switch of {key} is not an op in progress"
             );
         }
         let interval =
@@ -255,7 +257,8 @@ fn records(state: &State) -> Result<(), Broken> {
         if key == ACCESS || of_backups {
             continue;
         }
-        holds!(key == "auto_failover" || key == AUTO_BALANCE, "unknown setting {key}");
+        let switches = ["auto_failover", AUTO_BALANCE, LEADERS_TOGETHER];
+        holds!(switches.contains(&&**key), "unknown setting {key}");
         holds!(
             setting.value == "true" || setting.value == "false",
             "{key} is set to {}",

@@ -5,15 +5,15 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use stela_common::code::{Code, Refusal};
 use stela_common::guard::{Role, Token, User};
-use stela_common::ids::{
+use stela_common::log::Position;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{
     Epoch, Incarnation, JobId, NodeId, Offset, OpId, PartitionKey, TableId, TabletId, Version,
 };
-use stela_common::level::Level;
-use stela_common::log::Position;
-use stela_common::schema::{OptionChanges, Options, Table};
-use stela_common::wire::Member;
+use stela_types::level::Level;
+use stela_types::schema::{OptionChanges, Options, Table};
+use stela_types::wire::Member;
 
 use crate::op::{OpKind, OpStatus};
 use crate::order::Order;
@@ -281,8 +281,11 @@ impl Command {
             | Self::NoteSynced { .. }
             | Self::Distrust { .. } => Level(3),
             Self::ChangeAccess(_) => Level(2),
-            Self::CreateTable { table, .. } if table.hidden.is_some() => Level(2),
-            Self::CreateTable { table, .. } => table.options.level(),
+            // New tables get the mark when this is applied, whatever the command says.
+            Self::CreateTable { table, .. } if table.hidden.is_none() => table.options.level(),
+            Self::CreateTable { table, .. } => {
+                Level(2).max(table.level()).max(table.options.level())
+            }
             Self::SetTable { changes, .. } => changes.apply(Options::default()).level(),
             Self::SetConfig { key, .. } if key == AUTO_BALANCE => Level(3),
             // It is proposed when every process knows the level that it names, and such a version knows the command.
@@ -380,7 +383,7 @@ pub struct Work {
 }
 
 /// R14: registers one run of a tablet process.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Register {
     /// Its address.
     pub endpoint: String,
@@ -428,6 +431,18 @@ pub struct Elect {
     pub unclean: Option<String>,
 }
 
+impl Elect {
+    /// The election of a whole copy, which the cluster decided by itself.
+    #[must_use]
+    pub fn automatic(
+        key: PartitionKey,
+        expected: Version,
+        (leader, incarnation): (TabletId, Incarnation),
+    ) -> Self {
+        Self { key, expected, leader, incarnation, auto: true, surrendered: None, unclean: None }
+    }
+}
+
 /// R7, R8: a new in-sync set.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ChangeInSync {
@@ -463,7 +478,7 @@ pub enum Reply {
     Version(Version),
     /// The command was refused and changed nothing.
     Refused {
-        /// The number of a [`stela_common::code::Code`].
+        /// The number of a [`stela_types::code::Code`].
         code: i32,
         /// The text.
         text: String,

@@ -5,7 +5,7 @@
 //! through operations only, and never changes the `auto_failover` setting. At most one job is open at a time.
 
 use serde::{Deserialize, Serialize};
-use stela_common::ids::{PartitionKey, TabletId, Version};
+use stela_types::ids::{PartitionKey, TabletId, Version};
 
 use crate::op::OpStatus;
 

@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use stela_common::ids::{JobId, OpId, PartitionKey, TableId, TabletId, Version};
-use stela_common::level::Level;
-use stela_common::schema::Table;
+use stela_types::ids::{JobId, OpId, PartitionKey, TableId, TabletId, Version};
+use stela_types::level::Level;
+use stela_types::schema::Table;
 
 use crate::job::Job;
 use crate::op::Op;

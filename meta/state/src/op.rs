@@ -8,7 +8,7 @@
 //! first of a queue has begun.
 
 use serde::{Deserialize, Serialize};
-use stela_common::ids::{JobId, OpId, PartitionKey, TabletId, Version};
+use stela_types::ids::{JobId, OpId, PartitionKey, TabletId, Version};
 
 /// The status of an operation, with OpenMLDB's names.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -4,9 +4,9 @@
 //! refused with the texts of OpenMLDB's nameserver, and then nothing has changed.
 
 use serde::{Deserialize, Serialize};
-use stela_common::ids::{Epoch, JobId, OpId, TableId};
-use stela_common::level::Level;
-use stela_common::schema::{Column, Index, Table, Ttl};
+use stela_types::ids::{Epoch, JobId, OpId, TableId};
+use stela_types::level::Level;
+use stela_types::schema::{Column, Index, Table, Ttl};
 
 use crate::job::JobKind;
 use crate::op::OpStatus;
@@ -238,7 +238,8 @@ impl Order {
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
-            Self::Forget { .. } | Self::Undrop { .. } | Self::Adopt { .. } => Level(2),
+            Self::Forget { .. } | Self::Undrop { .. } => Level(2),
+            Self::Adopt { table, .. } => Level(2).max(table.level()),
             _ => Level::FIRST,
         }
     }

@@ -1,12 +1,12 @@
 //! The placement of a new table's replicas.
 //!
 //! Invariants: every partition gets as many different healthy tablets as it has replicas. The tablet that leads the
-//! fewest partitions leads it, and the tablets with the fewest replicas follow. Ties are decided by the order of the
-//! endpoints, so that the same state always gives the same placement.
+//! fewest partitions leads it, or the most if leaders are kept together, and the tablets with the fewest replicas
+//! follow. Ties are decided by the order of the endpoints, so that the same state always gives the same placement.
 
 use std::collections::BTreeMap;
 
-use stela_common::ids::TabletId;
+use stela_types::ids::TabletId;
 
 use crate::state::State;
 
@@ -33,7 +33,8 @@ pub fn place(state: &State, partitions: u32, replicas: u32) -> Option<Vec<Vec<Ta
     }
     let mut load = loads(state, &tablets);
     let named = |row: Vec<usize>| row.into_iter().map(|at| tablets[at].1).collect();
-    Some((0..partitions).map(|_| named(row(&mut load, wanted))).collect())
+    let together = state.leaders_together();
+    Some((0..partitions).map(|_| named(row(&mut load, wanted, together))).collect())
 }
 
 /// The present load of each tablet, in the order of `tablets`.
@@ -49,10 +50,13 @@ fn loads(state: &State, tablets: &[(&str, TabletId)]) -> Vec<Load> {
 }
 
 /// The tablets of one partition: the leader, then the others in the order after it, wrapping around.
-fn row(load: &mut [Load], wanted: usize) -> Vec<usize> {
+fn row(load: &mut [Load], wanted: usize, together: bool) -> Vec<usize> {
     let count = load.len();
-    let leader =
-        (0..count).min_by_key(|at| (load[*at].leaders, load[*at].replicas, *at)).unwrap_or(0);
+    let rank = |at: &usize| {
+        let Load { leaders, replicas } = load[*at];
+        (if together { usize::MAX - leaders } else { leaders }, replicas, *at)
+    };
+    let leader = (0..count).min_by_key(rank).unwrap_or(0);
     let after = |at: usize| (at + count - leader) % count;
     let mut followers: Vec<usize> = (0..count).filter(|at| *at != leader).collect();
     followers.sort_by_key(|at| (load[*at].replicas, after(*at)));

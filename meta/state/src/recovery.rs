@@ -7,10 +7,10 @@
 //! dropped table may have been shown since, so it can be brought back from that time on. So can one that was being
 //! restored, but only if its tablets know that this has ended: otherwise it may have a part of its rows.
 
-use stela_common::ids::{Epoch, Incarnation, TabletId, Version};
-use stela_common::level::Level;
-use stela_common::schema::Hidden;
-use stela_common::wire::Member;
+use stela_types::ids::{Epoch, Incarnation, TabletId, Version};
+use stela_types::level::Level;
+use stela_types::schema::Hidden;
+use stela_types::wire::Member;
 
 use crate::op::OpStatus;
 use crate::state::{Doubt, HISTORY, Leadership, State};
@@ -68,10 +68,7 @@ impl State {
             partition.history.push(Leadership {
                 epoch: partition.epoch,
                 leader: partition.leader,
-                unclean: false,
-                surrendered: None,
-                start: None,
-                spread: false,
+                ..Default::default()
             });
             partition.history.drain(..partition.history.len().saturating_sub(HISTORY));
         }

@@ -6,14 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use stela_common::ids::{
+use stela_common::log::Position;
+use stela_types::ids::{
     Epoch, Incarnation, JobId, NodeId, Offset, OpId, PartitionId, PartitionKey, TableId, TabletId,
     Version,
 };
-use stela_common::level::Level;
-use stela_common::log::Position;
-use stela_common::schema::Table;
-use stela_common::wire::{Member, View};
+use stela_types::level::Level;
+use stela_types::schema::Table;
+use stela_types::wire::{Member, View};
 
 use crate::job::{Job, JobKind};
 use crate::op::Op;
@@ -90,7 +90,7 @@ pub struct Controller {
 }
 
 /// A partition.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Partition {
     /// Replicas, in placement order.
     pub replicas: Vec<Replica>,
@@ -193,7 +193,7 @@ impl Doubt {
 }
 
 /// How an epoch began.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Leadership {
     /// The epoch.
     pub epoch: Epoch,
@@ -215,7 +215,7 @@ pub struct Leadership {
 }
 
 /// A tablet.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Tablet {
     /// Its address. At level 1 it identifies the tablet, later its directory does.
     pub endpoint: String,
@@ -296,6 +296,8 @@ pub struct Session {
 
 /// The setting that lets the cluster spread replicas and leaders by itself. From level 3 on.
 pub const AUTO_BALANCE: &str = "auto_balance";
+/// The setting that keeps leaders together on few tablets. From level 3 on.
+pub const LEADERS_TOGETHER: &str = "leaders_together";
 /// The most sessions that are remembered.
 pub const SESSIONS: usize = 10_000;
 /// The most operations that are remembered. Finished ones are deleted first.
@@ -328,6 +330,13 @@ impl State {
     #[must_use]
     pub fn auto_balance(&self) -> bool {
         self.level >= Level(3) && self.config.get(AUTO_BALANCE).is_none_or(|s| s.value == "true")
+    }
+
+    /// Returns whether leaders are kept together on few tablets.
+    #[must_use]
+    pub fn leaders_together(&self) -> bool {
+        let on = self.config.get(LEADERS_TOGETHER).is_some_and(|s| s.value == "true");
+        self.level >= Level(3) && on
     }
 
     /// Returns whether the cluster may act by itself (R21). That includes the time of a `recoverdata` job.

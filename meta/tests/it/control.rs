@@ -3,21 +3,21 @@
 use std::time::{Duration, Instant};
 
 use stela_client::{Client, Options};
-use stela_common::code::Code;
 use stela_common::fs;
-use stela_common::schema::Table;
 use stela_meta::hold::Hold;
 use stela_meta::identity::Identity;
 use stela_meta::run::run;
 use stela_meta::{Config, RaftConfig, StartError};
 use stela_proto::heartbeat as pb;
 use stela_proto::nameserver::{PartitionRow, ReplicaRow};
+use stela_test_support::member::{Disk, FakeTablet, connect, registration};
+use stela_types::code::Code;
+use stela_types::schema::Table;
 use tokio::task::JoinHandle;
 use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
 
 use crate::nodes::{Nodes, SOON, until};
-use crate::tablet::{Disk, FakeTablet, connect, registration};
 
 /// Short, so that a silent tablet is soon declared dead; longer than the pauses of a busy machine.
 pub const LEASE: u64 = 1500;
@@ -398,8 +398,8 @@ fn what_clients_get_wrong_is_told_in_the_documented_words() {
     let cluster = Cluster::start(1, 2);
     cluster.create("t", 1, 2);
     let admin = cluster.client.admin();
-    let told = |refused: Result<_, stela_common::code::Refusal>| {
-        let refusal: stela_common::code::Refusal =
+    let told = |refused: Result<_, stela_types::code::Refusal>| {
+        let refusal: stela_types::code::Refusal =
             refused.map(|_: stela_proto::nameserver::WriteReply| ()).unwrap_err();
         (refusal.code, refusal.text)
     };

@@ -36,10 +36,11 @@ fn it_takes_over_the_state_of_the_others_and_keeps_it() {
         for name in ["one", "two", "three"] {
             nodes.node(0).propose(create(name)).unwrap();
         }
+        let all = ["one", "three", "two"];
+        assert_eq!(nodes.node(wrong).databases(), all); // once it has applied them
         (0..3).for_each(|n| nodes.stop(n));
         forget(&nodes, wrong, "two");
         nodes.start_all();
-        let all = ["one", "three", "two"];
         let has_all = |nodes: &Nodes, n: usize| {
             let names = nodes
                 .node(n)

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use stela_common::ids::NodeId;
 use stela_meta::{Config, RaftConfig};
 use stela_meta_state::command::Reply;
+use stela_types::ids::NodeId;
 
 use crate::nodes::{Nodes, create, until};
 

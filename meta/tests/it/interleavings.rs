@@ -4,10 +4,10 @@
 use std::time::{Duration, Instant};
 
 use stela_proto::heartbeat as pb;
+use stela_test_support::member::Known;
 
 use crate::control::{Cluster, LEASE};
 use crate::nodes::until;
-use crate::tablet::Known;
 
 /// One of three nameservers, alone with a tablet that it leads. `None`: another one was elected before the others were
 /// gone.

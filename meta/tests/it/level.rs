@@ -1,15 +1,15 @@
 //! The format level: it is raised when every process knows the next one, and never while a process does not.
 
-use stela_common::code::Code;
 use stela_common::fs::Disk;
-use stela_common::ids::Incarnation;
-use stela_common::level::Level;
 use stela_meta::group::ProposeError;
 use stela_meta::hold::Hold;
 use stela_meta::identity::Identity;
 use stela_meta::raft::levels::Said;
 use stela_meta_state::command::{Command, Register, Reply};
 use stela_proto::nameserver::ShowLevelReply;
+use stela_types::code::Code;
+use stela_types::ids::Incarnation;
+use stela_types::level::Level;
 
 use crate::control::Cluster;
 use crate::nodes::{Nodes, small, until};
@@ -123,13 +123,9 @@ fn what_belongs_to_a_higher_level_is_not_proposed_from_any_nameserver() {
         Command::Register(Register {
             endpoint: "t:1".into(),
             starts: vec![Incarnation(1)],
-            dir_uuid: String::new(),
-            boot_id: String::new(),
             clean: true,
-            damaged: Vec::new(),
-            highest: 0.into(),
             level,
-            log_end: Default::default(),
+            ..Default::default()
         })
     };
     nodes.node(nodes.leader()).group.set_level_waits("tablet x:1 is old".into());

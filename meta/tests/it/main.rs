@@ -14,6 +14,5 @@ mod members;
 mod nodes;
 mod refusing;
 mod restored;
-mod tablet;
 mod telling;
 mod waiting;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use stela_common::level::Level;
 use stela_meta::raft::recovery;
 use stela_meta::raft::voters::Change;
 use stela_meta::{Config, RaftConfig, StartError};
 use stela_meta_state::command::Command;
+use stela_types::level::Level;
 
 use crate::nodes::{Nodes, create, start, until};
 
@@ -47,7 +47,7 @@ impl Nodes {
         let mut members = Vec::new();
         until("the leader shows its members", || {
             let leader = self.node(self.leader());
-            leader.run(leader.group.seen_members()).map(|seen| members = seen).is_ok()
+            leader.run(leader.group.committed_members()).map(|seen| members = seen).is_ok()
         });
         members.into_iter().filter(|m| m.voter).map(|m| m.endpoint).collect()
     }

@@ -5,10 +5,10 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 
 use stela_common::clock::wall_ms;
-use stela_common::level::Level;
 use stela_meta::raft::recovery;
 use stela_meta::{RaftConfig, StartError};
 use stela_meta_state::command::Command;
+use stela_types::level::Level;
 
 use crate::control::{Cluster, Nameserver};
 use crate::keeping::copy_dir;
@@ -114,8 +114,10 @@ fn an_operator_goes_on_with_an_image_whatever_tablets_know() {
     for (directory, tables) in [(image, 1), (whole, 2)] {
         cluster.stop(0);
         restore(&directory, &cluster.nodes.dir(0));
-        cluster.ask(recovery::recover(&cluster.nodes.dir(0))).unwrap();
         let before = cluster.tablets[0].known.lock().controller;
+        // Epochs begin with the time in seconds, and no operator recovers a cluster twice in one.
+        until("it is later", || wall_ms() / 1000 > before);
+        cluster.ask(recovery::recover(&cluster.nodes.dir(0))).unwrap();
         cluster.start_again(0);
         cluster.tablets[0].restart_as(Level::KNOWN.0);
         until("the tablet has a lease", || !cluster.tablets[0].known.lock().leases.is_empty());

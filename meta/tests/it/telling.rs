@@ -1,6 +1,6 @@
 //! Tablets whose assignments do not fit into one message.
 
-use stela_common::schema::{Column, ColumnType, Table};
+use stela_types::schema::{Column, ColumnType, Table};
 
 use crate::control::{Cluster, table};
 use crate::nodes::until;

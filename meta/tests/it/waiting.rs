@@ -3,17 +3,16 @@
 
 use std::collections::BTreeSet;
 
-use stela_common::ids::{Incarnation, TabletId};
-use stela_common::schema::{Options, Sync, Table};
 use stela_meta::RaftConfig;
 use stela_meta_state::command::{Command, Register, Reply};
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_client::NameserverClient;
-use stela_test_support::ClosedPort;
+use stela_test_support::{ClosedPort, FakeTablet};
+use stela_types::ids::{Incarnation, TabletId};
+use stela_types::schema::{Options, Sync, Table};
 
 use crate::control::{Cluster, table};
 use crate::nodes::{Nodes, until};
-use crate::tablet::FakeTablet;
 
 /// R19: a controller that receives no heartbeats asks the other nameservers.
 #[test]
@@ -26,13 +25,7 @@ fn r19_another_nameserver_says_whether_it_reaches_a_tablet() {
         let register = Register {
             endpoint: endpoint.into(),
             starts: vec![Incarnation(run)],
-            dir_uuid: String::new(),
-            boot_id: String::new(),
-            clean: false,
-            damaged: Vec::new(),
-            highest: 0.into(),
-            level: Default::default(),
-            log_end: Default::default(),
+            ..Default::default()
         };
         match leader.propose(Command::Register(register)).unwrap() {
             (Reply::Registered(id), index) => (id, index),

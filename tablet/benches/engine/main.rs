@@ -19,18 +19,18 @@ use std::time::{Duration, Instant};
 
 use parts::{PARTITIONS, Shape, VALUE, fill, key_of, open, table};
 use stela_common::fs::Disk;
-use stela_common::ids::{Epoch, Offset, PartitionKey};
 use stela_common::log::Log;
-use stela_common::route::partition_of;
+use stela_shard::dedup::Dedup;
 use stela_tablet::config::Format;
-use stela_tablet::dedup::Dedup;
 use stela_tablet::replica::loading::{self, Pending};
-use stela_tablet::snapshot::files::Found;
+use stela_tablet::snapshot::files::FoundSnapshots;
 use stela_tablet::snapshot::write::Writer;
 use stela_tablet::snapshot::{Header, Snapshot};
 use stela_tablet::store::Store;
 use stela_tablet::store::query::{Get, Range};
 use stela_tablet::store::recover::replay;
+use stela_types::ids::{Epoch, Offset, PartitionKey};
+use stela_types::route::partition_of;
 
 fn ns(total: Duration, count: u64) -> f64 {
     total.as_nanos() as f64 / count as f64
@@ -88,10 +88,7 @@ fn save(log: &Log, store: &Store, pid: u32, dir: &Path, offset: Offset) {
         epochs: [(Epoch(1), Offset(1))].into_iter().collect(),
         dedup: dedup.remembered(),
         replay_from: log.end(),
-        uncleans: 0,
-        damaged: None,
-        values_end: 0,
-        indexes: vec![],
+        ..Default::default()
     };
     writer.finish(header).unwrap();
 }
@@ -145,7 +142,7 @@ fn restart(log: Log, dir: &Path, stores: Vec<Store>, rows: u64) {
     let begun = Instant::now();
     let (log, recovery) = open(&dir.join("log"));
     let opened = begun.elapsed();
-    let loaded = replay(&log, &recovery, &BTreeMap::<PartitionKey, Found>::new());
+    let loaded = replay(&log, &recovery, &BTreeMap::<PartitionKey, FoundSnapshots>::new());
     let walked = begun.elapsed();
     let mut pending: Vec<Pending> = loaded
         .into_iter()

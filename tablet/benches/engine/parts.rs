@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use stela_common::fs::Disk;
-use stela_common::ids::{Epoch, Offset, PartitionKey, TableId};
-use stela_common::level::Level;
 use stela_common::log::{Kind, Log, NewRecord, Options, Piece, Position, Recovery};
-use stela_common::route::partition_of;
-use stela_common::row::{Value, encode};
-use stela_common::schema::{Column, ColumnType, Index, Table};
 use stela_proto::tablet as pb;
+use stela_shard::dedup::Dedup;
 use stela_tablet::config::Format;
-use stela_tablet::dedup::Dedup;
 use stela_tablet::store::Store;
+use stela_types::ids::{Epoch, Offset, PartitionKey, TableId};
+use stela_types::level::Level;
+use stela_types::route::partition_of;
+use stela_types::row::{Value, encode};
+use stela_types::schema::{Column, ColumnType, Index, Table};
 
 pub(crate) const PARTITIONS: u32 = 8;
 pub(crate) const VALUE: usize = 100;
@@ -111,13 +111,13 @@ impl Parts {
         (pid as usize, pb::PutRequest { target, session: 9, seq, rows, ..Default::default() })
     }
 
-    /// Handles some puts as one batch.
+    /// Handles some puts as one batch. Returns where they are in the log.
     pub(crate) fn put(
         &mut self,
         log: &Log,
         requests: &[(usize, pb::PutRequest)],
         costs: &mut Costs,
-    ) {
+    ) -> Vec<Position> {
         let begun = Instant::now();
         let bodies: Vec<Bytes> = requests
             .iter()
@@ -152,10 +152,11 @@ impl Parts {
         let positions: Vec<Position> = log.append_within(&records, SYNC).unwrap().positions;
         costs.append += begun.elapsed();
         let begun = Instant::now();
-        for (((pid, _), body), at) in requests.iter().zip(&bodies).zip(positions) {
-            self.stores[*pid].apply(log, at, body).unwrap();
+        for (((pid, _), body), at) in requests.iter().zip(&bodies).zip(&positions) {
+            self.stores[*pid].apply(log, *at, body).unwrap();
         }
         costs.apply += begun.elapsed();
+        positions
     }
 }
 

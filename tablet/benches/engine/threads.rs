@@ -7,9 +7,9 @@ use std::sync::Barrier;
 use std::time::{Duration, Instant};
 
 use stela_common::log::Log;
-use stela_common::route::partition_of;
 use stela_proto::tablet as pb;
 use stela_tablet::store::query::Get;
+use stela_types::route::partition_of;
 
 use super::parts::{BATCH, Costs, PARTITIONS, Parts, Shape, open, table};
 use super::scattered;

@@ -4,8 +4,8 @@
 //! leader can know: the last known set, and the proposed one whose outcome is unknown. So every replica that may be
 //! elected has every acknowledged write. A member is one run of its process (R8).
 
-use stela_common::ids::TabletId;
-use stela_common::wire::Member;
+use stela_types::ids::TabletId;
+use stela_types::wire::Member;
 
 use crate::mutations::Mutations;
 
@@ -73,7 +73,7 @@ impl CommitSet {
 
 #[cfg(test)]
 mod tests {
-    use stela_common::ids::Incarnation;
+    use stela_types::ids::Incarnation;
 
     use super::*;
     use crate::mutations::NoMutations;

@@ -5,7 +5,7 @@
 //! assigns each offset once, and a record is only appended behind one that matches (R5). So the common point of two
 //! logs can be found from two short lists.
 
-use stela_common::ids::{Epoch, Offset};
+use stela_types::ids::{Epoch, Offset};
 
 /// Epochs and their first offsets, in order.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -6,8 +6,8 @@
 
 use std::collections::VecDeque;
 
-use stela_common::ids::{Epoch, Offset};
-use stela_common::schema::Sync;
+use stela_types::ids::{Epoch, Offset};
+use stela_types::schema::Sync;
 
 use crate::epochs::Epochs;
 use crate::message::{Stored, Write};

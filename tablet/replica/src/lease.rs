@@ -9,9 +9,10 @@
 //! joined that partition on that connection, in the leader's epoch.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_common::ids::TabletId;
+use stela_types::ids::TabletId;
 
 use crate::message::{Conn, Timing};
 
@@ -63,9 +64,9 @@ impl Permits {
         self.asked.get(&conn).copied()
     }
 
-    /// Whether it is valid now, if permits are valid for `length` ms.
+    /// Whether it is valid now, if permits are valid for that long.
     #[must_use]
-    pub fn holds(&self, conn: Conn, now: Millis, length: u64) -> bool {
+    pub fn holds(&self, conn: Conn, now: Millis, length: Duration) -> bool {
         self.asked(conn).is_some_and(|asked| now < asked.plus(length))
     }
 }
@@ -139,6 +140,8 @@ impl Given {
 
 #[cfg(test)]
 mod tests {
+    use stela_common::clock::ms;
+
     use super::*;
 
     #[test]
@@ -155,14 +158,14 @@ mod tests {
     #[test]
     fn a_permit_counts_from_when_it_was_asked_for_and_ends_with_its_connection() {
         let mut permits = Permits::default();
-        assert!(!permits.holds(Conn(1), Millis(0), 300));
+        assert!(!permits.holds(Conn(1), Millis(0), ms(300)));
         permits.granted(Conn(1), Millis(1000));
         permits.granted(Conn(1), Millis(900));
-        assert!(permits.holds(Conn(1), Millis(1299), 300));
-        assert!(!permits.holds(Conn(1), Millis(1300), 300));
-        assert!(!permits.holds(Conn(2), Millis(1000), 300));
+        assert!(permits.holds(Conn(1), Millis(1299), ms(300)));
+        assert!(!permits.holds(Conn(1), Millis(1300), ms(300)));
+        assert!(!permits.holds(Conn(2), Millis(1000), ms(300)));
         permits.dropped(Conn(1));
-        assert!(!permits.holds(Conn(1), Millis(1000), 300));
+        assert!(!permits.holds(Conn(1), Millis(1000), ms(300)));
     }
 
     #[test]

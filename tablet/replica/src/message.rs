@@ -1,9 +1,11 @@
 //! The inputs and outputs of a [`Replica`](crate::core::Replica).
 
-use stela_common::clock::Millis;
-use stela_common::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId, Version};
-use stela_common::schema::Options;
-use stela_common::wire::{Member, View};
+use std::time::Duration;
+
+use stela_common::clock::{Millis, ms};
+use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId, Version};
+use stela_types::schema::Options;
+use stela_types::wire::{Member, View};
 
 use crate::epochs::Epochs;
 
@@ -18,29 +20,29 @@ pub struct Write(pub u64);
 /// Time limits. The relations between them matter more than the values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {
-    /// How long a read permit is valid, from when it was requested (R11), ms.
-    pub read_lease: u64,
-    /// How long the grantor considers it valid: `read_lease * 1.1`, ms.
-    pub read_lease_grantor: u64,
-    /// A follower that has been behind for longer is removed from the in-sync set, ms.
-    pub replica_lag: u64,
-    /// A proposal without an answer is repeated unchanged after this time, ms.
-    pub propose_again: u64,
-    /// A follower that keeps writes waiting for longer than this on average is slow, ms; 0: none is.
-    pub slow_follower: u64,
-    /// One that has been slow for this long may leave the in-sync set, ms.
-    pub slow_for: u64,
+    /// How long a read permit is valid, from when it was requested (R11).
+    pub read_lease: Duration,
+    /// How long the grantor considers it valid: `read_lease * 1.1`.
+    pub read_lease_grantor: Duration,
+    /// A follower that has been behind for longer is removed from the in-sync set.
+    pub replica_lag: Duration,
+    /// A proposal without an answer is repeated unchanged after this time.
+    pub propose_again: Duration,
+    /// A follower that keeps writes waiting for longer than this on average is slow; 0: none is.
+    pub slow_follower: Duration,
+    /// One that has been slow for this long may leave the in-sync set.
+    pub slow_for: Duration,
 }
 
 impl Timing {
     /// The values of a server without flags.
     pub const REAL: Self = Self {
-        read_lease: 300,
-        read_lease_grantor: 330,
-        replica_lag: 1000,
-        propose_again: 500,
-        slow_follower: 50,
-        slow_for: 5000,
+        read_lease: ms(300),
+        read_lease_grantor: ms(330),
+        replica_lag: ms(1000),
+        propose_again: ms(500),
+        slow_follower: ms(50),
+        slow_for: ms(5000),
     };
 }
 

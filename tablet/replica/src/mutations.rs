@@ -31,6 +31,8 @@ pub trait Mutations {
     const RESUME_AFTER_SURRENDER: bool = false;
     /// B13: a leader reads without permits (against R11).
     const READ_WITHOUT_PERMIT: bool = false;
+    /// B15: where the leader alone is enough for a table, it is enough for every write (against R34).
+    const WEAKER_LEVEL: bool = false;
     /// B5b, in part: a leader relies on what the former copy of a replica had (against R8).
     const KEEP_JOINED: bool = false;
 }

@@ -8,18 +8,19 @@
 //! Only a member of an in-sync set becomes slow. One that catches up must not appear so.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use stela_common::clock::Millis;
-use stela_common::ids::{Offset, PartitionKey, TabletId};
+use stela_common::clock::{Millis, ms};
+use stela_types::ids::{Offset, PartitionKey, TabletId};
 
 use crate::message::Timing;
 
 /// The share of the average that a measurement replaces, as a divisor.
-const WEIGHT: u64 = 8;
+const WEIGHT: u32 = 8;
 /// Without a measurement for this many times `slow_for`, a follower counts as well again.
-const FORGET: u64 = 2;
+const FORGET: u32 = 2;
 /// A slow follower takes more than this many times what others take.
-const SLOWER: u64 = 3;
+const SLOWER: u32 = 3;
 
 /// The followers of a tablet.
 #[derive(Clone, Debug, Default)]
@@ -31,10 +32,10 @@ pub struct Paces {
 struct Pace {
     /// The entry whose acknowledgement is awaited, and since when.
     timed: Option<(PartitionKey, Offset, Millis)>,
-    /// The round trip without a disk, ms.
-    round_trip: u64,
-    /// `WEIGHT` times the average, ms.
-    waits: u64,
+    /// The round trip without a disk.
+    round_trip: Duration,
+    /// `WEIGHT` times the average.
+    waits: Duration,
     /// Since when the average has been above the limit.
     slow: Option<Millis>,
     /// The last measurement.
@@ -43,10 +44,10 @@ struct Pace {
 
 impl Paces {
     /// The follower has answered a message that needs no disk, after that time. The shortest recent time counts.
-    pub fn answered(&mut self, tablet: TabletId, after: u64) {
+    pub fn answered(&mut self, tablet: TabletId, after: Duration) {
         let pace = self.of.entry(tablet).or_default();
         let known = pace.round_trip;
-        pace.round_trip = after.min(known + known / 16 + 1);
+        pace.round_trip = after.min(known + known / 16 + ms(1));
     }
 
     /// The leader has this entry on its disk, and the follower has acknowledged those up to `acked`. `counts`: writes
@@ -72,7 +73,7 @@ impl Paces {
         }
         if acked >= offset {
             pace.timed = None;
-            pace.measure(0, usual, now, timing);
+            pace.measure(Duration::ZERO, usual, now, timing);
         } else {
             pace.timed = Some((key, offset, now));
         }
@@ -101,11 +102,11 @@ impl Paces {
     }
 
     /// What the others take: the middle one, or the faster one of two.
-    fn usual(&self, tablet: TabletId) -> u64 {
+    fn usual(&self, tablet: TabletId) -> Duration {
         let others = self.of.iter().filter(|(other, _)| **other != tablet);
-        let mut waits: Vec<u64> = others.map(|(_, pace)| pace.waits).collect();
+        let mut waits: Vec<Duration> = others.map(|(_, pace)| pace.waits).collect();
         waits.sort_unstable();
-        waits.get(waits.len().saturating_sub(1) / 2).copied().unwrap_or(0)
+        waits.get(waits.len().saturating_sub(1) / 2).copied().unwrap_or_default()
     }
 
     /// The connection is closed: another run may have another disk.
@@ -116,7 +117,8 @@ impl Paces {
     /// Whether it has kept writes waiting for so long that it should leave the in-sync sets.
     pub(crate) fn should_go(&self, tablet: TabletId, now: Millis, timing: &Timing) -> bool {
         let slow = self.slow_since(tablet, now, timing);
-        timing.slow_follower > 0 && slow.is_some_and(|since| now.since(since) >= timing.slow_for)
+        !timing.slow_follower.is_zero()
+            && slow.is_some_and(|since| now.since(since) >= timing.slow_for)
     }
 
     /// The followers that have kept writes waiting for so long.
@@ -126,7 +128,7 @@ impl Paces {
 
     /// Whether it is as fast as it should be, as far as that is known.
     pub(crate) fn is_well(&self, tablet: TabletId, now: Millis, timing: &Timing) -> bool {
-        timing.slow_follower == 0 || self.slow_since(tablet, now, timing).is_none()
+        timing.slow_follower.is_zero() || self.slow_since(tablet, now, timing).is_none()
     }
 
     fn slow_since(&self, tablet: TabletId, now: Millis, timing: &Timing) -> Option<Millis> {
@@ -134,15 +136,15 @@ impl Paces {
         pace.slow.filter(|_| now.since(pace.measured) < FORGET * timing.slow_for)
     }
 
-    /// The followers that are slow, each with the time for which a write waits for it, in ms.
-    pub fn slow(&self, now: Millis, timing: &Timing) -> impl Iterator<Item = (TabletId, u64)> {
+    /// The followers that are slow, each with the time for which a write waits for it.
+    pub fn slow(&self, now: Millis, timing: &Timing) -> impl Iterator<Item = (TabletId, Duration)> {
         let slow = self.of.iter().filter(move |(t, _)| !self.is_well(**t, now, timing));
         slow.map(|(tablet, pace)| (*tablet, pace.waits / WEIGHT))
     }
 }
 
 impl Pace {
-    fn measure(&mut self, waited: u64, usual: u64, now: Millis, timing: &Timing) {
+    fn measure(&mut self, waited: Duration, usual: Duration, now: Millis, timing: &Timing) {
         self.waits = self.waits - self.waits / WEIGHT + waited;
         self.measured = now;
         if self.waits < (WEIGHT * timing.slow_follower / 2).max(SLOWER * usual / 2) {
@@ -162,14 +164,14 @@ mod tests {
         PartitionKey::new(1, 0)
     }
 
-    /// Writes for `ms`, each of which waits that long for the follower. Returns the time afterwards.
-    fn write(paces: &mut Paces, from: Millis, ms: u64, waits: u64, counts: bool) -> Millis {
+    /// Writes for `length` ms, each of which waits that long for the follower. Returns the time afterwards.
+    fn write(paces: &mut Paces, from: Millis, length: u64, waits: u64, counts: bool) -> Millis {
         let (mut now, mut offset) = (from, from.0);
-        while now.since(from) < ms {
+        while now.since(from) < ms(length) {
             offset += 1;
             let entry = (key(), Offset(offset));
             paces.stored(TABLET, entry, (Offset(offset - 1), counts), now, &TIMING);
-            now = now.plus(waits.max(1));
+            now = now.plus(ms(waits.max(1)));
             paces.acked(TABLET, entry, now, &TIMING);
         }
         now
@@ -182,9 +184,10 @@ mod tests {
         assert!(!paces.should_go(TABLET, now, &TIMING) && !paces.is_well(TABLET, now, &TIMING));
         let now = write(&mut paces, now, 4000, 100, true);
         assert!(paces.should_go(TABLET, now, &TIMING));
-        let [(TABLET, 95..=100)] = paces.slow(now, &TIMING).collect::<Vec<_>>()[..] else {
+        let [(TABLET, waits)] = paces.slow(now, &TIMING).collect::<Vec<_>>()[..] else {
             panic!("{paces:?}");
         };
+        assert!((ms(95)..=ms(100)).contains(&waits), "{waits:?}");
         let now = write(&mut paces, now, 100, 2, false);
         assert!(paces.is_well(TABLET, now, &TIMING) && !paces.should_go(TABLET, now, &TIMING));
     }
@@ -192,7 +195,7 @@ mod tests {
     #[test]
     fn a_distant_one_or_one_that_catches_up_is_not_slow() {
         let mut paces = Paces::default();
-        (0..200).for_each(|_| paces.answered(TABLET, 80));
+        (0..200).for_each(|_| paces.answered(TABLET, ms(80)));
         let now = write(&mut paces, Millis(1000), 9000, 100, true);
         assert!(paces.is_well(TABLET, now, &TIMING));
         let mut paces = Paces::default();
@@ -208,9 +211,9 @@ mod tests {
             for tablet in [TabletId(3), TABLET] {
                 paces.stored(tablet, entry, (Offset(offset - 1), true), now, &TIMING);
             }
-            now = now.plus(90);
+            now = now.plus(ms(90));
             paces.acked(TabletId(3), entry, now, &TIMING);
-            now = now.plus(30);
+            now = now.plus(ms(30));
             paces.acked(TABLET, entry, now, &TIMING);
         }
         assert!(paces.is_well(TABLET, now, &TIMING) && paces.is_well(TabletId(3), now, &TIMING));
@@ -223,7 +226,7 @@ mod tests {
         for offset in 1..200 {
             let entry = (key(), Offset(offset));
             paces.stored(TABLET, entry, (Offset(0), true), now, &TIMING);
-            now = now.plus(100);
+            now = now.plus(ms(100));
         }
         assert!(paces.should_go(TABLET, now, &TIMING));
     }
@@ -232,8 +235,8 @@ mod tests {
     fn what_is_not_measured_is_forgotten() {
         let mut paces = Paces::default();
         let now = write(&mut paces, Millis(1000), 9000, 100, true);
-        assert!(!paces.is_well(TABLET, now.plus(9_000), &TIMING));
-        assert!(paces.is_well(TABLET, now.plus(10_000), &TIMING));
+        assert!(!paces.is_well(TABLET, now.plus(ms(9_000)), &TIMING));
+        assert!(paces.is_well(TABLET, now.plus(ms(10_000)), &TIMING));
         paces.dropped(TABLET);
         assert!(paces.is_well(TABLET, now, &TIMING));
     }

@@ -6,8 +6,8 @@
 //! more (R11).
 
 use stela_common::clock::Millis;
-use stela_common::ids::{Incarnation, Offset, TabletId};
-use stela_common::wire::Member;
+use stela_types::ids::{Incarnation, Offset, TabletId};
+use stela_types::wire::Member;
 
 use crate::message::Conn;
 
@@ -39,7 +39,7 @@ pub(crate) struct Link {
 
 /// A follower.
 #[derive(Clone, Debug)]
-pub(crate) struct Progress {
+pub(crate) struct FollowerProgress {
     /// The follower's tablet.
     pub(crate) tablet: TabletId,
     /// The connection to it.
@@ -56,7 +56,7 @@ pub(crate) struct Progress {
     behind: Option<(Offset, Millis)>,
 }
 
-impl Progress {
+impl FollowerProgress {
     /// A follower that is not connected yet.
     pub(crate) fn new(tablet: TabletId, last: Offset, now: Millis) -> Self {
         Self {
@@ -132,8 +132,8 @@ impl Progress {
 mod tests {
     use super::*;
 
-    fn joined(acked: u64) -> Progress {
-        let mut p = Progress::new(TabletId(2), Offset(0), Millis(0));
+    fn joined(acked: u64) -> FollowerProgress {
+        let mut p = FollowerProgress::new(TabletId(2), Offset(0), Millis(0));
         p.connected(Conn(1), Incarnation(7), Millis(0));
         p.link.as_mut().unwrap().joining = Some(Joining { nonce: 1, acked: Some(Offset(acked)) });
         p

@@ -17,18 +17,17 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use stela_backup::piece::{self, Piece};
 use stela_backup::{Error, Place};
-use stela_common::code::{Code, Refusal};
 use stela_common::fs;
-use stela_common::ids::{Epoch, Offset, PartitionKey};
 use stela_common::log::{self, Kind};
-use stela_common::schema::Hidden;
-use stela_common::wire;
 use stela_proto::common::Member;
 use stela_proto::tablet as pb;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, Offset, PartitionKey};
+use stela_types::schema::Hidden;
+use stela_types::wire;
 use tonic::Status;
 
 use super::{open, refusal, reported, unreadable};
-use crate::dedup::Remembered;
 use crate::node::Node;
 use crate::node::restored::Filling;
 use crate::replica::LocalReplica;
@@ -37,6 +36,7 @@ use crate::snapshot::Header;
 use crate::snapshot::write::copy;
 use crate::store::entry::{admitted_at, anonymous};
 use crate::store::traverse::Pages;
+use stela_shard::dedup::Remembered;
 
 /// The epoch of everything that is restored. The first leader gets a higher one.
 const RESTORED: Epoch = Epoch(1);

@@ -15,12 +15,12 @@ use futures::stream::BoxStream;
 use stela_backup::begun::Begun;
 use stela_backup::piece::{Piece, Writer};
 use stela_backup::{Error, Place};
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Epoch, Offset, PartitionKey};
 use stela_common::log::{self, RecordRef};
-use stela_common::schema::Hidden;
-use stela_common::wire;
 use stela_proto::tablet as pb;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, Offset, PartitionKey};
+use stela_types::schema::Hidden;
+use stela_types::wire;
 use tokio::time::Instant;
 use tonic::Status;
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Instant;
 
-use stela_common::ids::Offset;
+use stela_shard::replica::Replica as _;
 
 use super::Node;
 use crate::replica::LocalReplica;
@@ -20,13 +20,12 @@ impl Node {
         for (key, p) in shards.iter_mut().flat_map(|shard| &mut shard.partitions) {
             // A part of an entry must not be stored.
             while p.is_behind() {
-                let applied = p.apply(&self.log, *key, Offset(0), Instant::now());
+                let applied = p.apply(&self.log, *key, Instant::now());
                 applied.map_err(io::Error::other)?;
             }
         }
-        let whole = |p: &LocalReplica| {
-            p.health.is_whole() && p.health.loading().is_none() && !p.entries.released
-        };
+        let whole =
+            |p: &LocalReplica| p.health.is_whole() && p.loading().is_none() && !p.entries.released;
         let partitions = || shards.iter().flat_map(|shard| &shard.partitions);
         if shards.iter().any(|s| !s.orphans.is_empty()) || !partitions().all(|(_, p)| whole(p)) {
             return Ok(None);

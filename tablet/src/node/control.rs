@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stela_common::ids::{Incarnation, PartitionKey, TableId};
+use stela_types::ids::{Incarnation, PartitionKey, TableId};
 
 use super::Node;
 use crate::disk::{Fences, Held};

@@ -13,11 +13,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_common::code::{Code, Refusal};
 use stela_common::fs::{self, Why};
-use stela_common::ids::{Offset, PartitionKey};
 use stela_common::log::{AppendError, Kind, NewRecord, Position};
-use stela_common::schema::Table;
+use stela_shard::restart::suspend;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Offset, PartitionKey};
+use stela_types::schema::Table;
 
 use super::Node;
 use super::set_aside::Elsewhere;
@@ -27,9 +28,9 @@ use crate::snapshot::{Header, Snapshot, files};
 use crate::store::Store;
 
 /// The suspension lasts until the installation has ended.
-const UNTIL_DONE: u64 = u64::MAX;
-/// While a core asks its leader again it does not wait for a snapshot. This is how long that may take, ms.
-const ASKED: u64 = 3000;
+const UNTIL_DONE: Duration = Duration::MAX;
+/// While a core asks its leader again it does not wait for a snapshot. This is how long that may take.
+const ASKED: Duration = Duration::from_secs(3);
 const AGAIN: Duration = Duration::from_millis(10);
 
 /// Ends the suspension of a replica when the installation ends, for whatever reason.
@@ -161,27 +162,31 @@ impl Node {
     ) -> Result<(), Unmade> {
         let until = Millis::now().plus(ASKED);
         let there = loop {
-            let mut shard = self.shard(key);
-            let p = shard.partitions.get(&key).ok_or(Refusal::from(Code::TableNotFound))?;
-            if p.core.leads() && !p.health.is_suspended() {
-                return Err(Refusal::from(Code::TableIsLeader).into());
-            }
-            if !may(p) {
-                drop(shard);
-                if Millis::now() > until || self.stop.is_cancelled() {
-                    return Err(Unmade::GivenUp("the replica does not wait for a snapshot"));
+            let there = self.act(key, |section| {
+                let replica = section.shard.partitions.get(&key);
+                let p = replica.ok_or(Refusal::from(Code::TableNotFound))?;
+                if p.core.leads() && !p.health.is_suspended() {
+                    return Err(Refusal::from(Code::TableIsLeader));
                 }
-                std::thread::sleep(AGAIN);
-                continue;
+                if !may(p) {
+                    return Ok(None);
+                }
+                let common = common.unwrap_or_else(|| p.applied.min(p.core.commit()));
+                let there = match p.health.is_whole() {
+                    true => Elsewhere { common, ..Elsewhere::default() },
+                    // It does not know which of its entries can be read.
+                    false => Elsewhere { common, epochs: new.epochs.clone(), last: new.offset },
+                };
+                suspend(section, key, UNTIL_DONE);
+                Ok(Some(there))
+            })?;
+            if let Some(there) = there {
+                break there;
             }
-            let common = common.unwrap_or_else(|| p.applied.min(p.core.commit()));
-            let there = match p.health.is_whole() {
-                true => Elsewhere { common, ..Elsewhere::default() },
-                // It does not know which of its entries can be read.
-                false => Elsewhere { common, epochs: new.epochs.clone(), last: new.offset },
-            };
-            self.suspend(&mut shard, key, UNTIL_DONE);
-            break there;
+            if Millis::now() > until || self.stop.is_cancelled() {
+                return Err(Unmade::GivenUp("the replica does not wait for a snapshot"));
+            }
+            std::thread::sleep(AGAIN);
         };
         self.set_aside(key, &there)?;
         Ok(())

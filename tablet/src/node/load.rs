@@ -6,15 +6,17 @@
 //! error 104. Afterwards its core is rebuilt as after a failed write.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_common::ids::PartitionKey;
-use stela_common::schema::Table;
 use stela_replica::message::Write;
+use stela_shard::restart::{resume, suspend};
+use stela_types::ids::PartitionKey;
+use stela_types::schema::Table;
 
 use super::{Node, Shard};
 use crate::replica::LocalReplica;
-use crate::replica::loading::{Pending, Progress, Ready, in_parallel, make, side_by_side};
+use crate::replica::loading::{LoadingProgress, Pending, Ready, in_parallel, make, side_by_side};
 use crate::store::recover::Loaded;
 
 impl Node {
@@ -37,7 +39,8 @@ impl Node {
             partition.restart(identity, Write(0), now);
             None
         } else {
-            partition.health.load(pending.progress());
+            partition.begin_loading(pending.progress());
+            partition.health.suspend(Millis(u64::MAX), None);
             Some(pending)
         };
         if let Some(why) = partition.health.quarantine() {
@@ -80,7 +83,7 @@ impl Node {
         let found = {
             let shard = self.shard(key);
             let p = shard.partitions.get(&key);
-            p.and_then(|p| Some((p.void(), p.health.loading()?.clone())))
+            p.and_then(|p| Some((p.void(), p.loading()?.clone())))
         };
         let Some((void, progress)) = found else { return };
         let ready = void.fill(&self.log, key, &|| !self.stop.is_cancelled());
@@ -90,19 +93,21 @@ impl Node {
     }
 
     /// The store of a replica is filled: the replica takes part, unless it was dropped meanwhile.
-    fn loaded(&self, key: PartitionKey, progress: &Arc<Progress>, ready: Ready) {
-        let is_it = |p: &LocalReplica| p.health.loading().is_some_and(|l| Arc::ptr_eq(l, progress));
-        self.act(key, |shard, work| {
-            let Some(p) = shard.partitions.get_mut(&key).filter(|p| is_it(p)) else { return };
+    fn loaded(&self, key: PartitionKey, progress: &Arc<LoadingProgress>, ready: Ready) {
+        let is_it = |p: &LocalReplica| p.loading().is_some_and(|l| Arc::ptr_eq(l, progress));
+        self.act(key, |section| {
+            let Some(p) = section.shard.partitions.get_mut(&key).filter(|p| is_it(p)) else {
+                return;
+            };
             let was_whole = p.health.is_whole();
             p.loaded(ready);
             if let Some(why) = p.health.quarantine().filter(|_| was_whole) {
                 tracing::error!(%key, %why, "replica is quarantined");
             }
             if !p.health.is_suspended() {
-                self.suspend(shard, key, 0);
+                suspend(section, key, Duration::ZERO);
             }
-            self.resume(shard, work, key);
+            resume(section, key);
         });
         self.report.notify_one();
     }

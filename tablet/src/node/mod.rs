@@ -10,24 +10,21 @@
 //! carried out (messages, index updates, answers). So nothing that is sent or shown depends on a write that failed.
 //! After a failed write the core is invalid, and the replica is suspended until its core is rebuilt from the log.
 //!
-//! * `shard`, `control`: the state. `batch`: what a critical section writes. `outputs`: carrying out what the cores
-//!   decide.
-//! * `restored`: appending the log of a backup. `restart`: suspending and resuming replicas. `load`: filling their stores at a start.
+//! * `shard`, `control`: the state. `section`: what the rules in [`stela_shard`] need to carry out what the cores decide.
+//! * `restored`: appending the log of a backup. `load`: filling the stores of replicas at a start.
 //! * `snapshot`: making snapshots. `install`: replacing a copy with its leader's. `retain`: how much of the log is
 //!   kept, and `budget` how much is written for that. `checkpoint`: the indexes, stored at a clean stop.
 //! * `discard`: the gate for everything that is deleted of a partition. `set_aside`: saving what is nowhere else before.
 
-mod batch;
 mod budget;
 mod checkpoint;
 mod control;
 mod discard;
 mod install;
 mod load;
-mod outputs;
-mod restart;
 pub(crate) mod restored;
 mod retain;
+mod section;
 mod set_aside;
 mod shard;
 mod snapshot;
@@ -40,12 +37,15 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use stela_common::clock::Millis;
-use stela_common::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId};
-use stela_common::level::Level;
-use stela_common::log::{Log, Position};
+use stela_common::log::Log;
 use stela_common::metrics::Histogram;
-use stela_replica::core::Env;
-use stela_replica::message::{Conn, Identity, Input, Write};
+use stela_replica::message::{Conn, Identity, Write};
+use stela_shard::batch::Work;
+use stela_shard::outputs::commit;
+use stela_shard::restart::suspend;
+use stela_shard::step::finish;
+use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId};
+use stela_types::level::Level;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -54,17 +54,17 @@ use crate::disk::Files;
 use crate::level::{Marked, RaiseError};
 use crate::metrics::Reads;
 use crate::pins::Pins;
-use crate::replica::LocalReplica;
 use crate::time::ClusterTime;
 use crate::transfer::Transfers;
+use crate::workers::RecentWrites;
 
-pub use batch::Work;
 use budget::Budget;
 pub(crate) use control::CONFIRM;
 pub use control::{Address, Control};
-pub(crate) use discard::{Gone, Kept, purge_again};
+pub(crate) use discard::{Kept, discard, purge_again};
+pub use section::Section;
 pub(crate) use set_aside::Elsewhere;
-pub use shard::{Incoming, Locked, Outgoing, Proposal, Shard, shard_of};
+pub use shard::{Incoming, Locked, Outgoing, Shard, shard_of};
 
 /// How long a critical section applies entries. The rest is done in later ones, so that others take turns.
 const SECTION: Duration = Duration::from_millis(1);
@@ -83,6 +83,8 @@ pub struct Node {
     pub delays: Mutex<Histogram>,
     /// How long reads took, by their kind.
     pub reads: Reads,
+    /// Whether long reads must leave room for writes.
+    pub(crate) recent_writes: RecentWrites,
     /// Stops the tablet.
     pub stop: CancellationToken,
     /// The time by which rows expire.
@@ -111,6 +113,8 @@ pub struct Node {
     pub(crate) short: AtomicBool,
     /// Soon puts will be refused for lack of memory or disk space: what was dropped is not kept any longer.
     pub(crate) tight: AtomicBool,
+    /// How much of the time of its threads it needs, in percent, and 1; 0: not measured yet.
+    pub(crate) load: AtomicU32,
     /// Snapshots that are sent to and received from other tablets.
     pub transfers: Transfers,
     /// Held while snapshots are made, installed or removed: one at a time.
@@ -188,6 +192,7 @@ impl Node {
             peers: Notify::new(),
             delays: Mutex::default(),
             reads: Reads::default(),
+            recent_writes: RecentWrites::default(),
             addresses: RwLock::default(),
             known_nameservers: RwLock::default(),
             table_files: Mutex::new(()),
@@ -196,6 +201,7 @@ impl Node {
             full: AtomicBool::new(false),
             short: AtomicBool::new(false),
             tight: AtomicBool::new(false),
+            load: AtomicU32::new(0),
             snapshots: tokio::sync::Mutex::new(()),
             pins: Pins::default(),
             shards: (0..config.threads.max(1)).map(|_| Mutex::new(Shard::new(now))).collect(),
@@ -257,10 +263,10 @@ impl Node {
         Millis(self.lease_until.load(Ordering::Acquire))
     }
 
-    /// How long the last lease was, ms; 0: nobody may extend it.
-    pub(crate) fn lease_length(&self) -> u64 {
+    /// How long the last lease was; zero: nobody may extend it.
+    pub(crate) fn lease_length(&self) -> Duration {
         let informed = self.informed.load(Ordering::Acquire);
-        if informed { self.lease_length.load(Ordering::Acquire) } else { 0 }
+        Duration::from_millis(if informed { self.lease_length.load(Ordering::Acquire) } else { 0 })
     }
 
     /// Whether everything that it was sent is carried out, and the length of its lease if it is known.
@@ -343,22 +349,22 @@ impl Node {
     }
 
     /// Runs one critical section of the shard of a partition.
-    pub fn act<R>(&self, key: PartitionKey, f: impl FnOnce(&mut Shard, &mut Work) -> R) -> R {
+    pub fn act<R>(&self, key: PartitionKey, f: impl FnOnce(&mut Section<'_>) -> R) -> R {
         self.act_at(self.shard_of(key), f)
     }
 
     /// Runs one critical section of a shard.
-    pub fn act_at<R>(&self, at: usize, f: impl FnOnce(&mut Shard, &mut Work) -> R) -> R {
+    pub fn act_at<R>(&self, at: usize, f: impl FnOnce(&mut Section<'_>) -> R) -> R {
         let mut guard = self.shard_at(at);
         guard.begun = Instant::now();
         guard.until = guard.begun + SECTION;
-        let mut work = Work::default();
-        let result = f(&mut guard, &mut work);
-        self.finish(&mut guard, work);
-        for key in guard.void.clone() {
+        let mut section = Section { node: self, shard: &mut guard, work: Work::default() };
+        let result = f(&mut section);
+        finish(&mut section);
+        for key in section.shard.void.clone() {
             // Its core is rebuilt when the store is filled.
-            if !guard.is_suspended(key) {
-                self.suspend(&mut guard, key, u64::MAX);
+            if !section.shard.is_suspended(key) {
+                suspend(&mut section, key, Duration::MAX);
             }
         }
         if !guard.behind.is_empty() || !guard.void.is_empty() {
@@ -383,10 +389,10 @@ impl Node {
                 tokio::task::spawn_blocking(move || node.refill(key));
             }
             for key in behind {
-                let left = self.act_at(at, |shard, _| {
-                    self.commit(shard, key, Offset(0));
-                    shard.touch(key);
-                    shard.behind.contains(&key)
+                let left = self.act_at(at, |section| {
+                    commit(section, key, Offset(0));
+                    section.shard.touch(key);
+                    section.shard.behind.contains(&key)
                 });
                 if left {
                     // Long work takes at most half of the time.
@@ -397,76 +403,13 @@ impl Node {
     }
 
     /// Runs a critical section of each shard, one after the other.
-    pub fn act_on_all(&self, mut f: impl FnMut(&mut Shard, &mut Work)) {
+    pub fn act_on_all(&self, mut f: impl FnMut(&mut Section<'_>)) {
         (0..self.shards.len()).for_each(|at| self.act_at(at, &mut f));
-    }
-
-    /// Gives an input to the core of one replica.
-    pub fn step(
-        &self,
-        shard: &mut Shard,
-        work: &mut Work,
-        key: PartitionKey,
-        input: Input,
-        frame: &[Received],
-    ) {
-        let Some(partition) = shard.partitions.get_mut(&key) else { return };
-        if partition.health.is_suspended() {
-            // Its core is rebuilt later, and its connections join again: only decisions of the meta group matter.
-            if let Input::View(view) = input {
-                partition.health.decided(view);
-            }
-            return;
-        }
-        if !matches!(input, Input::Tick | Input::MetaLease(_))
-            && !std::mem::replace(&mut partition.awake, true)
-        {
-            shard.awake.push(key);
-        }
-        let env = Env { permits: &shard.permits, grants: &shard.grants, paces: &shard.paces };
-        let mut outputs = Vec::new();
-        partition.core.step(Millis::now(), &env, input, &mut outputs);
-        if !outputs.is_empty() {
-            shard.touch(key);
-        }
-        for output in outputs {
-            self.gather(shard, work, key, output, frame);
-            // One of its writes failed: the remaining outputs are void.
-            if shard.is_suspended(key) {
-                break;
-            }
-        }
-    }
-
-    /// Gives an input to every replica that `wants` it.
-    pub fn step_all(
-        &self,
-        shard: &mut Shard,
-        work: &mut Work,
-        wants: impl Fn(&PartitionKey, &LocalReplica) -> bool,
-        input: impl Fn() -> Input,
-    ) {
-        let keys: Vec<_> =
-            shard.partitions.iter().filter(|(k, p)| wants(k, p)).map(|(k, _)| *k).collect();
-        for key in keys {
-            self.step(shard, work, key, input(), &[]);
-        }
-    }
-
-    fn finish(&self, shard: &mut Shard, mut work: Work) {
-        loop {
-            self.flush(shard, &mut work);
-            let Some((key, output)) = work.later.pop_front() else { break };
-            self.perform(shard, key, output);
-        }
-        if !shard.early.is_empty() {
-            self.answer_early(shard);
-        }
     }
 
     /// The identity of a replica's core.
     #[must_use]
-    pub fn identity(&self, key: PartitionKey, table: &stela_common::schema::Table) -> Identity {
+    pub fn identity(&self, key: PartitionKey, table: &stela_types::schema::Table) -> Identity {
         Identity {
             key,
             tablet: self.tablet(),
@@ -488,26 +431,6 @@ impl Node {
             }
             None => String::new(),
         }
-    }
-
-    /// Tells the cores of a shard that the log is synced up to `to`.
-    pub fn synced(&self, at: usize, to: Position) {
-        self.act_at(at, |shard, work| {
-            let mut done: BTreeMap<PartitionKey, Write> = BTreeMap::new();
-            while shard.unsynced.front().is_some_and(|u| u.end <= to) {
-                if let Some(u) = shard.unsynced.pop_front() {
-                    done.insert(u.key, u.write);
-                }
-            }
-            let last = done.keys().next_back().copied();
-            for (key, write) in done {
-                self.step(shard, work, key, Input::Synced(write), &[]);
-            }
-            let Shard { partitions, paces, .. } = shard;
-            if let Some(partition) = last.and_then(|key| partitions.get(&key)) {
-                partition.core.time_followers(paces, Millis::now());
-            }
-        });
     }
 }
 

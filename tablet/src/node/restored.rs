@@ -1,16 +1,19 @@
 //! Appends the entries of a backup to the log of a replica that has no leader, and fills its store with them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Epoch, Offset, PartitionKey};
 use stela_common::log::{AppendError, Kind, NewRecord, Position};
+use stela_shard::replica::Replica as _;
+use stela_shard::restart::suspend;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::Node;
 use crate::replica::LocalReplica;
-use crate::replica::loading::Progress;
+use crate::replica::loading::LoadingProgress;
 
 /// The most bytes of the log that are not on disk yet when more are appended.
 const UNSYNCED: u64 = 32 << 20;
@@ -20,7 +23,7 @@ pub(crate) struct Filling {
     node: Arc<Node>,
     key: PartitionKey,
     /// Tells this from a later attempt.
-    progress: Arc<Progress>,
+    progress: Arc<LoadingProgress>,
     /// Where its last record ends.
     end: Mutex<Position>,
 }
@@ -35,18 +38,18 @@ impl Filling {
         key: PartitionKey,
         may: fn(&LocalReplica) -> bool,
     ) -> Result<Arc<Self>, Refusal> {
-        let progress = Arc::new(Progress::new(1));
-        node.act(key, |shard, _| {
-            let p = shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
-            if let Some(loading) = p.health.loading() {
+        let progress = Arc::new(LoadingProgress::new(1));
+        node.act(key, |section| {
+            let p = section.shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
+            if let Some(loading) = p.loading() {
                 return Err(loading.refusal());
             }
             if !may(p) {
                 return Err(gone());
             }
-            node.suspend(shard, key, u64::MAX);
-            if let Some(p) = shard.partitions.get_mut(&key) {
-                p.health.refill(progress.clone());
+            suspend(section, key, Duration::MAX);
+            if let Some(p) = section.shard.partitions.get_mut(&key) {
+                p.begin_loading(progress.clone());
             }
             Ok(())
         })?;
@@ -111,7 +114,7 @@ impl Filling {
     }
 
     fn goes_on(&self, p: &LocalReplica) -> bool {
-        p.health.loading().is_some_and(|progress| Arc::ptr_eq(progress, &self.progress))
+        p.loading().is_some_and(|progress| Arc::ptr_eq(progress, &self.progress))
     }
 
     /// Fills the store with the entries, once they are on disk. The replica takes part then.
@@ -140,7 +143,7 @@ impl Filling {
     fn close(&self) -> bool {
         let mut shard = self.node.shard(self.key);
         let p = shard.partitions.get_mut(&self.key).filter(|p| self.goes_on(p));
-        p.map(|p| p.health.refill(Arc::new(Progress::new(1)))).is_some()
+        p.map(|p| p.begin_loading(Arc::new(LoadingProgress::new(1)))).is_some()
     }
 }
 

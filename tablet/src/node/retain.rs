@@ -12,10 +12,11 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use stela_common::ids::{Epoch, Offset, PartitionKey};
 use stela_common::log::{Kind, Position};
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use stela_replica::message::Input;
+use stela_shard::step::step;
 
 use super::Node;
 use super::set_aside::PIECE;
@@ -248,11 +249,11 @@ impl Node {
 
     /// Followers that are being sent entries that are about to be deleted join again (R29).
     fn tell_floors(&self) {
-        self.act_on_all(|shard, work| {
+        self.act_on_all(|section| {
             let floors: Vec<_> =
-                shard.partitions.iter().map(|(k, p)| (*k, p.entries.below())).collect();
+                section.shard.partitions.iter().map(|(k, p)| (*k, p.entries.below())).collect();
             for (key, below) in floors {
-                self.step(shard, work, key, Input::Floor(below), &[]);
+                step(section, key, Input::Floor(below), &[]);
             }
         });
     }

@@ -9,8 +9,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use stela_common::fs::{self, Why};
-use stela_common::ids::{Epoch, Offset, PartitionKey};
 use stela_replica::epochs::Epochs;
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::Node;
 use crate::snapshot::{Snapshot, files};
@@ -57,7 +57,7 @@ impl Node {
         let (last, whole) = {
             let shard = self.shard(key);
             let p = shard.partitions.get(&key);
-            if let Some(loading) = p.and_then(|p| p.health.loading()) {
+            if let Some(loading) = p.and_then(|p| p.loading()) {
                 return Err(io::Error::other(loading.refusal().text));
             }
             let whole = p.filter(|p| p.health.is_whole()).map(|p| Whole {

@@ -2,25 +2,22 @@
 //!
 //! Every shard knows all connections and permits, so that work on one partition takes one lock.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::ops::{Bound, Deref, DerefMut};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
 use stela_common::clock::Millis;
-use stela_common::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId, Version};
 use stela_common::log::Position;
 use stela_common::metrics::Histogram;
-use stela_common::wire::Member;
-use stela_replica::lease::{Grants, Permits};
-use stela_replica::message::Conn;
-use stela_replica::pace::Paces;
+use stela_shard::outbox::{FollowerBox, LeaderBox};
+use stela_shard::shard as common;
+use stela_types::ids::{Offset, PartitionKey, TableId};
 use tokio::sync::Notify;
 
 use crate::batch_queue::BatchQueue;
-use crate::outbox::{FollowerBox, LeaderBox, Ship};
-use crate::replica::{LocalReplica, Unsynced};
+use crate::replica::LocalReplica;
 use crate::store::recover::Loaded;
 use crate::told::Removal;
 
@@ -31,64 +28,19 @@ pub fn shard_of(key: PartitionKey, shards: usize) -> usize {
     key.tid.0.wrapping_add(key.pid.0) as usize % shards
 }
 
-/// A proposal for the meta group (R7).
-#[derive(Clone, Debug)]
-pub struct Proposal {
-    /// The epoch that proposes.
-    pub epoch: Epoch,
-    /// The version that it changes.
-    pub expected: Version,
-    /// The new in-sync set.
-    pub in_sync: Vec<Member>,
-}
-
 /// A stream to a follower.
-pub struct Outgoing {
-    /// The follower's tablet.
-    pub peer: TabletId,
-    /// The follower's run.
-    pub incarnation: Incarnation,
-    /// What this shard adds to the next message.
-    pub queue: BatchQueue<FollowerBox>,
-    /// The partitions that are shipped on it, and how far.
-    pub ships: HashMap<PartitionKey, Ship>,
-}
-
-/// A stream from a leader.
-#[derive(Clone)]
-pub struct Incoming {
-    /// The leader's tablet.
-    pub peer: TabletId,
-    /// The next message, to which all shards add.
-    pub queue: BatchQueue<LeaderBox>,
-}
+pub type Outgoing = common::Outgoing<BatchQueue<FollowerBox>>;
+/// A stream from a leader. All shards add to its next message.
+pub type Incoming = common::Incoming<BatchQueue<LeaderBox>>;
 
 /// The state of a shard.
 pub struct Shard {
-    /// The replicas.
-    pub partitions: BTreeMap<PartitionKey, LocalReplica>,
+    /// What the rules of a shard need.
+    pub(super) common: common::Shard<LocalReplica>,
     /// Copies without a table: kept, reported, never served (R37).
     pub orphans: BTreeMap<PartitionKey, Loaded>,
-    /// The permits from followers (R11).
-    pub permits: Permits,
-    /// The permits to leaders (R11).
-    pub grants: Grants,
-    /// How long followers keep writes waiting (R7b).
-    pub paces: Paces,
-    /// Streams to followers.
-    pub outgoing: HashMap<Conn, Outgoing>,
-    /// Streams from leaders.
-    pub incoming: HashMap<Conn, Incoming>,
-    /// Proposals to send, the last of each partition.
-    pub proposals: BTreeMap<PartitionKey, Proposal>,
     /// Replicas whose last changes the nameserver does not know.
     pub unreported: Vec<PartitionKey>,
-    /// Replicas to which something has happened: they get every tick.
-    pub awake: Vec<PartitionKey>,
-    /// The last one of the part of all replicas that was looked at.
-    pub ticked: Option<PartitionKey>,
-    /// Replicas that were suspended, and may be still.
-    pub suspended: BTreeSet<PartitionKey>,
     /// A follower has given its permit, for which reads may wait (R11).
     pub permitted: Arc<Notify>,
     /// Something was added to `unreported` or changed again since the last tick.
@@ -97,12 +49,8 @@ pub struct Shard {
     pub leaving: BTreeMap<PartitionKey, Removal>,
     /// Dropped copies, each with the end of the record that voids its entries; `None`: the log does not have it yet.
     pub purging: BTreeMap<PartitionKey, Option<Position>>,
-    /// Partitions with waiters that ask for the leader alone (R34).
-    pub(crate) early: BTreeSet<PartitionKey>,
     /// Replicas of which the store must be filled again.
     pub(crate) void: BTreeSet<PartitionKey>,
-    /// Replicas with committed entries that are not applied yet.
-    pub(crate) behind: BTreeSet<PartitionKey>,
     /// How long this shard's lock was waited for.
     pub(crate) waits: Histogram,
     /// How long it was held.
@@ -115,7 +63,20 @@ pub struct Shard {
     pub(crate) begun: Instant,
     /// The disk refuses writes.
     pub(super) refused: bool,
-    pub(super) unsynced: VecDeque<Unsynced>,
+}
+
+impl Deref for Shard {
+    type Target = common::Shard<LocalReplica>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.common
+    }
+}
+
+impl DerefMut for Shard {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.common
+    }
 }
 
 /// A shard while its lock is held.
@@ -163,39 +124,21 @@ impl Shard {
     #[must_use]
     pub fn new(now: Millis) -> Self {
         Self {
-            partitions: BTreeMap::new(),
+            common: common::Shard::new(now),
             orphans: BTreeMap::new(),
-            permits: Permits::default(),
-            grants: Grants::new(now),
-            paces: Paces::default(),
-            outgoing: HashMap::new(),
-            incoming: HashMap::new(),
-            proposals: BTreeMap::new(),
             unreported: Vec::new(),
-            awake: Vec::new(),
-            ticked: None,
-            suspended: BTreeSet::new(),
             permitted: Arc::new(Notify::new()),
             changed: false,
             leaving: BTreeMap::new(),
             purging: BTreeMap::new(),
-            early: BTreeSet::new(),
             void: BTreeSet::new(),
-            behind: BTreeSet::new(),
             waits: Histogram::default(),
             holds: Histogram::default(),
             writes: Histogram::default(),
             until: Instant::now(),
             begun: Instant::now(),
             refused: false,
-            unsynced: VecDeque::new(),
         }
-    }
-
-    /// Whether a replica is here and suspended.
-    #[must_use]
-    pub fn is_suspended(&self, key: PartitionKey) -> bool {
-        self.partitions.get(&key).is_some_and(|p| p.health.is_suspended())
     }
 
     /// The last entry of the copy that is here; `None`: there is none.
@@ -213,31 +156,14 @@ impl Shard {
         replicas.chain(self.orphans.range(table).map(|(key, _)| *key)).collect()
     }
 
-    /// The next of that many parts of all replicas.
-    pub fn next_part(&mut self, parts: usize) -> Vec<PartitionKey> {
-        let some = self.partitions.len().div_ceil(parts);
-        let from = self.ticked.map_or(Bound::Unbounded, Bound::Excluded);
-        let part = self.partitions.range((from, Bound::Unbounded)).take(some);
-        let part: Vec<_> = part.map(|(key, _)| *key).collect();
-        let is_last = part.last() == self.partitions.last_key_value().map(|(key, _)| key);
-        self.ticked = part.last().copied().filter(|_| !is_last);
-        part
-    }
-
     /// Something in the report of a replica has changed.
     pub fn touch(&mut self, key: PartitionKey) {
         self.changed = true;
-        if let Some(p) = self.partitions.get_mut(&key)
+        if let Some(p) = self.common.partitions.get_mut(&key)
             && !std::mem::replace(&mut p.reported.changed, true)
         {
             self.unreported.push(key);
         }
-    }
-
-    /// The other tablets to connect to: those with replicas of partitions that are led here.
-    pub fn followers_wanted(&self) -> impl Iterator<Item = TabletId> {
-        let led = self.partitions.values().filter(|p| p.core.leads());
-        led.filter_map(|p| p.core.view()).flat_map(|v| v.replicas.iter().copied())
     }
 
     /// The position from which each replica needs the log.

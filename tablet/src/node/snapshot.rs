@@ -16,21 +16,23 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use stela_common::code::{Code, Refusal};
 use stela_common::fs;
-use stela_common::ids::{Offset, PartitionKey};
-use stela_common::schema::Table;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Offset, PartitionKey};
+use stela_types::schema::Table;
 
 use stela_replica::message::Input;
+use stela_shard::replica::Applied;
+use stela_shard::step::step;
 
 use super::{Node, SECTION, Shard};
-use crate::dedup::Dedup;
 use crate::replica::LocalReplica;
 use crate::snapshot::write::Writer;
 use crate::snapshot::{Header, Snapshot, files};
+use crate::store::Store;
 use crate::store::places::Places;
 use crate::store::replay::Source;
-use crate::store::{Applied, Store};
+use stela_shard::dedup::Dedup;
 
 /// Why a snapshot was not made.
 #[derive(Debug, thiserror::Error)]
@@ -135,7 +137,7 @@ impl Node {
             return Err(why);
         }
         // From here on the core makes sure that none of its entries is cut; before, the node did.
-        self.act(key, |shard, work| self.step(shard, work, key, Input::Snapshot(offset), &[]));
+        self.act(key, |section| step(section, key, Input::Snapshot(offset), &[]));
         self.retire(key);
         tracing::info!(%key, %offset, ms = began.elapsed().as_millis(), "a snapshot was made");
         Ok(offset)
@@ -166,7 +168,7 @@ impl Node {
         if !p.health.is_whole() && !damaged {
             return Err(Refusal::from(Code::Quarantined).into());
         }
-        if let Some(loading) = p.health.loading() {
+        if let Some(loading) = p.loading() {
             return Err(loading.refusal().into());
         }
         // A damaged copy that keeps the log too long is moved out of it nevertheless.
@@ -290,7 +292,7 @@ impl Node {
                     let at = p.entries.place(&self.log, key, next).map_err(Unmade::Unreadable)?;
                     let record = self.log.read(at).map_err(io::Error::other)?;
                     let applied = store.apply_step(&self.log, at, record.body());
-                    match applied.map_err(Unmade::Unreadable)? {
+                    match applied.map_err(|e| Unmade::Unreadable(e.to_string()))? {
                         Applied::Done | Applied::Existed => have = next,
                         Applied::Partly => {}
                         Applied::NotYet => {

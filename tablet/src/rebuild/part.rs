@@ -12,7 +12,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use stela_common::fs::{self, Disk, File, Why};
-use stela_common::ids::PartitionKey;
+use stela_types::ids::PartitionKey;
 
 /// The most bytes that are written and not synced, so that the last sync is short.
 const DIRTY: u64 = 16 << 20;

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use stela_client::secure;
 use stela_common::clock::Millis;
-use stela_common::ids::PartitionKey;
-use stela_common::secure;
 use stela_proto::replication as pb;
 use stela_proto::replication::replication_client::ReplicationClient;
+use stela_types::ids::PartitionKey;
 use tonic::Streaming;
 use tonic::transport::Endpoint;
 
@@ -20,7 +20,7 @@ use super::send::blocking;
 use crate::node::{Address, Node};
 use crate::replica::LocalReplica;
 use crate::snapshot::{Header, Snapshot};
-use crate::transfer::{AT_ONCE, Progress, Want};
+use crate::transfer::{AT_ONCE, TransferProgress, Want};
 
 const CONNECT: Duration = Duration::from_millis(500);
 /// How often it checks that a transfer, and what is kept for followers, is still needed.
@@ -120,11 +120,11 @@ async fn attempt(node: Arc<Node>, key: PartitionKey, want: Want) {
             jobs.done(key);
         }
         Err(Failed::Away(why)) => {
-            let again_ms = jobs.failed(key, Millis::now());
+            let again_ms = jobs.failed(key, Millis::now()).as_millis();
             tracing::info!(%key, %peer, why, again_ms, "a snapshot did not arrive: it is fetched again");
         }
         Err(Failed::Refused(why)) => {
-            let again_ms = jobs.failed(key, Millis::now());
+            let again_ms = jobs.failed(key, Millis::now()).as_millis();
             tracing::error!(
                 %key, %peer, why, again_ms,
                 "a snapshot cannot be used: this copy is kept, and the snapshot is fetched again; if that repeats, check the disks of both tablets"
@@ -232,7 +232,7 @@ async fn fetch(
             Ok(part)
         });
         let appended = appended.await?;
-        let progress = Progress { done: appended.len(), total: appended.total() };
+        let progress = TransferProgress { done: appended.len(), total: appended.total() };
         node.transfers.jobs.lock().advanced(key, progress);
         part = Some(appended);
     }

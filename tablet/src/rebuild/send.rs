@@ -7,8 +7,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::Stream;
 use stela_common::clock::Millis;
-use stela_common::ids::{Offset, PartitionKey, TabletId};
 use stela_proto::replication as pb;
+use stela_shard::restart::quarantine;
+use stela_types::ids::{Offset, PartitionKey, TabletId};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
@@ -93,7 +94,7 @@ async fn begin(
             Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
             Err(e) if e.kind() == io::ErrorKind::InvalidData => {
                 let why = format!("its snapshot is corrupt: {e}");
-                node.act(key, |shard, _| node.quarantine(shard, key, why));
+                node.act(key, |section| quarantine(section, key, why));
                 return Err(failed(e));
             }
             Err(e) => return Err(failed(e)),

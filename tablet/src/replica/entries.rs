@@ -4,9 +4,9 @@
 
 use std::collections::VecDeque;
 
-use stela_common::ids::{Epoch, Offset, PartitionKey};
 use stela_common::log::{Log, Position, RecordRef};
 use stela_replica::epochs::Epochs;
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use crate::snapshot::Header;
 use crate::store::places::{self, Places};

@@ -5,13 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Offset, PartitionKey};
 use stela_common::log::{Log, Position, SegmentRef};
-use stela_common::schema::{Ack, Table};
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Offset, PartitionKey};
+use stela_types::schema::{Ack, Table};
 
 use super::entries::Recent;
-use crate::dedup::Dedup;
 use crate::snapshot::Snapshot;
 use crate::store::Store;
 use crate::store::bulk::Bulk;
@@ -20,6 +19,7 @@ use crate::store::entry::Entry;
 use crate::store::places::Places;
 use crate::store::recover::{Loaded, Loading};
 use crate::store::replay::Source;
+use stela_shard::dedup::Dedup;
 
 /// The part of the log that is read for one replica after the other, bytes.
 const WINDOW: u64 = 1 << 20;
@@ -32,12 +32,12 @@ const SMALL: u64 = 256;
 
 /// How far the loading of one replica is, in rows and entries.
 #[derive(Debug, Default)]
-pub struct Progress {
+pub struct LoadingProgress {
     done: AtomicU64,
     total: u64,
 }
 
-impl Progress {
+impl LoadingProgress {
     /// Nothing of `total` rows and entries is done.
     #[must_use]
     pub fn new(total: u64) -> Self {
@@ -94,7 +94,7 @@ pub struct Pending {
     saved: Option<Saved>,
     /// How many of the entries are known to be committed.
     committed: usize,
-    progress: Arc<Progress>,
+    progress: Arc<LoadingProgress>,
 }
 
 impl Pending {
@@ -115,7 +115,7 @@ impl Pending {
             Some(saved) => saved.rows(),
             None => snapshot.as_ref().map_or(0, in_snapshot),
         };
-        let progress = Progress::new(rows + committed as u64);
+        let progress = LoadingProgress::new(rows + committed as u64);
         Self {
             key,
             table,
@@ -154,7 +154,7 @@ impl Pending {
 
     /// The progress.
     #[must_use]
-    pub fn progress(&self) -> Arc<Progress> {
+    pub fn progress(&self) -> Arc<LoadingProgress> {
         self.progress.clone()
     }
 }
@@ -201,7 +201,7 @@ impl Void {
 /// A replica that is being loaded.
 struct Making {
     key: PartitionKey,
-    progress: Arc<Progress>,
+    progress: Arc<LoadingProgress>,
     store: Store,
     dedup: Dedup,
     wrong: Option<String>,
@@ -249,7 +249,8 @@ impl Making {
                     return Ok(false);
                 }
                 self.dedup.appended(entry.offset, body.session(), body.seq());
-                self.store.gather(log, &mut self.bulk, entry.at, &body).map(|()| true)
+                let gathered = self.store.gather(log, &mut self.bulk, entry.at, &body);
+                gathered.map(|()| true).map_err(|e| e.to_string())
             });
             match gathered {
                 Ok(true) => self.done += 1,
@@ -294,7 +295,7 @@ pub fn make(
     pending: Vec<Pending>,
     log: &Log,
     go_on: impl Fn() -> bool,
-    mut done: impl FnMut(PartitionKey, &Arc<Progress>, Ready),
+    mut done: impl FnMut(PartitionKey, &Arc<LoadingProgress>, Ready),
 ) {
     let mut reader = Reader { log, segment: None };
     let mut making: Vec<Making> = Vec::new();

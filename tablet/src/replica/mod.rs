@@ -1,67 +1,53 @@
 //! One replica: its core, its store, and what connects the two to the log.
 //!
-//! [`entries`]: where its entries are in the log. [`health`]: whether it takes part. [`snapshots`]: whether one is
-//! being made. [`loading`]: how its store is filled at a start. [`refused`]: which puts stored nothing.
+//! [`Standing`] has what the rules of a shard need. [`entries`]: where its entries are in the log. [`snapshots`]: whether
+//! one is being made. [`loading`]: how its store is filled at a start. [`refused`]: which puts stored nothing.
 //!
-//! **Invariants**
-//! * Everything up to `applied` is in the store and nothing beyond (R28).
-//! * A core whose write failed is invalid: the replica is suspended until the core is rebuilt from the log.
-//! * While a replica is loading its store is empty: nothing may treat that as what it holds.
+//! **Invariant**: while a replica is loading its store is empty. Nothing may treat that as what it holds.
 
 pub mod entries;
-pub mod health;
 pub mod loading;
 pub mod refused;
 pub mod snapshots;
 
-use std::collections::BTreeSet;
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use stela_common::clock::Millis;
-use stela_common::code::Refusal;
-use stela_common::ids::{Epoch, Offset, PartitionKey, TabletId};
-use stela_common::log::{Log, Position};
-use stela_common::schema::Table;
-use stela_common::wire::View;
+use stela_common::log::{self, Log, Position};
 use stela_proto::heartbeat::ReplicaReport;
 use stela_proto::tablet as pb;
 use stela_replica::core::Replica;
-use stela_replica::message::{Conn, Identity, Stored, ToLeader, Write};
+use stela_replica::message::{Identity, Stored, Write};
+use stela_shard::outbox::{FollowerBox, LeaderBox};
+use stela_shard::replica::{Applied, Standing, Unapplied};
+use stela_types::ids::{Epoch, Offset, PartitionKey, TabletId};
+use stela_types::schema::{Options, Table};
+use stela_types::wire::View;
 use tokio::sync::Notify;
 
 use self::entries::{Entries, Recent};
-use self::health::Health;
-use self::loading::{Progress, Ready, Void};
+use self::loading::{LoadingProgress, Ready, Void};
 use self::refused::Refused;
 use self::snapshots::Snapshots;
-use crate::callers::PendingWrites;
-use crate::dedup::Dedup;
+use crate::batch_queue::BatchQueue;
+use crate::callers::Waiter;
+use crate::node::Received;
 use crate::snapshot::Snapshot;
+use crate::store::Store;
 use crate::store::recover::Loaded;
-use crate::store::{Applied, Store};
-
-/// How many committed entries may wait to be applied. Beyond that nothing else is done meanwhile.
-const MOST_BEHIND: u64 = 1 << 20;
 
 /// One replica on this tablet.
 pub struct LocalReplica {
-    /// The decisions.
-    pub core: Replica,
+    standing: Standing<Replica, Waiter>,
     /// What can be read.
     pub store: Store,
-    /// The last entry that the store has.
-    pub applied: Offset,
-    /// Request ids (R32).
-    pub dedup: Dedup,
     /// What the log has of it.
     pub entries: Entries,
-    /// Whether it takes part.
-    pub health: Health,
     /// Puts that stored nothing.
     pub refused: Refused,
-    /// Writes that wait for their acknowledgement.
-    pub writes: PendingWrites,
     /// Whether a snapshot of it is being made.
     pub snapshots: Snapshots,
     /// What the nameserver knows of it.
@@ -70,22 +56,59 @@ pub struct LocalReplica {
     pub parked: Arc<Notify>,
     /// Wakes requests that wait for the next rows.
     pub watched: Arc<Notify>,
-    /// Something has happened to it since its core was at rest: it gets every tick.
-    pub awake: bool,
-    /// The epoch in which it served last, and its log end when that began (R10).
-    pub served: Option<(Epoch, Offset)>,
     /// How often readable entries were taken back.
     pub rebuilt: u64,
     /// The last entry that it wrote as a leader by itself, to free memory.
     pub own: Offset,
-    /// Connections on which it has sent a Hello and no Left since: a grant on these covers this replica (R11).
-    greeted: BTreeSet<Conn>,
-    /// The entry that cannot be applied until a nameserver has sent the definition of its index.
-    waits: Offset,
-    /// The last entry that should be applied.
-    committed: Offset,
-    /// The last write that may be acknowledged when it is applied.
-    acknowledged: Offset,
+    loading: Option<Arc<LoadingProgress>>,
+}
+
+impl Deref for LocalReplica {
+    type Target = Standing<Replica, Waiter>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.standing
+    }
+}
+
+impl DerefMut for LocalReplica {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.standing
+    }
+}
+
+impl stela_shard::replica::Replica for LocalReplica {
+    type Core = Replica;
+    type Waiter = Waiter;
+    type Received = Received;
+    type Body = Bytes;
+    type ToFollower = BatchQueue<FollowerBox>;
+    type ToLeader = BatchQueue<LeaderBox>;
+
+    fn last(&self) -> Offset {
+        self.entries.last()
+    }
+
+    fn options(&self) -> Options {
+        self.store.table().options
+    }
+
+    fn created_index(&self) -> u64 {
+        self.store.table().created_index
+    }
+
+    fn appended(&mut self, offset: Offset, epoch: Epoch, at: Position) {
+        let applied = self.applied;
+        self.entries.appended(offset, Recent { at, epoch }, self.store.base(), applied);
+    }
+
+    fn acts_in(&mut self, epoch: Epoch) {
+        self.entries.epoch = self.entries.epoch.max(epoch);
+    }
+
+    fn is_loading(&self) -> bool {
+        self.loading.is_some()
+    }
 }
 
 /// What the nameserver knows of a replica.
@@ -116,27 +139,29 @@ impl LocalReplica {
             ..Stored::default()
         };
         Self {
-            core: Replica::new(identity, stored, now),
+            standing: Standing::new(Replica::new(identity, stored, now), loaded.damage.take()),
             store: Store::new(table),
-            applied: Offset(0),
-            dedup: Dedup::default(),
             entries: Entries::new(&mut loaded),
-            health: Health::new(loaded.damage),
             refused: Refused::default(),
-            writes: PendingWrites::default(),
             snapshots: Snapshots::default(),
             reported: Reported::default(),
             parked: Arc::new(Notify::new()),
             watched: Arc::new(Notify::new()),
-            awake: false,
-            served: None,
             rebuilt: 0,
             own: Offset(0),
-            greeted: BTreeSet::new(),
-            waits: Offset(0),
-            committed: Offset(0),
-            acknowledged: Offset(0),
+            loading: None,
         }
+    }
+
+    /// How far it is loaded, while it is loading.
+    #[must_use]
+    pub fn loading(&self) -> Option<&Arc<LoadingProgress>> {
+        self.loading.as_ref()
+    }
+
+    /// Its store must be filled again: it is loading, and must be suspended before its core does anything else.
+    pub fn begin_loading(&mut self, progress: Arc<LoadingProgress>) {
+        self.loading = Some(progress);
     }
 
     /// The last entry in the log.
@@ -163,62 +188,48 @@ impl LocalReplica {
         self.entries.set_recent(tail);
         (self.store, self.dedup, self.applied) = (store, dedup, applied);
         self.refused.begin(applied);
-        self.health.loaded(wrong);
+        self.loading = None;
+        if self.health.is_whole()
+            && let Some(why) = wrong
+        {
+            self.health.set_damage(why);
+        }
     }
 
-    /// Makes entries up to `to` readable, as far as this replica knows the indexes that they name. A leader knows them:
-    /// the decision by which it leads came with the table, and it admits no entry that names others. Stops soon after
-    /// `until`: the replica [is behind](Self::is_behind) then.
+    /// Makes the committed entries readable. Stops soon after `until`; see [`Standing::apply`].
     ///
     /// # Errors
     /// One cannot be read: the replica cannot go on behind it.
-    pub fn apply(
-        &mut self,
-        log: &Log,
-        key: PartitionKey,
-        to: Offset,
-        until: Instant,
-    ) -> Result<(), String> {
-        self.committed = self.committed.max(to);
-        // The store is being filled elsewhere, and comes with `loaded`.
-        if self.health.loading().is_some() {
-            return Ok(());
-        }
-        while self.applied < self.committed {
-            let next = self.applied.next();
-            let at = self.entries.place(log, key, next)?;
-            let record = log.read(at).map_err(|e| e.to_string())?;
-            let applied = self.store.apply_step(log, at, record.body());
-            let late = Instant::now() >= until && self.committed.0 - self.applied.0 < MOST_BEHIND;
-            match applied.map_err(|e| format!("entry {next}: {e}"))? {
-                Applied::Done => {}
-                Applied::Partly if late => break,
-                Applied::Partly => continue,
-                Applied::Existed => {
-                    self.refused.add(next);
-                    self.writes.ignored(next);
-                }
-                Applied::NotYet if self.core.leads() => {
-                    return Err(format!(
-                        "entry {next} names an index that the table does not have"
-                    ));
-                }
-                Applied::NotYet => {
-                    if std::mem::replace(&mut self.waits, next) != next {
-                        tracing::warn!(%key, entry = %next, "an entry waits for the definition of its index from a nameserver");
+    pub fn apply(&mut self, log: &Log, key: PartitionKey, until: Instant) -> Result<(), Unapplied> {
+        let Self { standing, store, entries, refused, .. } = self;
+        let late = || Instant::now() >= until;
+        let waits = standing.apply(late, |next| {
+            let at = entries.place(log, key, next).map_err(Unapplied::Here)?;
+            let record = log.read(at).map_err(|e| Unapplied::Here(e.to_string()))?;
+            let applied = store.apply_step(log, at, record.body());
+            match &applied {
+                Ok(Applied::Existed) => refused.add(next),
+                Ok(Applied::Done | Applied::Partly) => {}
+                // Others have it whole if it has changed since it was written.
+                Ok(Applied::NotYet) | Err(_) => {
+                    if let Some(Err(e)) = log::parse(record.raw()).next() {
+                        return Err(Unapplied::Here(e.to_string()));
                     }
-                    break;
                 }
             }
-            self.applied = next;
-            if late {
-                break;
-            }
+            applied
+        })?;
+        if let Some(entry) = waits {
+            tracing::warn!(%key, %entry, "an entry waits for the definition of its index from a nameserver");
         }
-        self.dedup.committed(self.applied);
-        self.answer_readable();
         self.wake_watchers();
         Ok(())
+    }
+
+    /// Wakes every waiting read and watch: this replica will not serve them for now.
+    pub fn wake_waiting(&self) {
+        self.parked.notify_waiters();
+        self.wake_watchers();
     }
 
     fn wake_watchers(&self) {
@@ -228,41 +239,11 @@ impl LocalReplica {
         }
     }
 
-    /// Whether there are committed entries that can be applied and are not.
-    #[must_use]
-    pub fn is_behind(&self) -> bool {
-        self.applied < self.committed
-            && self.waits != self.applied.next()
-            && self.health.is_whole()
-            && self.health.loading().is_none()
-    }
-
-    /// Writes up to `to` may be acknowledged. Each is answered as soon as it can be read.
-    pub fn acknowledge(&mut self, to: Offset) {
-        self.acknowledged = to;
-        self.answer_readable();
-    }
-
-    fn answer_readable(&mut self) {
-        let to = self.acknowledged.min(self.applied);
-        if self.writes.first().is_some_and(|first| first <= to) {
-            let answer = self.answer();
-            self.writes.acknowledge(to, answer);
-        }
-    }
-
-    /// An entry is in the log.
-    pub fn appended(&mut self, offset: Offset, epoch: Epoch, at: Position) {
-        self.entries.appended(offset, Recent { at, epoch }, self.store.base(), self.applied);
-    }
-
     /// Entries above `to` are void, by the record at `cut`.
     pub fn truncated(&mut self, log: &Log, key: PartitionKey, to: Offset, cut: Position) {
         self.entries.truncated(to, cut);
-        self.dedup.truncated(to);
+        self.standing.truncated(to);
         self.own = self.own.min(to);
-        self.committed = self.committed.min(to);
-        self.acknowledged = self.acknowledged.min(to);
         // Of the next entry a part may be in the store.
         if to < self.applied || (to == self.applied && self.store.is_partly_applied()) {
             self.refill(log, key, to);
@@ -276,12 +257,13 @@ impl LocalReplica {
         self.applied = to;
         self.refused.begin(to);
         self.rebuilt += 1;
-        let progress = Progress::new(self.store.records() + to.0 - self.store.base().0.min(to.0));
+        let progress =
+            LoadingProgress::new(self.store.records() + to.0 - self.store.base().0.min(to.0));
         if progress.is_small() {
             let ready = self.void().fill(log, key, &|| true);
             self.loaded(ready);
         } else {
-            self.health.refill(Arc::new(progress));
+            self.begin_loading(Arc::new(progress));
         }
     }
 
@@ -335,23 +317,9 @@ impl LocalReplica {
         self.entries.trim(start, self.store.base(), self.applied);
     }
 
-    /// It has sent a message to its leader on a connection.
-    pub fn said(&mut self, conn: Conn, message: &ToLeader) {
-        match message {
-            ToLeader::Hello { .. } => _ = self.greeted.insert(conn),
-            ToLeader::Left { .. } => _ = self.greeted.remove(&conn),
-            ToLeader::Ack { .. } => {}
-        }
-    }
-
-    /// A connection to its leader has ended.
-    pub fn disconnected(&mut self, conn: Conn) {
-        self.greeted.remove(&conn);
-    }
-
     /// Replaces its core with one rebuilt from the log, in which everything is synced except what writes up to
-    /// `written` brought. Returns the connections on which a grant still covers it.
-    pub fn restart(&mut self, identity: Identity, written: Write, now: Millis) -> BTreeSet<Conn> {
+    /// `written` brought.
+    pub fn restart(&mut self, identity: Identity, written: Write, now: Millis) {
         let stored = Stored {
             epoch: self.entries.epoch,
             epochs: self.entries.epochs.clone(),
@@ -365,35 +333,16 @@ impl LocalReplica {
             written,
         };
         self.core = Replica::new(identity, stored, now);
-        std::mem::take(&mut self.greeted)
-    }
-
-    /// Answers every waiting write and wakes every waiting read: this replica will not serve them for now.
-    pub fn turn_away(&mut self, refusal: &Refusal, leader: &str) {
-        self.writes.fail(refusal, leader, self.core.epoch());
-        self.parked.notify_waiters();
-        self.wake_watchers();
     }
 
     /// The answer to a write that is acknowledged, but for its offset.
     #[must_use]
     pub fn answer(&self) -> pb::PutReply {
         pb::PutReply {
-            status: stela_common::wire::ok(),
+            status: stela_types::wire::ok(),
             epoch: self.core.epoch().0,
             uncleans: self.core.view().map_or(0, |v| v.uncleans),
             ..pb::PutReply::default()
         }
     }
-}
-
-/// A write of a replica and where it ends in the log.
-#[derive(Clone, Copy, Debug)]
-pub struct Unsynced {
-    /// Behind its batch.
-    pub end: Position,
-    /// The partition.
-    pub key: PartitionKey,
-    /// Its number there.
-    pub write: Write,
 }

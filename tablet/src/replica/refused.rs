@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use stela_common::ids::Offset;
+use stela_types::ids::Offset;
 
 /// The most entries that are remembered.
 const MOST: usize = 1 << 16;

@@ -1,6 +1,6 @@
 //! Whether snapshots of a replica are made: one at the moment, or none.
 
-use stela_common::ids::Offset;
+use stela_types::ids::Offset;
 
 /// The making of snapshots of one replica.
 #[derive(Default)]

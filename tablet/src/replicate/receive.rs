@@ -3,89 +3,144 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures::StreamExt;
+use futures::{Stream, StreamExt};
 use stela_common::clock::Millis;
-use stela_common::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId};
-use stela_common::level::Level;
+use stela_common::listen;
 use stela_common::log::{self, Kind};
 use stela_proto::replication as pb;
-use stela_replica::message::{Conn, Input, ToFollower};
+use stela_replica::message::Conn;
+use stela_shard::outbox::LeaderBox;
+use stela_shard::streams::{hear_leader, left_by_leader};
+use stela_shard::wire::{self, key};
+use stela_types::ids::{Incarnation, PartitionKey, TabletId};
+use stela_types::level::Level;
+use tokio::sync::mpsc;
+use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::{Status, Streaming};
 
-use super::key;
+use super::SILENCE;
+use super::link::Link;
 use crate::batch_queue::BatchQueue;
 use crate::node::{Incoming, Node, Received};
-use crate::outbox::LeaderBox;
 use crate::store::entry::Entry;
 
-/// Serves the stream that a leader opened.
+/// Serves the stream that a leader of an older version opened.
 ///
 /// # Errors
 /// The first message is missing, or meant for another cluster, tablet or run (R3).
 pub async fn serve(
     node: Arc<Node>,
-    mut frames: Streaming<pb::ToFollower>,
-) -> Result<impl futures::Stream<Item = Result<pb::ToLeader, Status>> + Send + 'static, Status> {
-    let first = frames.message().await?.ok_or_else(|| Status::invalid_argument("no greeting"))?;
-    let open = first.open.as_ref().ok_or_else(|| Status::invalid_argument("no greeting"))?;
-    let tablet = node.tablet();
-    if open.cluster != node.config.cluster {
-        return Err(Status::failed_precondition(format!(
-            "this is cluster {}",
-            node.config.cluster
-        )));
-    }
-    if open.to_tablet != tablet.0 || open.to_incarnation != node.incarnation.0 || tablet.0 == 0 {
-        return Err(Status::failed_precondition("meant for another tablet or another run of it"));
-    }
-    let (peer, incarnation) = (TabletId(open.tablet), Incarnation(open.incarnation));
-    let conn = node.conn();
+    frames: Streaming<pb::ToFollower>,
+) -> Result<impl Stream<Item = Result<pb::ToLeader, Status>> + Send + 'static, Status> {
     let queue = BatchQueue::<LeaderBox>::default();
-    queue.fill(|b| {
-        b.open = Some(pb::Open {
-            cluster: node.config.cluster.clone(),
-            tablet: tablet.0,
-            incarnation: node.incarnation.0,
-            to_tablet: peer.0,
-            to_incarnation: incarnation.0,
-        });
-    });
-    let incoming = Incoming { peer, queue: queue.clone() };
-    node.shards().for_each(|mut shard| drop(shard.incoming.insert(conn, incoming.clone())));
     let answers = queue.stream().map(|b| Ok(b.into_message()));
-
-    tokio::spawn(async move {
-        let _open = Open { node: node.clone(), conn, peer };
-        let mut rotten = BTreeSet::new();
-        let mut next = Some(first);
-        loop {
-            if let Some(frame) = &next
-                && let Err(e) = node.raise_level(Level::of_message(frame.level))
-            {
-                tracing::error!(%peer, error = %e, "the stream is closed");
-                break;
-            }
-            if let Some(frame) = next.take()
-                && let Err(e) = take(&node, conn, peer, incarnation, frame, &mut rotten)
-            {
-                tracing::warn!(%peer, error = %e, "malformed frame: the stream is closed");
-                break;
-            }
-            tokio::select! {
-                () = node.stop.cancelled() => break,
-                message = frames.message() => match message {
-                    Ok(Some(frame)) => next = Some(frame),
-                    Ok(None) => break,
-                    Err(e) => {
-                        tracing::debug!(%peer, error = %e, "stream of a leader ended");
-                        break;
-                    }
-                },
-            }
-        }
-    });
+    let following = Following::begin(node, frames, queue).await?;
+    tokio::spawn(following.keep());
     Ok(answers)
+}
+
+/// Serves the links that leaders open.
+pub async fn serve_links(node: Arc<Node>, mut links: mpsc::UnboundedReceiver<listen::Link>) {
+    while let Some(link) = links.recv().await {
+        let (node, guard) = (node.clone(), node.config.guard.clone());
+        let follow = async move |wire| {
+            let queue = BatchQueue::<LeaderBox>::default();
+            let answers = queue.stream().map(LeaderBox::into_message);
+            match Following::begin(node, Link::new(wire, answers), queue).await {
+                Ok(following) => following.keep().await,
+                Err(error) => tracing::info!(%error, "a leader's link is refused"),
+            }
+        };
+        tokio::spawn(link.admitted(guard, follow));
+    }
+}
+
+/// A stream from a leader.
+struct Following<Frames> {
+    open: Open,
+    frames: Frames,
+    first: pb::ToFollower,
+}
+
+impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> Following<Frames> {
+    /// Greets the leader, and registers the stream. `queue` has what goes back.
+    async fn begin(
+        node: Arc<Node>,
+        mut frames: Frames,
+        queue: BatchQueue<LeaderBox>,
+    ) -> Result<Self, Status> {
+        let first = timeout(SILENCE, frames.next()).await.ok().flatten().transpose()?;
+        let first = first.ok_or_else(|| Status::invalid_argument("no greeting"))?;
+        let open = first.open.as_ref().ok_or_else(|| Status::invalid_argument("no greeting"))?;
+        let (tablet, cluster) = (node.tablet(), &node.config.cluster);
+        if open.cluster != *cluster {
+            return Err(Status::failed_precondition(format!("this is cluster {cluster}")));
+        }
+        if open.to_tablet != tablet.0 || open.to_incarnation != node.incarnation.0 || tablet.0 == 0
+        {
+            return Err(Status::failed_precondition(
+                "meant for another tablet or another run of it",
+            ));
+        }
+        let (peer, incarnation) = (TabletId(open.tablet), Incarnation(open.incarnation));
+        let conn = node.conn();
+        queue.fill(|b| {
+            b.open = Some(pb::Open {
+                cluster: cluster.clone(),
+                tablet: tablet.0,
+                incarnation: node.incarnation.0,
+                to_tablet: peer.0,
+                to_incarnation: incarnation.0,
+            });
+        });
+        let incoming = Incoming { peer, incarnation, queue };
+        node.shards().for_each(|mut shard| drop(shard.incoming.insert(conn, incoming.clone())));
+        Ok(Self { open: Open { node, conn, peer }, frames, first })
+    }
+
+    /// Handles what the leader sends until the stream ends.
+    async fn keep(mut self) {
+        let Open { node, conn, peer } = &self.open;
+        let (mut rotten, mut next) = (BTreeSet::new(), self.first);
+        let mut looks = interval(SILENCE / 4);
+        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut stop = std::pin::pin!(node.stop.cancelled());
+        loop {
+            if let Err(e) = node.raise_level(Level::of_message(next.level)) {
+                tracing::error!(%peer, error = %e, "the stream is closed");
+                return;
+            }
+            if let Err(e) = take(node, *conn, *peer, next, &mut rotten) {
+                tracing::warn!(%peer, error = %e, "malformed frame: the stream is closed");
+                return;
+            }
+            // Counted in ticks, so that a process that was suspended hears first what has arrived meanwhile.
+            let mut quiet = Duration::ZERO;
+            next = loop {
+                tokio::select! {
+                    biased;
+                    () = &mut stop => return,
+                    message = self.frames.next() => match message {
+                        Some(Ok(frame)) => break frame,
+                        Some(Err(e)) => {
+                            tracing::debug!(%peer, error = %e, "stream of a leader ended");
+                            return;
+                        }
+                        None => return,
+                    },
+                    _ = looks.tick() => {
+                        quiet += SILENCE / 4;
+                        if quiet > SILENCE {
+                            tracing::debug!(%peer, "a leader is silent: its stream is closed");
+                            return;
+                        }
+                    }
+                }
+            };
+        }
+    }
 }
 
 /// Unregisters a connection when its task ends, for whatever reason.
@@ -97,21 +152,7 @@ struct Open {
 
 impl Drop for Open {
     fn drop(&mut self) {
-        self.node.act_on_all(|shard, work| {
-            if let Some(incoming) = shard.incoming.remove(&self.conn) {
-                incoming.queue.close();
-            }
-            for p in shard.partitions.values_mut() {
-                p.disconnected(self.conn);
-            }
-            let peer = self.peer;
-            self.node.step_all(
-                shard,
-                work,
-                |_, p| p.core.view().is_some_and(|v| v.replicas.contains(&peer)),
-                || Input::Disconnected(self.conn),
-            );
-        });
+        self.node.act_on_all(|section| left_by_leader(section, self.conn, self.peer));
     }
 }
 
@@ -150,15 +191,14 @@ fn take(
     node: &Node,
     conn: Conn,
     peer: TabletId,
-    incarnation: Incarnation,
     frame: pb::ToFollower,
     rotten: &mut BTreeSet<PartitionKey>,
 ) -> Result<(), log::Malformed> {
-    let mut runs: Vec<(PartitionKey, &pb::Run, Vec<Received>)> = Vec::new();
+    let mut runs: Vec<(&pb::Run, Vec<Received>)> = Vec::new();
     for run in &frame.runs {
         let key = key(run.tid, run.pid);
         match records(run) {
-            Ok(received) => runs.push((key, run, received)),
+            Ok(received) => runs.push((run, received)),
             // Treated as if it had not arrived, while the others continue (R5). It will be sent again, so it is logged
             // once for a stream.
             Err(Bad::Rotten(e)) => {
@@ -169,61 +209,21 @@ fn take(
             Err(Bad::Foreign(e)) => return Err(e),
         }
     }
-    let leads = frame.leads.iter().map(|lead| {
-        let message = ToFollower::Lead { epoch: Epoch(lead.epoch) };
-        let created = Some(lead.created_index);
-        (key(lead.tid, lead.pid), Heard { message, created, records: vec![] })
+    let runs = runs.into_iter().map(|(run, records)| {
+        let entries = records.iter().map(|r| (r.offset, r.epoch)).collect();
+        (wire::records(run, entries), records)
     });
-    let points = frame.common_points.iter().map(|point| {
-        let say = ToFollower::CommonPoint {
-            epoch: Epoch(point.epoch),
-            nonce: point.nonce,
-            offset: Offset(point.offset),
-            unclean: point.unclean,
-        };
-        (key(point.tid, point.pid), say.into())
-    });
-    let needs = frame.need_snapshots.iter().map(|need| {
-        let say = ToFollower::NeedSnapshot {
-            epoch: Epoch(need.epoch),
-            nonce: need.nonce,
-            common: Offset(need.common),
-            offset: Offset(need.offset),
-            unclean: need.unclean,
-        };
-        (key(need.tid, need.pid), say.into())
-    });
-    let runs = runs.into_iter().map(|(key, run, records)| {
-        let message = ToFollower::Records {
-            epoch: Epoch(run.epoch),
-            prev: (Offset(run.prev_offset), Epoch(run.prev_epoch)),
-            entries: records.iter().map(|r| (r.offset, r.epoch)).collect(),
-            commit: Offset(run.commit),
-        };
-        (key, Heard { message, created: None, records })
-    });
-    let commits = frame.commits.iter().map(|commit| {
-        let (epoch, offset) = (Epoch(commit.epoch), Offset(commit.commit));
-        (key(commit.tid, commit.pid), ToFollower::Commit { epoch, commit: offset }.into())
-    });
-    let heard = leads.chain(points).chain(needs).chain(runs).chain(commits);
+    let plain = |heard| (heard, Vec::new());
+    let heard = wire::before_records(&frame)
+        .map(plain)
+        .chain(runs)
+        .chain(wire::behind_records(&frame).map(plain))
+        .map(|(heard, records)| (heard.key, (heard, records)));
     for (at, heard) in node.by_shard(heard).into_iter().enumerate() {
-        if heard.is_empty() {
-            continue;
+        if !heard.is_empty() {
+            let heard = heard.into_iter().map(|(_, heard)| heard);
+            node.act_at(at, |section| hear_leader(section, conn, heard));
         }
-        node.act_at(at, |shard, work| {
-            for (key, Heard { message, created, records }) in heard {
-                let held = shard.partitions.get(&key).map(|p| p.store.table().created_index);
-                if created.is_some() && held != created {
-                    // The table ids match, but not the tables (H26). When the nameserver has sent the definition, the
-                    // leader repeats its message.
-                    tracing::debug!(%key, ?held, led = created, "another table's leader is not followed");
-                    continue;
-                }
-                let input = Input::FromLeader { conn, peer, incarnation, message };
-                node.step(shard, work, key, input, &records);
-            }
-        });
     }
     if frame.asked_at != 0 {
         // Granted after the cores have handled the message, and noted in every shard before it is sent: every `Left` is
@@ -237,22 +237,10 @@ fn take(
     Ok(())
 }
 
-/// A leader's message about one partition.
-struct Heard {
-    message: ToFollower,
-    /// The creation of the table, if the message is valid for that one only.
-    created: Option<u64>,
-    records: Vec<Received>,
-}
-
-impl From<ToFollower> for Heard {
-    fn from(message: ToFollower) -> Self {
-        Self { message, created: None, records: vec![] }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use stela_types::ids::{Epoch, Offset};
+
     use super::*;
 
     #[test]

@@ -1,33 +1,41 @@
 //! The leader's side of a stream: one task for each tablet that follows a partition led here.
-//!
-//! Records are read by offset. The place of a recent entry is in memory, an older one is found through the sparse
-//! table, and neither ever returns a record that a truncation made void (R26, R27). So a follower that is far behind
-//! and one that keeps up use the same path, without a hand-over (H37).
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::pin::Pin;
-use std::sync::{Arc, Weak};
-use std::task::{Context, Poll};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::Stream;
+use stela_client::secure::{self, Security};
 use stela_common::clock::Millis;
-use stela_common::ids::{Epoch, Incarnation, PartitionKey, TabletId};
-use stela_common::log::{self, RecordRef};
-use stela_common::secure;
 use stela_proto::replication::replication_client::ReplicationClient;
 use stela_proto::replication::{self as pb};
-use stela_replica::message::{Conn, Input, ToLeader};
+use stela_replica::message::Conn;
+use stela_shard::outbox::FollowerBox;
+use stela_shard::streams::{connected, disconnected, hear_follower};
+use stela_shard::wire;
+use stela_types::ids::TabletId;
+use stela_types::level::Level;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::StreamExt;
+use tonic::Status;
 use tonic::transport::Endpoint;
 
-use super::{FRAME, MAX_MESSAGE, history, key};
-use crate::batch_queue::{BatchQueue, Gather, Taker};
-use crate::node::{Address, Node, Outgoing, Shard};
-use crate::outbox::FollowerBox;
+use super::frames::Frames;
+use super::link::Link;
+use super::{MAX_MESSAGE, SILENCE};
+use crate::batch_queue::BatchQueue;
+use crate::node::{Address, Node, Outgoing};
 
+/// The time limit for a connection.
 const CONNECT: Duration = Duration::from_millis(500);
+/// The time limit for a link to begin, with everything that both sides prove.
+const BEGIN: Duration = Duration::from_secs(1);
+/// The pause before the next attempt.
 const AGAIN: Duration = Duration::from_millis(50);
+/// The longest time for which a commit offset waits for records that it can go with.
+const RIDE: Duration = Duration::from_millis(5);
+/// From this level on, tablets replicate over links.
+const LINKS: Level = Level(3);
 
 /// Keeps a stream to every tablet that follows a partition led here, until the node stops.
 pub async fn keep_peers(node: Arc<Node>) {
@@ -84,44 +92,21 @@ struct Open<'a> {
 
 impl Drop for Open<'_> {
     fn drop(&mut self) {
-        self.node.act_on_all(|shard, work| {
-            let Some(outgoing) = shard.outgoing.remove(&self.conn) else { return };
-            outgoing.queue.close();
-            shard.permits.dropped(self.conn);
-            let peer = outgoing.peer;
-            shard.paces.dropped(peer);
-            self.node.step_all(
-                shard,
-                work,
-                |_, p| p.core.view().is_some_and(|v| v.replicas.contains(&peer)),
-                || Input::Disconnected(self.conn),
-            );
+        self.node.act_on_all(|section| {
+            if let Some(outgoing) = disconnected(section, self.conn) {
+                outgoing.queue.close();
+            }
         });
     }
 }
 
-async fn stream(node: &Arc<Node>, peer: TabletId, address: &Address) -> Result<(), tonic::Status> {
-    let endpoint = Endpoint::from_shared(format!("http://{}", address.endpoint))
-        .map_err(|e| tonic::Status::invalid_argument(e.to_string()))?
-        .connect_timeout(CONNECT)
-        .tcp_nodelay(true)
-        .initial_stream_window_size(4 << 20)
-        .initial_connection_window_size(8 << 20)
-        .http2_keep_alive_interval(Duration::from_secs(2))
-        .keep_alive_timeout(Duration::from_secs(2))
-        .keep_alive_while_idle(true);
-    let channel = secure::connect(&endpoint).await;
-    let channel = channel.map_err(|e| tonic::Status::unavailable(e.to_string()))?;
-    let mut client = ReplicationClient::new(channel)
-        .max_decoding_message_size(MAX_MESSAGE)
-        .max_encoding_message_size(MAX_MESSAGE);
-
+/// Opens a stream to a follower, and keeps it until it breaks.
+async fn stream(node: &Arc<Node>, peer: TabletId, address: &Address) -> Result<(), Status> {
     let conn = node.conn();
     let queues: Vec<BatchQueue<FollowerBox>> =
         (0..node.shard_count()).map(|_| BatchQueue::default()).collect();
     // What concerns no partition goes with the first shard.
-    let queue = &queues[0];
-    queue.fill(|b| {
+    queues[0].fill(|b| {
         b.open = Some(pb::Open {
             cluster: node.config.cluster.clone(),
             tablet: node.tablet().0,
@@ -130,253 +115,130 @@ async fn stream(node: &Arc<Node>, peer: TabletId, address: &Address) -> Result<(
             to_incarnation: address.incarnation.0,
         });
     });
-    let takers = queues.iter().map(BatchQueue::stream).collect();
-    let frames = Frames { node: Arc::downgrade(node), conn, takers, first: 0 };
-    let mut answers = client.stream(frames).await?.into_inner();
-    let first =
-        answers.message().await?.ok_or_else(|| tonic::Status::unavailable("closed at once"))?;
-    let open = first.open.ok_or_else(|| tonic::Status::invalid_argument("no greeting"))?;
-    if (open.tablet, open.incarnation) != (peer.0, address.incarnation.0) {
-        return Err(tonic::Status::failed_precondition(
-            "another tablet or another run of it answered",
-        ));
+    let frames = Frames::new(node, conn, &queues);
+    let stream = Leading { node, peer, address, conn, queues: &queues };
+    if node.level() >= LINKS {
+        let wire = timeout(BEGIN, Security::of_process().open_link(&address.endpoint)).await;
+        let wire = wire.map_err(|_| Status::unavailable("it does not answer"))??;
+        return stream.keep(Link::new(wire, frames), || true).await;
     }
-    let _open = Open { node, conn };
-    let incarnation = address.incarnation;
-    for (at, queue) in queues.iter().enumerate() {
-        let (queue, ships) = (queue.clone(), HashMap::new());
-        node.act_at(at, |shard, work| {
-            shard.outgoing.insert(conn, Outgoing { peer, incarnation, queue, ships });
-            connected(node, shard, work, conn, peer, incarnation);
-        });
-    }
-
-    let mut keep_alive = tokio::time::interval(node.config.keep_alive);
-    keep_alive.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            () = node.stop.cancelled() => return Ok(()),
-            _ = keep_alive.tick() => queue.fill(|b| b.asked_at = Millis::now().0),
-            answer = answers.next() => match answer {
-                Some(answer) => take(node, conn, answer?)?,
-                None => return Ok(()),
-            },
-        }
-    }
+    let answers = client(&address.endpoint).await?.stream(frames).await?.into_inner();
+    // When the level rises, a link takes over.
+    stream.keep(answers, || node.level() < LINKS).await
 }
 
-/// Tells every replica led here that one of its followers can be reached.
-pub(crate) fn connected(
-    node: &Node,
-    shard: &mut Shard,
-    work: &mut crate::node::Work,
-    conn: Conn,
+/// The client for a follower of an older version.
+async fn client(endpoint: &str) -> Result<ReplicationClient<secure::Channel>, Status> {
+    let endpoint = Endpoint::from_shared(format!("http://{endpoint}"))
+        .map_err(|e| Status::invalid_argument(e.to_string()))?
+        .connect_timeout(CONNECT)
+        .tcp_nodelay(true)
+        .initial_stream_window_size(4 << 20)
+        .initial_connection_window_size(8 << 20)
+        .http2_keep_alive_interval(SILENCE / 2)
+        .keep_alive_timeout(SILENCE / 2)
+        .keep_alive_while_idle(true);
+    let channel = secure::connect(&endpoint).await;
+    let channel = channel.map_err(|e| Status::unavailable(e.to_string()))?;
+    Ok(ReplicationClient::new(channel)
+        .max_decoding_message_size(MAX_MESSAGE)
+        .max_encoding_message_size(MAX_MESSAGE))
+}
+
+/// A stream to a follower.
+struct Leading<'a> {
+    node: &'a Arc<Node>,
     peer: TabletId,
-    incarnation: Incarnation,
-) {
-    node.step_all(
-        shard,
-        work,
-        |_, p| p.core.leads() && p.core.view().is_some_and(|v| v.replicas.contains(&peer)),
-        || Input::Connected { conn, peer, incarnation },
-    );
+    address: &'a Address,
+    conn: Conn,
+    queues: &'a [BatchQueue<FollowerBox>],
+}
+
+impl Leading<'_> {
+    /// Registers the stream, and handles what the follower answers for as long as `is_wanted` says.
+    async fn keep(
+        &self,
+        mut answers: impl Stream<Item = Result<pb::ToLeader, Status>> + Unpin,
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<(), Status> {
+        let Self { node, conn, .. } = *self;
+        let first = timeout(SILENCE, answers.next()).await;
+        let first = first.map_err(|_| Status::deadline_exceeded("it does not answer"))?;
+        let first = first.ok_or_else(|| Status::unavailable("closed at once"))??;
+        let open = first.open.ok_or_else(|| Status::invalid_argument("no greeting"))?;
+        if (open.tablet, open.incarnation) != (self.peer.0, self.address.incarnation.0) {
+            return Err(Status::failed_precondition(
+                "another tablet or another run of it answered",
+            ));
+        }
+        let _open = Open { node, conn };
+        for (at, queue) in self.queues.iter().enumerate() {
+            let (queue, ships) = (queue.clone(), BTreeMap::new());
+            let (peer, incarnation) = (self.peer, self.address.incarnation);
+            let outgoing = Outgoing { peer, incarnation, queue, ships };
+            node.act_at(at, |section| connected(section, conn, outgoing));
+        }
+
+        let mut keep_alive = tokio::time::interval(node.config.keep_alive);
+        keep_alive.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        // Counted in ticks, so that a process that was suspended hears first what has arrived meanwhile.
+        let (mut quiet, mut commits_wait) = (Duration::ZERO, false);
+        let mut ride = std::pin::pin!(sleep(RIDE));
+        let mut stop = std::pin::pin!(node.stop.cancelled());
+        loop {
+            tokio::select! {
+                // A follower that answers all the time must not keep this one from asking for permits.
+                biased;
+                () = &mut stop => return Ok(()),
+                _ = keep_alive.tick() => {
+                    quiet += node.config.keep_alive;
+                    if quiet > SILENCE {
+                        return Err(Status::deadline_exceeded("it is silent"));
+                    }
+                    if !is_wanted() {
+                        return Ok(());
+                    }
+                    self.queues[0].fill(|b| b.asked_at = Millis::now().0);
+                }
+                () = &mut ride, if commits_wait => {
+                    commits_wait = false;
+                    self.let_commits_wait(false);
+                }
+                answer = answers.next() => {
+                    let Some(answer) = answer.transpose()? else { return Ok(()) };
+                    quiet = Duration::ZERO;
+                    if !commits_wait && !answer.acks.is_empty() {
+                        commits_wait = true;
+                        ride.as_mut().reset(Instant::now() + RIDE);
+                        self.let_commits_wait(true);
+                    }
+                    take(node, conn, answer)?;
+                }
+            }
+        }
+    }
+
+    /// What a follower acknowledges is committed next. Under load, more records follow at once, and the commit offsets go
+    /// with them.
+    fn let_commits_wait(&self, wait: bool) {
+        self.queues.iter().for_each(|queue| queue.fill(|b| b.commits_wait = wait));
+    }
 }
 
 /// Handles a follower's message.
-fn take(node: &Node, conn: Conn, message: pb::ToLeader) -> Result<(), tonic::Status> {
-    let lefts = message
-        .lefts
-        .iter()
-        .map(|left| Ok((key(left.tid, left.pid), ToLeader::Left { epoch: Epoch(left.epoch) })));
-    let hellos = message.hellos.iter().map(|hello| {
-        let history = history(&hello.history)
-            .ok_or_else(|| tonic::Status::invalid_argument("malformed history"))?;
-        let say = ToLeader::Hello {
-            epoch: Epoch(hello.epoch),
-            nonce: hello.nonce,
-            history,
-            last: hello.last.into(),
-            rebuild: hello.rebuild,
-        };
-        Ok((key(hello.tid, hello.pid), say))
-    });
-    let acks = message.acks.iter().map(|ack| {
-        let (epoch, offset) = (Epoch(ack.epoch), ack.offset.into());
-        Ok((key(ack.tid, ack.pid), ToLeader::Ack { epoch, nonce: ack.nonce, offset }))
-    });
-    let said: Result<Vec<_>, tonic::Status> = lefts.chain(hellos).chain(acks).collect();
-    for (at, said) in node.by_shard(said?.into_iter()).into_iter().enumerate() {
+fn take(node: &Node, conn: Conn, message: pb::ToLeader) -> Result<(), Status> {
+    let said = wire::from_follower(&message);
+    let said = said.ok_or_else(|| Status::invalid_argument("malformed history"))?;
+    for (at, said) in node.by_shard(said.into_iter()).into_iter().enumerate() {
         if said.is_empty() && message.granted == 0 {
             continue;
         }
-        node.act_at(at, |shard, work| {
-            let (now, timing) = (Millis::now(), &node.config.timing);
-            let peer = shard.outgoing.get(&conn).map(|outgoing| outgoing.peer);
-            for (key, message) in said {
-                if let (ToLeader::Ack { offset, .. }, Some(peer)) = (&message, peer) {
-                    shard.paces.acked(peer, (key, *offset), now, timing);
-                }
-                node.step(shard, work, key, Input::FromFollower { conn, message }, &[]);
-            }
+        node.act_at(at, |section| {
+            hear_follower(section, conn, said, message.granted);
             if message.granted != 0 {
-                let asked = Millis(message.granted);
-                if let Some(peer) = peer {
-                    shard.paces.answered(peer, now.since(asked));
-                }
-                shard.permits.granted(conn, asked);
-                shard.permitted.notify_waiters();
+                section.shard.permitted.notify_waiters();
             }
         });
     }
     Ok(())
-}
-
-/// The outgoing messages of a stream. Each is built, and its records are read, when the transport asks for it.
-struct Frames {
-    node: Weak<Node>,
-    conn: Conn,
-    /// What each shard has to say.
-    takers: Vec<Taker<FollowerBox>>,
-    /// The shard that is asked first, since a message has limited room: another one each time.
-    first: usize,
-}
-
-impl Stream for Frames {
-    type Item = pb::ToFollower;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<pb::ToFollower>> {
-        let this = &mut *self;
-        loop {
-            let Some(node) = this.node.upgrade() else { return Poll::Ready(None) };
-            let (mut gathered, mut found) = (FollowerBox::default(), Vec::new());
-            let (mut room, mut idle) = (FRAME, true);
-            let shards = this.takers.len();
-            this.first = (this.first + 1) % shards;
-            for at in (this.first..this.first + shards).map(|at| at % shards) {
-                let taker = &mut this.takers[at];
-                if !taker.is_ready(cx) {
-                    continue;
-                }
-                idle = false;
-                // The outbox is emptied under the shard's lock. Otherwise a Hello could add its CommonPoint to the next
-                // message and restart shipping, and records would arrive before the point from which they are counted.
-                let mut shard = node.shard_at(at);
-                let Poll::Ready(some) = Pin::new(taker).poll_next(cx) else { continue };
-                let Some(mut some) = some else { return Poll::Ready(None) };
-                let dirty = std::mem::take(&mut some.dirty);
-                found.extend(due(&node, &mut shard, this.conn, dirty, &mut room));
-                gathered.add(some);
-            }
-            if idle {
-                return Poll::Pending;
-            }
-            let runs = runs(&node, found);
-            if !runs.is_empty() || !gathered.is_empty() {
-                return Poll::Ready(Some(gathered.into_message(runs, node.level())));
-            }
-        }
-    }
-}
-
-/// The records to send, and the run that will contain them.
-struct Due {
-    key: PartitionKey,
-    run: pb::Run,
-    records: Vec<RecordRef>,
-}
-
-/// The records to send on a connection, at most about `room` bytes. Partitions with more stay dirty.
-fn due(
-    node: &Node,
-    shard: &mut Shard,
-    conn: Conn,
-    dirty: BTreeSet<PartitionKey>,
-    room: &mut usize,
-) -> Vec<Due> {
-    let Shard { outgoing, partitions, .. } = shard;
-    let Some(outgoing) = outgoing.get_mut(&conn) else { return Vec::new() };
-    let mut found = Vec::new();
-    let mut left = Vec::new();
-    let mut damaged = Vec::new();
-    for key in dirty {
-        let (Some(ship), Some(p)) = (outgoing.ships.get_mut(&key), partitions.get(&key)) else {
-            continue;
-        };
-        // Entries that the log has deleted cannot be shipped: that follower joins again, and learns that it needs a
-        // snapshot.
-        if ship.next > p.last() || ship.next < p.entries.floor() {
-            continue;
-        }
-        if *room == 0 {
-            left.push(key);
-            continue;
-        }
-        let records = match p.entries.read(&node.log, key, ship.next, *room) {
-            Ok(records) if !records.is_empty() => records,
-            Ok(_) => continue,
-            // It would be as damaged at the next attempt: this copy is not whole, and another one has to lead.
-            Err(e) => {
-                damaged.push((key, format!("what a follower needs cannot be read: {e}")));
-                continue;
-            }
-        };
-        *room = room.saturating_sub(records.iter().map(|r| r.raw().len()).sum());
-        let run = pb::Run {
-            tid: key.tid.0,
-            pid: key.pid.0,
-            epoch: p.core.epoch().0,
-            prev_offset: ship.prev.0.0,
-            prev_epoch: ship.prev.1.0,
-            commit: p.core.commit().0,
-            records: Default::default(),
-        };
-        if let Some(last) = records.last() {
-            ship.prev = (last.offset(), last.epoch());
-            ship.next = last.offset().next();
-        }
-        if ship.next <= p.last() {
-            left.push(key);
-        }
-        found.push(Due { key, run, records });
-    }
-    if !left.is_empty() {
-        outgoing.queue.fill(|b| b.dirty.extend(left));
-    }
-    for (key, why) in damaged {
-        // Nothing of it is shipped any more.
-        node.quarantine(shard, key, why);
-    }
-    found
-}
-
-/// Copies the records for the wire and checks them. This runs without a lock, so that a follower that is far
-/// behind delays no other.
-fn runs(node: &Node, due: Vec<Due>) -> Vec<pb::Run> {
-    let mut runs = Vec::with_capacity(due.len());
-    for Due { key, run, records } in due {
-        let mut raw = Vec::with_capacity(records.iter().map(|r| r.raw().len()).sum());
-        let copied = records.iter().try_for_each(|record| {
-            whole(record)?;
-            raw.extend_from_slice(record.raw());
-            Ok::<(), String>(())
-        });
-        match copied {
-            Ok(()) => runs.push(pb::Run { records: raw.into(), ..run }),
-            Err(e) => {
-                let why = format!("what a follower needs cannot be read: {e}");
-                node.act(key, |shard, _| node.quarantine(shard, key, why));
-            }
-        }
-    }
-    runs
-}
-
-/// Verifies a record before it is sent. It was verified when it was written or the log was opened, but may have been
-/// corrupted since, and every follower would refuse it.
-fn whole(record: &RecordRef) -> Result<(), String> {
-    match log::parse(record.raw()).next() {
-        Some(Ok(_)) => Ok(()),
-        Some(Err(e)) => Err(format!("entry at {}: {e}", record.position())),
-        None => Err(format!("entry at {}: it is not there", record.position())),
-    }
 }

@@ -6,16 +6,18 @@
 //! it was put again with `if_absent`: which of the two requests stored it is not known then.
 
 use std::collections::HashSet;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use stela_common::clock::Millis;
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Offset, PartitionKey};
 use stela_common::log::RecordRef;
-use stela_common::wire;
 use stela_proto::tablet::{self as pb, answer};
+use stela_query::RowFilter;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Offset, PartitionKey};
+use stela_types::wire;
 use tokio::sync::futures::OwnedNotified;
 use tokio::time::Instant;
 
@@ -63,12 +65,13 @@ fn next_rows(node: &Node, key: PartitionKey) -> Option<OwnedNotified> {
 }
 
 /// Entries of the log from which rows must still be read.
-pub(super) struct Found {
+pub(super) struct FoundChanges {
     /// Each with the rows that were not stored, in order, as their condition was not met.
     records: Vec<(RecordRef, Vec<usize>)>,
     index: usize,
     /// None: all keys.
     keys: HashSet<Bytes>,
+    filter: Option<RowFilter>,
     offset: Offset,
     uncleans: u64,
 }
@@ -82,8 +85,8 @@ fn place<'a>(row: &Row<'a>, index: usize, keys: &HashSet<Bytes>) -> Option<(&'a 
 /// The rows of a put whose condition was not met. If the replica does not remember that of the whole put, a row that was
 /// stored and deleted since counts as one of them.
 fn refused(node: &Node, p: &LocalReplica, record: &RecordRef) -> Result<Vec<usize>, Refusal> {
-    let damaged = |e: String| Refusal::new(Code::Quarantined, e);
-    let entry = Entry::parse(record.body()).map_err(|e| damaged(e.to_string()))?;
+    let damaged = |e: &dyn Display| Refusal::new(Code::Quarantined, e.to_string());
+    let entry = Entry::parse(record.body()).map_err(|e| damaged(&e))?;
     let Content::Rows(rows) = entry.content() else { return Ok(Vec::new()) };
     if rows.when() == When::Always {
         return Ok(Vec::new());
@@ -97,7 +100,11 @@ fn refused(node: &Node, p: &LocalReplica, record: &RecordRef) -> Result<Vec<usiz
     let mut refused = Vec::new();
     for (at, row) in rows.enumerate() {
         let Some(first) = row.dimensions.clone().next() else { continue };
-        if !p.store.has_stored(&node.log, record.position(), &first, &row).map_err(damaged)? {
+        if !p
+            .store
+            .has_stored(&node.log, record.position(), &first, &row)
+            .map_err(|e| damaged(&e))?
+        {
             refused.push(at);
         }
     }
@@ -107,32 +114,26 @@ fn refused(node: &Node, p: &LocalReplica, record: &RecordRef) -> Result<Vec<usiz
 impl Read for pb::ChangesRequest {
     const KIND: ReadKind = ReadKind::Changes;
     type Reply = pb::ChangesReply;
-    type Found = Found;
+    type Found = FoundChanges;
 
     fn target(&self) -> pb::Target {
         self.target.unwrap_or_default()
     }
 
-    fn at_leader_only(&self) -> bool {
-        true
-    }
-
-    fn at_least(&self) -> (Offset, u64) {
-        (Offset(0), 0)
-    }
-
-    fn find(&self, node: &Node, p: &LocalReplica) -> Result<Found, Refusal> {
+    fn find(&self, node: &Node, p: &LocalReplica) -> Result<FoundChanges, Refusal> {
         p.store.check_index(self.index)?;
         if self.keys.len() > KEYS {
             let text =
                 format!("at most {KEYS} keys can be watched at a time: watch the whole table");
             return Err(Refusal::new(Code::TooLarge, text));
         }
-        let uncleans = p.core.view().map_or(0, |view| view.uncleans);
-        // Where the leader's word is enough, more is readable than is certain to stay.
-        let last = p.applied.min(p.core.commit());
+        let keys = &self.keys;
+        keys.iter().try_for_each(|key| read::check_key(p, self.target(), self.index, key))?;
+        let (uncleans, last) = p.shown();
         let (index, keys) = (self.index as usize, self.keys.iter().cloned().collect());
-        let mut found = Found { records: vec![], index, keys, offset: last, uncleans };
+        let filter = p.store.filter(self.filter.as_deref())?;
+        let mut found =
+            FoundChanges { records: vec![], index, keys, filter, offset: last, uncleans };
         let after = Offset(self.after.unwrap_or(last.0));
         let lost = self.after.is_some() && (self.uncleans != uncleans || after > last);
         if lost || after.next() < p.entries.floor() {
@@ -155,7 +156,7 @@ impl Read for pb::ChangesRequest {
         Ok(found)
     }
 
-    fn read(found: Found) -> Result<pb::ChangesReply, Damaged> {
+    fn read(found: FoundChanges) -> Result<pb::ChangesReply, Damaged> {
         let mut rows = Vec::new();
         for (record, refused) in &found.records {
             let Ok(Content::Rows(stored)) = Entry::parse(record.body()).map(|e| e.content()) else {
@@ -164,6 +165,7 @@ impl Read for pb::ChangesRequest {
             for (at, row) in stored.enumerate() {
                 if let Some((key, ts)) = place(&row, found.index, &found.keys)
                     && refused.binary_search(&at).is_err()
+                    && found.filter.as_ref().is_none_or(|filter| filter.passes(row.value))
                 {
                     let copy = Bytes::copy_from_slice;
                     let offset = record.offset().0;

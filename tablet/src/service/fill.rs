@@ -15,18 +15,18 @@ use std::time::Duration;
 
 use stela_client::{Client, Options, Row, WriteError};
 use stela_common::clock::Millis;
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Epoch, Offset, PartitionKey};
-use stela_common::row;
-use stela_common::schema::{Table, limits};
-use stela_common::wire;
 use stela_proto::tablet as pb;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, Offset, PartitionKey};
+use stela_types::row;
+use stela_types::schema::{Table, limits};
+use stela_types::wire;
 
 use super::read;
 use crate::node::Node;
 
 /// How long a write is tried before the whole call fails and is repeated.
-const PATIENCE: Duration = Duration::from_secs(20);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// About how many bytes go into one request.
 const REQUEST: usize = 4 << 20;
 /// About how many bytes a row takes beside its value.
@@ -48,7 +48,7 @@ pub(super) async fn fill(node: &Arc<Node>, request: pb::FillIndexRequest) -> Res
     }
     let client = Client::connect(Options {
         cluster: Some(node.config.cluster.clone()),
-        timeout: PATIENCE,
+        timeout: WRITE_TIMEOUT,
         ..Options::new(node.nameservers())
     });
     let client = client.await.map_err(|e| Refusal::new(Code::AddIndexFailed, e.to_string()))?;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use stela_common::clock::Millis;
-use stela_common::code::Refusal;
-use stela_common::ids::Offset;
 use stela_proto::tablet as pb;
+use stela_types::code::Refusal;
+use stela_types::ids::Offset;
 
 use super::read::{self, About, Read};
 use crate::metrics::ReadKind;
@@ -33,18 +33,9 @@ impl Read for HowFar {
         self.0
     }
 
-    fn at_leader_only(&self) -> bool {
-        true
-    }
-
-    fn at_least(&self) -> (Offset, u64) {
-        (Offset(0), 0)
-    }
-
     fn find(&self, _: &Node, p: &LocalReplica) -> Result<(Offset, u64), Refusal> {
-        let uncleans = p.core.view().map_or(0, |view| view.uncleans);
-        // Where the leader's word is enough, more is readable than is certain to stay.
-        Ok((p.applied.min(p.core.commit()), uncleans))
+        let (uncleans, offset) = p.shown();
+        Ok((offset, uncleans))
     }
 
     fn read(found: (Offset, u64)) -> Result<Self::Reply, Damaged> {

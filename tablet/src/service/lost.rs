@@ -2,12 +2,12 @@
 
 use std::io;
 
-use stela_common::code::{Code, Refusal};
-use stela_common::wire;
 use stela_proto::tablet as pb;
+use stela_types::code::{Code, Refusal};
+use stela_types::wire;
 
 use crate::disk::Files;
-use crate::lost::{Count, Ended, Found, Name};
+use crate::lost::{Count, Ended, LostEntry, Name};
 use crate::store::entry::{Content, Which};
 
 /// The most files in one answer: each is read completely to count its entries.
@@ -113,7 +113,7 @@ fn absent(name: &str) -> Refusal {
     Refusal::new(Code::InvalidParameter, format!("there is no {name:?} in lost+found"))
 }
 
-fn entry((offset, epoch, entry): Found<'_>) -> pb::LostEntry {
+fn entry((offset, epoch, entry): LostEntry<'_>) -> pb::LostEntry {
     let (mut rows, mut deletes) = (Vec::new(), Vec::new());
     match entry.content() {
         Content::Rows(found) => rows.extend(found.map(|row| {

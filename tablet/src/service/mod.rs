@@ -6,6 +6,7 @@ mod how_far;
 mod lost;
 mod read;
 mod replica;
+mod requests;
 mod session;
 mod snapshot;
 mod status;
@@ -16,17 +17,17 @@ use std::time::Instant;
 use futures::Stream;
 use futures::stream::BoxStream;
 use stela_common::clock::Millis;
-use stela_common::code::{Code, Refusal};
 use stela_common::guard::{self, Rights, Role};
-use stela_common::ids::Epoch;
 use stela_common::metrics::Text;
-use stela_common::schema::limits;
 use stela_proto::replication::replication_server::{Replication, ReplicationServer};
 use stela_proto::replication::{
     CompareReply, CompareRequest, FetchChunk, FetchRequest, ToFollower, ToLeader,
 };
 use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_server::{Tablet, TabletServer};
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::Epoch;
+use stela_types::schema::limits;
 use tokio::sync::{Semaphore, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -138,7 +139,7 @@ impl Service {
         let (request, since, begun) = (request.into_inner(), Millis::now(), Instant::now());
         let reply = match read::at_once(&self.node, &request, since) {
             Some(reply) => reply,
-            None => match self.parked.try_acquire() {
+            None => match self.parked.try_acquire_many(request.weight()) {
                 Ok(_place) => read::served(&self.node, &request, since).await,
                 Err(_) => R::reply(Err(Code::Busy.into()), About::default()),
             },
@@ -264,6 +265,13 @@ impl Tablet for Service {
         &self,
         request: Request<pb::TraverseRequest>,
     ) -> Result<Response<pb::TraverseReply>, Status> {
+        self.read(request).await
+    }
+
+    async fn aggregate(
+        &self,
+        request: Request<pb::AggregateRequest>,
+    ) -> Result<Response<pb::AggregateReply>, Status> {
         self.read(request).await
     }
 

@@ -10,34 +10,31 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Epoch, Offset, PartitionKey};
-use stela_common::wire::{self, Malformed};
-use stela_common::{route, schema};
-use stela_proto::tablet::{self as pb, answer};
-use stela_replica::core::Env;
+use stela_proto::tablet as pb;
 use stela_replica::message;
+use stela_shard::restart::quarantine;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, Offset, PartitionKey};
+use stela_types::wire;
+use stela_types::{route, schema};
 use tokio::sync::futures::OwnedNotified;
 
 use crate::metrics::ReadKind;
 use crate::node::{Node, Shard};
 use crate::replica::LocalReplica;
-use crate::store::query::{Filter, Found, Get, Match, Range};
-use crate::store::traverse::{FoundPage, Pages};
 use crate::store::values::Damaged;
+use crate::workers::Turn;
 use crate::write::code_of;
 
 /// How long a read waits for a permit, or for the leader to serve.
 const PARKED: Duration = Duration::from_secs(1);
-/// The most bytes in the reply to one scan; the client fetches the rest with the next.
-const SCAN_BYTES: usize = 4 << 20;
 
 /// What a reply has besides its result.
 #[derive(Default)]
 pub(super) struct About {
     pub(super) leader: String,
     pub(super) epoch: Epoch,
-    commit: Offset,
+    pub(super) commit: Offset,
     /// How often the replica had been rebuilt.
     rebuilt: u64,
 }
@@ -52,17 +49,29 @@ pub(super) trait Read {
     const KIND: ReadKind;
 
     fn target(&self) -> pb::Target;
-    fn at_leader_only(&self) -> bool;
-    /// The offset up to which the replica must be readable, and the number of unclean elections that were known when
-    /// the client received that offset (R35).
-    fn at_least(&self) -> (Offset, u64);
     fn find(&self, node: &Node, partition: &LocalReplica) -> Result<Self::Found, Refusal>;
     fn read(found: Self::Found) -> Result<Self::Reply, Damaged>;
     fn reply(outcome: Result<Self::Reply, Refusal>, about: About) -> Self::Reply;
 
+    /// If any replica may serve it: what that must show at least, if the offset is not 0. The offset comes with the number
+    /// of unclean elections that were known when the client received it (R35).
+    fn at_any(&self) -> Option<(u64, Offset)> {
+        None
+    }
+
     /// Whether it may be about a dropped table, which users do not see.
     fn sees_dropped(&self) -> bool {
         false
+    }
+
+    /// Whether it examines many more rows than it returns. Then it runs on one of the [workers](crate::workers).
+    fn is_long(&self) -> bool {
+        false
+    }
+
+    /// For how many reads it counts among those that wait. The reply to a long one may be large.
+    fn weight(&self) -> u32 {
+        if self.is_long() { 16 } else { 1 }
     }
 }
 
@@ -91,16 +100,21 @@ enum Look<R: Read> {
 pub(super) async fn served<R: Read>(node: &Arc<Node>, request: &R, since: Millis) -> R::Reply {
     let deadline = tokio::time::Instant::now() + PARKED;
     loop {
+        let mut turn = if request.is_long() { Some(Turn::next().await) } else { None };
         let mut look = look(node, request, since);
         if let Look::Read(found, epoch, about) = look {
-            let read = if node.cold.load(Ordering::Relaxed) {
-                let read = tokio::task::spawn_blocking(move || R::read(found)).await;
-                read.unwrap_or_else(|e| std::panic::resume_unwind(e.into_panic()))
-            } else {
-                R::read(found)
+            let work = move || R::read(found);
+            let read = match turn.take() {
+                Some(turn) => turn.run(work).await,
+                None if node.cold.load(Ordering::Relaxed) => {
+                    tokio::task::spawn_blocking(work).await
+                }
+                None => Ok(work()),
             };
+            let read = read.unwrap_or_else(|e| std::panic::resume_unwind(e.into_panic()));
             look = confirm::<R>(node, request, since, read, epoch, about);
         }
+        drop(turn);
         let (parked, refusal, about) = match look {
             Look::Answer(reply) => return reply,
             Look::Park(parked, refusal, about) => (parked, refusal, about),
@@ -118,6 +132,9 @@ pub(super) async fn served<R: Read>(node: &Arc<Node>, request: &R, since: Millis
 
 /// Serves a read that arrived at `since`, if that needs no waiting.
 pub(super) fn at_once<R: Read>(node: &Node, request: &R, since: Millis) -> Option<R::Reply> {
+    if request.is_long() {
+        return None;
+    }
     let mut look = look(node, request, since);
     if let Look::Read(found, epoch, about) = look {
         if node.cold.load(Ordering::Relaxed) {
@@ -155,7 +172,7 @@ fn look<R: Read>(node: &Node, request: &R, since: Millis) -> Look<R> {
     if let Some(why) = p.health.quarantine() {
         return Look::Answer(R::reply(Err(quarantined(why)), about(p, true)));
     }
-    if let Some(loading) = p.health.loading() {
+    if let Some(loading) = p.loading() {
         let parked = p.parked.clone().notified_owned();
         return Look::Park(parked, loading.refusal(), about(p, true));
     }
@@ -170,18 +187,21 @@ fn look<R: Read>(node: &Node, request: &R, since: Millis) -> Look<R> {
         }
         Err(refusal) => Look::Answer(R::reply(Err(refusal), about(p, false))),
     };
-    if !request.at_leader_only() {
+    if let Some((uncleans, offset)) = request.at_any() {
         if p.awaits_copy(node.tablet()) {
             return Look::Answer(R::reply(Err(Code::TableLoading.into()), about(p, true)));
         }
-        let (offset, uncleans) = request.at_least();
         let known = p.core.view().map_or(0, |v| v.uncleans);
         if offset > Offset(0) && uncleans < known {
             // The client may have read entries that an unclean election has lost (R16).
             let text = format!("{}: leaders were elected uncleanly since", Code::Behind.text());
             return Look::Answer(R::reply(Err(Refusal::new(Code::Behind, text)), about(p, true)));
         }
-        if offset > p.applied || (offset > Offset(0) && uncleans > known) {
+        if offset > Offset(0) && p.shown() < (uncleans, offset) {
+            // A leader has everything that there is. What it alone had acknowledged may be lost (R34).
+            if p.core.leads() && p.shows_all() && permitted(&shard, p, since).is_ok() {
+                return find(p, Some(p.core.epoch()));
+            }
             return Look::Park(
                 p.parked.clone().notified_owned(),
                 Code::Behind.into(),
@@ -200,7 +220,7 @@ fn look<R: Read>(node: &Node, request: &R, since: Millis) -> Look<R> {
     if !p.core.leads() {
         return Look::Answer(R::reply(Err(Code::TableIsFollower.into()), about(p, true)));
     }
-    if p.served.is_some_and(|(_, start)| p.applied < start) {
+    if !p.shows_all() {
         // Earlier leaders have acknowledged these entries.
         let parked = p.parked.clone().notified_owned();
         return Look::Park(parked, Code::NotServing.into(), about(p, false));
@@ -232,10 +252,10 @@ fn confirm<R: Read>(
             let why = damaged.to_string();
             let refusal = quarantined(&why);
             // The copy is damaged (R30), unless it has been replaced since.
-            node.act(key, |shard, _| {
+            node.act(key, |section| {
                 let here = |p: &&LocalReplica| p.rebuilt == found.rebuilt && p.health.is_whole();
-                if shard.partitions.get(&key).filter(here).is_some() {
-                    node.quarantine(shard, key, why);
+                if section.shard.partitions.get(&key).filter(here).is_some() {
+                    quarantine(section, key, why);
                 }
             });
             return Look::Answer(R::reply(Err(refusal), found));
@@ -282,8 +302,7 @@ fn quarantined(why: &str) -> Refusal {
 }
 
 fn permitted(shard: &Shard, p: &LocalReplica, since: Millis) -> Result<(), message::Refusal> {
-    let env = Env { permits: &shard.permits, grants: &shard.grants, paces: &shard.paces };
-    p.core.may_read(since, Millis::now(), &env)
+    p.core.may_read(since, Millis::now(), &shard.env())
 }
 
 /// Asks all followers for a permit (R38). One request serves all reads that arrived before it.
@@ -294,251 +313,16 @@ fn ask(shard: &Shard, p: &LocalReplica) {
     }
 }
 
-/// Refuses a key of another partition: an answer from here would say that it has no rows.
-fn check_key(p: &LocalReplica, target: pb::Target, key: &[u8]) -> Result<(), Refusal> {
-    route::check(key, target.pid, p.store.table().partition_num)
-}
-
-fn of_leader(from: i32) -> bool {
-    from != pb::ReadFrom::Any as i32
-}
-
-impl Read for pb::GetRequest {
-    const KIND: ReadKind = ReadKind::Get;
-    type Reply = pb::GetReply;
-    type Found = Found;
-
-    fn target(&self) -> pb::Target {
-        self.target.unwrap_or_default()
-    }
-
-    fn at_leader_only(&self) -> bool {
-        of_leader(self.from)
-    }
-
-    fn at_least(&self) -> (Offset, u64) {
-        (Offset(self.at_least), self.at_least_uncleans)
-    }
-
-    fn find(&self, node: &Node, p: &LocalReplica) -> Result<Found, Refusal> {
-        check_key(p, self.target(), &self.key)?;
-        let kind = |kind, default| kind_of(kind).map(|kind| kind.unwrap_or(default));
-        let get = Get {
-            ts: self.ts,
-            kind: kind(self.r#type, Match::Eq)?,
-            oldest: self.et,
-            oldest_kind: kind(self.et_type, Match::Ge)?,
-        };
-        p.store.find(&node.log, self.index, &self.key, &get, node.time.now())
-    }
-
-    fn read(found: Found) -> Result<pb::GetReply, Damaged> {
-        let (ts, value) = found.read()?.rows.pop().unwrap_or_default();
-        Ok(pb::GetReply { ts, value, ..Default::default() })
-    }
-
-    fn reply(outcome: Result<pb::GetReply, Refusal>, about: About) -> pb::GetReply {
-        let (reply, status) = split(outcome);
-        pb::GetReply {
-            status,
-            leader: about.leader,
-            epoch: about.epoch.0,
-            commit: about.commit.0,
-            ..reply
-        }
-    }
-}
-
-impl InSession for pb::GetRequest {
-    fn answer(id: u64, reply: pb::GetReply, to: &mut pb::SessionAnswer) {
-        to.push(&pb::Answer { id, kind: Some(answer::Kind::Get(reply)) });
-    }
-}
-
-/// The reply to a scan. Its rows are encoded from where they are stored.
-#[derive(Default)]
-pub(super) struct Scanned {
-    reply: pb::ScanReply,
-    rows: pb::EncodedRows,
-}
-
-impl From<Scanned> for pb::ScanReply {
-    fn from(Scanned { mut reply, rows }: Scanned) -> Self {
-        let decoded = rows.decode_into(&mut reply);
-        debug_assert!(decoded.is_ok(), "the rows were encoded here");
-        reply
-    }
-}
-
-impl Read for pb::ScanRequest {
-    const KIND: ReadKind = ReadKind::Scan;
-    type Reply = Scanned;
-    type Found = Found;
-
-    fn target(&self) -> pb::Target {
-        self.target.unwrap_or_default()
-    }
-
-    fn at_leader_only(&self) -> bool {
-        of_leader(self.from)
-    }
-
-    fn at_least(&self) -> (Offset, u64) {
-        (Offset(self.at_least), self.at_least_uncleans)
-    }
-
-    fn find(&self, node: &Node, p: &LocalReplica) -> Result<Found, Refusal> {
-        check_key(p, self.target(), &self.key)?;
-        let range = Range {
-            newest: self.st,
-            oldest: self.et,
-            limit: self.limit,
-            at_least: self.min_rows,
-            skip: self.skip,
-            distinct: self.distinct,
-            bytes: SCAN_BYTES,
-        };
-        p.store.find_range(&node.log, self.index, &self.key, range, node.time.now())
-    }
-
-    fn read(found: Found) -> Result<Scanned, Damaged> {
-        let mut rows = pb::EncodedRows::with_room(found.len(), found.fetch());
-        let finished = found.see(|ts, value| rows.push(ts, value))?;
-        Ok(Scanned { reply: pb::ScanReply { finished, ..Default::default() }, rows })
-    }
-
-    fn reply(outcome: Result<Scanned, Refusal>, about: About) -> Scanned {
-        let (Scanned { reply, rows }, status) = split(outcome);
-        let (epoch, commit) = (about.epoch.0, about.commit.0);
-        let reply = pb::ScanReply { status, leader: about.leader, epoch, commit, ..reply };
-        Scanned { reply, rows }
-    }
-}
-
-impl InSession for pb::ScanRequest {
-    fn answer(id: u64, reply: Scanned, to: &mut pb::SessionAnswer) {
-        to.push_scan(id, &reply.reply, &reply.rows);
-    }
-}
-
-impl Read for pb::CountRequest {
-    const KIND: ReadKind = ReadKind::Count;
-    type Reply = pb::CountReply;
-    type Found = u64;
-
-    fn target(&self) -> pb::Target {
-        self.target.unwrap_or_default()
-    }
-
-    fn at_leader_only(&self) -> bool {
-        of_leader(self.from)
-    }
-
-    fn at_least(&self) -> (Offset, u64) {
-        (Offset(self.at_least), self.at_least_uncleans)
-    }
-
-    fn find(&self, node: &Node, p: &LocalReplica) -> Result<u64, Refusal> {
-        check_key(p, self.target(), &self.key)?;
-        let kind = |kind, default| kind_of(kind).map(|kind| kind.unwrap_or(default));
-        let filter = Filter {
-            newest: self.st,
-            newest_kind: match kind(self.st_type, Match::Le)? {
-                Match::Eq => Match::Le,
-                kind => kind,
-            },
-            oldest: self.et,
-            oldest_kind: kind(self.et_type, Match::Gt)?,
-            distinct: self.distinct,
-        };
-        let filter = self.filter_expired.then_some(&filter);
-        p.store.count(self.index, &self.key, filter, node.time.now())
-    }
-
-    fn read(count: u64) -> Result<pb::CountReply, Damaged> {
-        Ok(pb::CountReply { count, ..Default::default() })
-    }
-
-    fn reply(outcome: Result<pb::CountReply, Refusal>, about: About) -> pb::CountReply {
-        let (reply, status) = split(outcome);
-        pb::CountReply { status, leader: about.leader, epoch: about.epoch.0, ..reply }
-    }
-}
-
-impl InSession for pb::CountRequest {
-    fn answer(id: u64, reply: pb::CountReply, to: &mut pb::SessionAnswer) {
-        to.push(&pb::Answer { id, kind: Some(answer::Kind::Count(reply)) });
-    }
-}
-
-impl Read for pb::TraverseRequest {
-    const KIND: ReadKind = ReadKind::Traverse;
-    type Reply = pb::TraverseReply;
-    type Found = FoundPage;
-
-    fn target(&self) -> pb::Target {
-        self.target.unwrap_or_default()
-    }
-
-    fn at_leader_only(&self) -> bool {
-        true
-    }
-
-    fn at_least(&self) -> (Offset, u64) {
-        (Offset(0), 0)
-    }
-
-    fn find(&self, node: &Node, p: &LocalReplica) -> Result<FoundPage, Refusal> {
-        let pages = Pages {
-            limit: self.limit as usize,
-            cursor: &self.cursor,
-            skip_key: self.skip_key,
-            distinct: self.distinct,
-            newest: self.newest,
-        };
-        p.store.find_page(&node.log, self.index, pages, node.time.now())
-    }
-
-    fn read(found: FoundPage) -> Result<pb::TraverseReply, Damaged> {
-        let page = found.read()?;
-        let row = |(key, ts, value)| pb::TraverseRow { key, ts, value };
-        Ok(pb::TraverseReply {
-            rows: page.rows.into_iter().map(row).collect(),
-            finished: page.next.is_none(),
-            cursor: page.next.unwrap_or_default(),
-            ..Default::default()
-        })
-    }
-
-    fn reply(outcome: Result<pb::TraverseReply, Refusal>, about: About) -> pb::TraverseReply {
-        let (reply, status) = split(outcome);
-        pb::TraverseReply {
-            status,
-            leader: about.leader,
-            epoch: about.epoch.0,
-            commit: about.commit.0,
-            ..reply
-        }
-    }
-}
-
-impl InSession for pb::TraverseRequest {
-    fn answer(id: u64, reply: pb::TraverseReply, to: &mut pb::SessionAnswer) {
-        to.push(&pb::Answer { id, kind: Some(answer::Kind::Traverse(reply)) });
-    }
-}
-
-/// How times are compared; `None`: the request does not say.
-fn kind_of(kind: i32) -> Result<Option<Match>, Refusal> {
-    Ok(match pb::TimeMatch::try_from(kind) {
-        Ok(pb::TimeMatch::Default) => None,
-        Ok(pb::TimeMatch::Eq) => Some(Match::Eq),
-        Ok(pb::TimeMatch::Le) => Some(Match::Le),
-        Ok(pb::TimeMatch::Lt) => Some(Match::Lt),
-        Ok(pb::TimeMatch::Gt) => Some(Match::Gt),
-        Ok(pb::TimeMatch::Ge) => Some(Match::Ge),
-        Err(_) => return Err(Malformed("type").into()),
-    })
+/// Refuses a key of another partition, and one that no row can have: an answer from here would say that it has no rows.
+pub(super) fn check_key(
+    p: &LocalReplica,
+    target: pb::Target,
+    index: u32,
+    key: &[u8],
+) -> Result<(), Refusal> {
+    let table = p.store.table();
+    table.indexes.get(index as usize).map_or(Ok(()), |index| index.check_key(key))?;
+    route::check(key, target.pid, table.partition_num)
 }
 
 pub(super) fn split<R: Default>(

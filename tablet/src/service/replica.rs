@@ -5,10 +5,10 @@
 //!   so the command only reports whether one is.
 //! * Nothing is removed here: a copy on this disk may be the last one, and only the catalog knows of others.
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::PartitionKey;
-use stela_common::wire;
 use stela_proto::tablet as pb;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::PartitionKey;
+use stela_types::wire;
 
 use crate::node::{Node, Shard};
 use crate::replica::LocalReplica;

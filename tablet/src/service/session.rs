@@ -7,10 +7,10 @@ use std::time::Instant;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use stela_common::clock::Millis;
-use stela_common::code::{Code, Refusal};
 use stela_common::guard::{self, Rights, Role};
-use stela_common::ids::Epoch;
 use stela_proto::tablet::{self as pb, call};
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::Epoch;
 use tokio::sync::{Semaphore, oneshot};
 use tonic::{Status, Streaming};
 
@@ -110,6 +110,7 @@ fn may(node: &Node, rights: &mut Rights, now: Instant, call: &pb::Call) -> Resul
         Some(call::Kind::Count(r)) => (Role::Reader, r.target),
         Some(call::Kind::Traverse(r)) => (Role::Reader, r.target),
         Some(call::Kind::Changes(r)) => (Role::Reader, r.target),
+        Some(call::Kind::Aggregate(r)) => (Role::Reader, r.target),
         None => return Ok(()),
     };
     let tid = target.unwrap_or_default().tid;
@@ -127,6 +128,7 @@ fn refuse(queue: &BatchQueue<Answers>, call: pb::Call, refusal: Refusal) {
         Some(call::Kind::Count(_)) => read::<pb::CountRequest>(queue, id, refusal),
         Some(call::Kind::Traverse(_)) => read::<pb::TraverseRequest>(queue, id, refusal),
         Some(call::Kind::Changes(_)) => read::<pb::ChangesRequest>(queue, id, refusal),
+        Some(call::Kind::Aggregate(_)) => read::<pb::AggregateRequest>(queue, id, refusal),
         Some(call::Kind::Put(_) | call::Kind::PutIfNewest(_) | call::Kind::Delete(_)) | None => {
             Caller::Session(queue.clone(), id).answer(&refusal_of_write(&refusal, "", Epoch(0)));
         }
@@ -158,6 +160,7 @@ fn serve_call(
         Some(call::Kind::Scan(r)) => return reads.serve(r),
         Some(call::Kind::Count(r)) => return reads.serve(r),
         Some(call::Kind::Traverse(r)) => return reads.serve(r),
+        Some(call::Kind::Aggregate(r)) => return reads.serve(r),
         Some(call::Kind::Changes(r)) => reads.wait_for_rows(caller.cloned(), r),
         None => Caller::Session(queue.clone(), id).answer(&refusal_of_write(
             &Code::Malformed.into(),
@@ -189,7 +192,7 @@ impl Reads<'_> {
             answer_read::<R>(self.queue, id, reply);
             return Some(R::KIND);
         }
-        let Ok(permit) = self.parked.clone().try_acquire_owned() else {
+        let Ok(permit) = self.parked.clone().try_acquire_many_owned(request.weight()) else {
             let reply = R::reply(Err(Code::Busy.into()), About::default());
             answer_read::<R>(self.queue, id, reply);
             return None;

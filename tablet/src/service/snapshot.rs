@@ -5,10 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Offset, PartitionKey, TabletId};
-use stela_common::wire;
 use stela_proto::tablet as pb;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Offset, PartitionKey, TabletId};
+use stela_types::wire;
 use tokio::time::Instant;
 
 use super::replica::{find, reply};
@@ -93,7 +93,7 @@ fn standing(node: &Node, key: PartitionKey, endpoint: &str) -> Result<(Offset, O
     let replicas = p.core.view().map_or(&[][..], |view| &view.replicas);
     let Some(follower) = there.filter(|t| *t != node.tablet() && replicas.contains(t)) else {
         let text = format!(
-            "{endpoint} is no follower of partition {key}: followers fetch snapshots themselves, add it with addreplica first"
+            "{endpoint} is not a follower of partition {key}: followers fetch snapshots themselves, add it with addreplica first"
         );
         return Err(Refusal::new(Code::InvalidParameter, text));
     };

@@ -1,14 +1,14 @@
 //! `gettablestatus` and `getfollower`.
 
-use stela_common::code::Code;
-use stela_common::ids::PartitionKey;
-use stela_common::schema::Index;
-use stela_common::wire;
 use stela_proto::tablet as pb;
+use stela_types::code::Code;
+use stela_types::ids::PartitionKey;
+use stela_types::schema::Index;
+use stela_types::wire;
 
 use crate::node::Node;
 use crate::replica::LocalReplica;
-use crate::transfer::Progress;
+use crate::transfer::TransferProgress;
 
 /// The replicas here: all of tables that users see, or those that the request names. A replica that is not here is left
 /// out.
@@ -62,8 +62,8 @@ fn gets_copy(node: &Node, p: &LocalReplica) -> bool {
 }
 
 /// The progress of loading or rebuilding in percent; 0: neither is running, or it is unknown.
-fn loaded(p: &LocalReplica, rebuild: Option<&Progress>) -> u64 {
-    match (rebuild, p.health.loading()) {
+fn loaded(p: &LocalReplica, rebuild: Option<&TransferProgress>) -> u64 {
+    match (rebuild, p.loading()) {
         (Some(rebuild), _) => (rebuild.done * 100).checked_div(rebuild.total).unwrap_or(0),
         (None, Some(loading)) => loading.percent(),
         (None, None) => 0,

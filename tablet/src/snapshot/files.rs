@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use stela_common::fs::{self, Disk, Why};
-use stela_common::ids::{Offset, PartitionKey};
 use stela_common::log::Position;
+use stela_types::ids::{Offset, PartitionKey};
 
 use super::Snapshot;
 
@@ -57,7 +57,7 @@ pub fn publish(disk: &Disk, from: &Path, to: &Path) -> io::Result<()> {
 
 /// The snapshots of one partition that were found.
 #[derive(Debug, Default)]
-pub struct Found {
+pub struct FoundSnapshots {
     /// The newest undamaged one that was made here.
     pub local: Option<Arc<Snapshot>>,
     /// The leaders' snapshots, by id.
@@ -85,7 +85,7 @@ pub fn list(dir: &Path) -> io::Result<BTreeMap<PartitionKey, Vec<PathBuf>>> {
     Ok(found)
 }
 
-impl Found {
+impl FoundSnapshots {
     /// Opens those of a partition's files that are needed.
     #[must_use]
     pub fn open(disk: &Disk, key: PartitionKey, files: &[PathBuf]) -> Self {

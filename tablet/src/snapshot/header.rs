@@ -1,16 +1,16 @@
 //! The header of a snapshot.
 
 use serde::{Deserialize, Serialize};
-use stela_common::ids::{Epoch, Offset, PartitionKey};
 use stela_common::log::Position;
 use stela_replica::epochs::Epochs;
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::keys::Section;
 use crate::checksummed_file::HEAD;
-use crate::dedup::Remembered;
+use stela_shard::dedup::Remembered;
 
 /// The state of a replica at an offset, except its rows.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Header {
     /// A random id, by which an `Installed` record names the snapshot.
     pub id: u64,

@@ -1,16 +1,16 @@
 //! The format: what is written can be read, and nothing else is accepted as a snapshot.
 
 use proptest::prelude::*;
-use stela_common::ids::{Epoch, Offset, PartitionKey};
 use stela_common::log::Position;
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::keys::Section;
 use super::write::Writer;
 use super::*;
 use crate::checksummed_file::{CHUNK, FOOT, foot_crc};
-use crate::dedup::Dedup;
 use crate::store::list::Point;
 use crate::store::values::{IN_SNAPSHOT, checked};
+use stela_shard::dedup::Dedup;
 
 type Index = Vec<(Vec<u8>, Vec<(u64, usize)>)>;
 
@@ -52,9 +52,7 @@ fn header() -> Header {
         dedup: dedup.remembered(),
         replay_from: Position(1 << 40),
         uncleans: 1,
-        damaged: None,
-        values_end: 0,
-        indexes: vec![],
+        ..Default::default()
     }
 }
 
@@ -315,7 +313,7 @@ fn the_newest_that_checks_out_is_found() {
     let find = || {
         let listed = files::list(dir.path()).unwrap();
         assert_eq!(listed.len(), 1);
-        files::Found::open(&disk, key, &listed[&key])
+        files::FoundSnapshots::open(&disk, key, &listed[&key])
     };
     let found = find();
     assert_eq!(found.local.as_ref().unwrap().path(), local(1 << 50));
@@ -333,6 +331,6 @@ fn the_newest_that_checks_out_is_found() {
     assert!(
         others.len() == 5 && !others.contains(&local(7)) && !others.contains(&of.join("other"))
     );
-    let other = files::Found::open(&disk, PartitionKey::new(7, 2), &[local(7)]);
+    let other = files::FoundSnapshots::open(&disk, PartitionKey::new(7, 2), &[local(7)]);
     assert!(other.local.is_none() && other.wrong.unwrap().ends_with("is of partition 7_1"));
 }

@@ -31,7 +31,7 @@ pub fn copy(
     from.read_exact(&mut head)?;
     let version = head[8..12].try_into().map(u32::from_le_bytes).unwrap_or_default();
     if head[..8] != MAGIC || !(PLAIN..=FORMAT).contains(&version) {
-        return Err(foreign("it is no snapshot that this version knows"));
+        return Err(foreign("it is not a snapshot that this version knows"));
     }
     let mut file = checksummed_file::Writer::create(disk, path, MAGIC, version)?;
     let mut left = body.checked_sub(HEAD as u64).ok_or_else(|| foreign("it has no body"))?;

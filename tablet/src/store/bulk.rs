@@ -12,7 +12,7 @@ use super::entry::{Content, Entry, When};
 use super::index::{Gathered, Index};
 use super::list::Point;
 use super::values::PLAIN;
-use super::{Applied, Store};
+use super::{Applied, Store, Unapplied};
 
 /// How many rows are added at a time: they fit into the cache.
 const AT_ONCE: usize = 1 << 15;
@@ -39,9 +39,9 @@ impl Store {
         bulk: &mut Bulk,
         at: Position,
         entry: &Entry<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Unapplied> {
         match entry.content() {
-            Content::Rows(rows) if rows.when() == When::Always => {
+            Content::Rows(rows) if rows.when() == When::Always && rows.terms().is_none() => {
                 self.grown += (RECORD_HEADER + entry.bytes()) as u64;
                 for row in rows {
                     let at = at.0 + (RECORD_HEADER + row.place) as u64;

@@ -1,13 +1,15 @@
 //! Validates writes. A write is checked completely before anything changes, and becomes the body of an entry.
 
-use bytes::Bytes;
-use stela_common::code::{Code, Refusal};
-use stela_common::row::{self, Value};
-use stela_common::schema::{Table, limits};
-use stela_common::wire::Malformed;
-use stela_proto::tablet as pb;
+use std::borrow::Cow;
 
-use super::entry::{Expected, Which, Writer, hash};
+use bytes::Bytes;
+use stela_proto::tablet as pb;
+use stela_types::code::{Code, Refusal};
+use stela_types::row::{self, Value};
+use stela_types::schema::{Index, Table, limits};
+use stela_types::wire::Malformed;
+
+use super::entry::{Expected, When, Which, Writer, hash};
 use crate::config::Format;
 
 /// The entry of a put that is admitted at wall time `now` (ms). `times` has the time column of each index. With
@@ -39,7 +41,17 @@ pub fn put(
         Refusal::new(Code::PutFailed, format!("{}.{}: {reason}", target.tid, target.pid))
     };
     let (session, seq) = (request.session, request.seq);
+    let replaces = !table.options.replace.is_nothing();
     let mut writer = match (format, request.if_absent, expected) {
+        (Format::Summed, ..) if replaces => {
+            let when = match (expected, request.if_absent) {
+                (Some(row), _) => When::Newest(now, *row),
+                (None, true) => When::Absent(now),
+                (None, false) => When::Always,
+            };
+            let ttls = table.indexes.iter().map(|index| index.ttl);
+            Writer::replacing((session, seq), size, now, &when, ttls)
+        }
         (Format::Summed, _, Some(row)) => Writer::put_if_newest(session, seq, size, now, row),
         (Format::Summed, false, None) if timed => Writer::put_at(session, seq, size, now),
         (Format::Summed, false, None) => Writer::put(session, seq, size),
@@ -47,7 +59,7 @@ pub fn put(
         (Format::Plain, false, None) => Writer::plain_put(session, seq, size),
         (Format::Plain, ..) => return Err(needs_newest()),
     };
-    for row in &request.rows {
+    for (at, row) in request.rows.iter().enumerate() {
         if row.value.len() > limits::VALUE {
             return Err(too_large("a value", row.value.len(), limits::VALUE));
         }
@@ -57,7 +69,11 @@ pub fn put(
             Vec::new()
         };
         let mut seen = [false; limits::INDEXES];
-        let dimensions = || row.dimensions.iter().filter(|d| !deleted(table, d));
+        let all = match replaces {
+            true => Cow::Owned(complete(table, row, &values)),
+            false => Cow::Borrowed(&row.dimensions[..]),
+        };
+        let dimensions = || all.iter().filter(|d| !deleted(table, d));
         let count = u16::try_from(dimensions().count());
         let count = count.map_err(|_| Refusal::from(Code::InvalidDimension))?;
         let Some(first) = dimensions().next() else {
@@ -67,6 +83,14 @@ pub fn put(
             // It was for deleted indexes only.
             continue;
         };
+        if !request.escapes {
+            let there = |at| row.dimensions.iter().any(|d| d.index as usize == at);
+            let mut others = table.live_indexes().filter(|(at, _)| !there(*at));
+            if let Some((_, index)) = others.find(|(_, index)| table.needs_escapes(index, &values))
+            {
+                return Err(without_escapes(index));
+            }
+        }
         let ttl = table.indexes.get(first.index as usize).map(|i| i.ttl).unwrap_or_default();
         writer.row(count, &ttl);
         for dimension in dimensions() {
@@ -76,13 +100,15 @@ pub fn put(
                 Some(seen) if !*seen => *seen = true,
                 _ => return Err(Code::InvalidDimension.into()),
             }
+            check_escapes(table, dimension, &values)?;
             let ts = match times.get(usize::from(index)).copied().flatten() {
                 None => row.time,
                 Some(column) => time(values.get(column)).map_err(|reason| failed(&reason))?,
             };
             if let Some(Expected::Row { ts: newest, .. }) = expected
                 && ts < *newest
-                && std::ptr::eq(dimension, &request.rows[0].dimensions[0])
+                && at == 0
+                && dimension.index == row.dimensions[0].index
             {
                 let text = "the row is older than the one that it should replace";
                 return Err(Refusal::new(Code::InvalidParameter, text));
@@ -138,14 +164,22 @@ pub fn delete(
         if deleted(table, dimension) {
             return Err(Code::IndexNotFound.into());
         }
-        writer.rows(index, which(Some(&dimension.key), times), &ttl(index));
+        table.indexes[usize::from(index)].check_key(&dimension.key)?;
+        writer.deletion(index, which(Some(&dimension.key), times), &ttl(index));
     }
     for row in &request.rows {
         let dimension = pb::Dimension { index: row.index, key: row.key.clone() };
         let index = check_dimension(table, &dimension)?;
         if !deleted(table, &dimension) {
+            if table.indexes[usize::from(index)].may_have_escapes(&row.key) {
+                check_escapes(
+                    table,
+                    &dimension,
+                    &row::decode(&table.columns, &row.value).unwrap_or_default(),
+                )?;
+            }
             let row = Which::Row { key: &row.key, ts: row.ts, hash: hash(&row.value) };
-            writer.rows(index, row, &ttl(index));
+            writer.deletion(index, row, &ttl(index));
         }
     }
     if request.dimensions.is_empty() && request.rows.is_empty() {
@@ -158,7 +192,7 @@ pub fn delete(
             if definition.ts.as_ref() == column
                 && let Ok(index) = u16::try_from(at)
             {
-                writer.rows(index, which(None, times), &definition.ttl);
+                writer.deletion(index, which(None, times), &definition.ttl);
                 named += 1;
             }
         }
@@ -168,10 +202,51 @@ pub fn delete(
     }
     if ttls && everywhere && format == Format::Summed && table.has_schema() {
         for (at, definition) in (0..).zip(&table.indexes) {
-            writer.rows(at, Which::Nothing, &definition.ttl);
+            writer.deletion(at, Which::Nothing, &definition.ttl);
         }
     }
     Ok(writer.finish())
+}
+
+/// Refuses the key of a row from a client that does not know the escapes of the index. An ordinary key is not compared.
+fn check_escapes(
+    table: &Table,
+    dimension: &pb::Dimension,
+    values: &[Value],
+) -> Result<(), Refusal> {
+    match table.indexes.get(dimension.index as usize) {
+        Some(index)
+            if index.may_have_escapes(&dimension.key)
+                && table.key(index, values) != dimension.key =>
+        {
+            Err(without_escapes(index))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn without_escapes(index: &Index) -> Refusal {
+    let text = format!(
+        r"index {} needs escapes for '|', '\' or a text '-' in a key of this row, which the client does not write: upgrade the client",
+        index.name
+    );
+    Refusal::new(Code::InvalidDimension, text)
+}
+
+/// The keys of a row in all indexes, if they are all here. A client may send the key in an index that is being filled on
+/// its own: then the row could be replaced in between.
+fn complete(table: &Table, row: &pb::Row, values: &[Value]) -> Vec<pb::Dimension> {
+    let mut all = row.dimensions.clone();
+    let named = |at: u32| row.dimensions.iter().any(|d| d.index == at);
+    if table.partition_num == 1 && table.has_schema() && named(0) {
+        for (at, index) in (0..).zip(&table.indexes) {
+            let key = table.key(index, values);
+            if !index.deleted && !named(at) && (1..=limits::KEY).contains(&key.len()) {
+                all.push(pb::Dimension { index: at, key });
+            }
+        }
+    }
+    all
 }
 
 fn needs_newest() -> Refusal {
@@ -373,9 +448,9 @@ mod tests {
         let values = [Value::Varchar("a".into()), Value::BigInt(7)];
         let row = row::encode(&table.columns, &values).unwrap();
         let before = request(vec![dimension(0, b"a")], row);
-        let added = |name: &str, not_null| stela_common::schema::Column {
+        let added = |name: &str, not_null| stela_types::schema::Column {
             name: name.into(),
-            kind: stela_common::schema::ColumnType::Int,
+            kind: stela_types::schema::ColumnType::Int,
             not_null,
         };
         table.columns.push(added("c", false));

@@ -19,18 +19,18 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use stela_common::fs::{self, Disk};
-use stela_common::ids::{Epoch, Offset, PartitionKey};
 use stela_common::log::{Log, Map, Position, Recovery};
 use stela_replica::epochs::Epochs;
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::places::Places;
 use super::recover::{Loaded, Loading};
 use crate::checksummed_file::{self, Checked, HEAD, Writer};
-use crate::dedup::Remembered;
 use crate::snapshot::Snapshot;
-use crate::snapshot::files::{self, Found};
+use crate::snapshot::files::{self, FoundSnapshots};
 use crate::snapshot::header::starts;
 use crate::snapshot::keys::{Keys, Section};
+use stela_shard::dedup::Remembered;
 
 const MAGIC: [u8; 8] = *b"STELACKP";
 const FORMAT: u32 = 1;
@@ -173,7 +173,7 @@ pub(crate) fn restore(
     is_here: impl Fn(PartitionKey) -> bool,
     log: &Log,
     recovery: &Recovery,
-    found: &BTreeMap<PartitionKey, Found>,
+    found: &BTreeMap<PartitionKey, FoundSnapshots>,
 ) -> Option<BTreeMap<PartitionKey, Loaded>> {
     let path = path(dir);
     if !fs::exists(&path) || !recovery.clean || !recovery.damage.is_empty() {
@@ -226,7 +226,7 @@ impl File {
         self: Arc<Self>,
         log: &Log,
         recovery: &Recovery,
-        found: &BTreeMap<PartitionKey, Found>,
+        found: &BTreeMap<PartitionKey, FoundSnapshots>,
     ) -> Result<BTreeMap<PartitionKey, Loaded>, String> {
         let end = self.header.end;
         let same = self.header.log == log.id().to_string() && end <= log.end();
@@ -257,7 +257,7 @@ impl Saved {
         self,
         log: &Log,
         recovery: &Recovery,
-        found: Option<&Found>,
+        found: Option<&FoundSnapshots>,
     ) -> Result<Loaded, String> {
         let r = self.replica();
         r.dedup.check(r.applied)?;
@@ -295,7 +295,7 @@ impl Saved {
 }
 
 /// The snapshot with that id, if it is in force.
-fn named(found: Option<&Found>, id: u64) -> Option<Arc<Snapshot>> {
+fn named(found: Option<&FoundSnapshots>, id: u64) -> Option<Arc<Snapshot>> {
     let found = found?;
     let installed = || found.installed.get(&id)?.as_ref().ok();
     found.local.as_ref().filter(|s| s.header().id == id).or_else(installed).cloned()

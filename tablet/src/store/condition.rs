@@ -3,12 +3,12 @@
 //! The wall time and the time to live are those that the leader wrote down, so that all replicas decide alike.
 
 use stela_common::log::{Log, Position, RECORD_HEADER};
-use stela_common::schema::Ttl;
+use stela_types::schema::Ttl;
 
 use super::Store;
 use super::entry::{self, Dimension, Expected, Row, Rows};
 use super::list::{List, Point};
-use super::values::IN_SNAPSHOT;
+use super::values::{Damaged, IN_SNAPSHOT};
 
 impl Store {
     /// Whether the newest row of the first key of a put is the expected one, at wall time `now`.
@@ -21,7 +21,7 @@ impl Store {
         mut rows: Rows<'_>,
         expected: &Expected,
         now: u64,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, Damaged> {
         let Some(row) = rows.next() else { return Ok(true) };
         let Some(first) = row.dimensions.clone().next() else { return Ok(true) };
         let some = self.settle(first.index, first.key, &row.ttl.unwrap_or_default(), now);
@@ -46,7 +46,7 @@ impl Store {
         value: &[u8],
         ttl: &Ttl,
         now: u64,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, Damaged> {
         Ok(self.settle(dimension.index, dimension.key, ttl, now)
             && self.has(log, dimension, value)?)
     }
@@ -55,7 +55,12 @@ impl Store {
     ///
     /// # Errors
     /// A value that has to be compared cannot be read.
-    fn has(&self, log: &Log, there: &Dimension<'_>, value: &[u8]) -> Result<bool, String> {
+    pub(super) fn has(
+        &self,
+        log: &Log,
+        there: &Dimension<'_>,
+        value: &[u8],
+    ) -> Result<bool, Damaged> {
         for point in self.at(there) {
             if self.see(log, point, |stored| stored == value)? {
                 return Ok(true);
@@ -74,7 +79,7 @@ impl Store {
         record: Position,
         there: &Dimension<'_>,
         row: &Row<'_>,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, Damaged> {
         // Where a row was before it came into the snapshot is not known any more.
         let in_snapshot = || self.at(there).iter().any(|point| point.place & IN_SNAPSHOT != 0);
         Ok(self.has_from(record, there, row)
@@ -89,7 +94,7 @@ impl Store {
     }
 
     /// The rows with this key and time.
-    fn at(&self, there: &Dimension<'_>) -> Vec<Point> {
+    pub(super) fn at(&self, there: &Dimension<'_>) -> Vec<Point> {
         let index = self.indexes.get(there.index);
         let Some(list) = index.and_then(|index| index.get(there.key)) else { return Vec::new() };
         let first = list.newer_than(there.ts);

@@ -16,15 +16,15 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use bytes::Bytes;
 use stela_common::log::Log;
-use stela_common::row;
-use stela_common::schema::Ttl;
+use stela_types::row;
+use stela_types::schema::Ttl;
 
 use super::entry::{self, Delete, Deletes, Which};
 use super::index::Index;
 use super::list::{List, Point};
 use super::ttl;
-use super::values::Values;
-use super::{Progress, Store};
+use super::values::{Damaged, Values};
+use super::{EntryProgress, Store};
 
 /// How many rows are looked up in the other indexes in one step.
 const AT_ONCE: usize = 256;
@@ -57,12 +57,23 @@ fn positions(list: &List, which: &Which<'_>) -> std::ops::Range<usize> {
     }
 }
 
+/// An index, a key there, and a time; `None`: any time.
+type Named<'a> = (usize, &'a [u8], Option<u64>);
+
+/// If a deletion names a single row: where it is, and the hash of its value.
+fn named<'a>(delete: &Delete<'a>) -> Option<(Named<'a>, u64)> {
+    match delete.which {
+        Which::Row { key, ts, hash } => Some(((delete.index, key, ts), hash)),
+        _ => None,
+    }
+}
+
 impl Store {
     /// Applies the next step of a deletion. Returns whether it was the last one.
     ///
     /// # Errors
     /// A value that it depends on cannot be read.
-    pub(super) fn delete_rows(&mut self, log: &Log, deletes: Deletes<'_>) -> Result<bool, String> {
+    pub(super) fn delete_rows(&mut self, log: &Log, deletes: Deletes<'_>) -> Result<bool, Damaged> {
         let (now, everywhere) = (deletes.now, deletes.everywhere);
         // Entries of the first release name no times to live of other indexes: there, those that this replica knows count.
         let mut beside: Vec<Ttl> = self.table.indexes.iter().map(|i| i.ttl).collect();
@@ -72,9 +83,22 @@ impl Store {
         let beside = everywhere.then_some(&beside[..]);
         let mut progress = std::mem::take(&mut self.progress);
         let first = progress.parts;
-        for delete in deletes.filter(|d| d.which != Which::Nothing).skip(first) {
+        let mut left = deletes.filter(|d| d.which != Which::Nothing).skip(first).peekable();
+        while let Some(delete) = left.next() {
+            if let Some((place, hash)) = named(&delete).filter(|_| progress.parts - first < KEYS) {
+                // A key may have many rows with one time. They are read once for all that are named together.
+                let mut hashes = HashSet::from([hash]);
+                let is_beside = |next: &Delete<'_>| named(next).is_some_and(|(at, _)| at == place);
+                while let Some(next) = left.next_if(is_beside) {
+                    hashes.extend(named(&next).map(|(_, hash)| hash));
+                    progress.parts += 1;
+                }
+                self.delete_named(log, &delete, place.1, now, &hashes)?;
+                progress.parts += 1;
+                continue;
+            }
             let done = match delete.which.key() {
-                _ if progress.parts - first == KEYS => false,
+                _ if progress.parts - first >= KEYS => false,
                 Some(key) => self.delete_key(log, &delete, key, now, beside, &mut progress.rows)?,
                 None if delete.which == Which::ALL && !everywhere => {
                     self.indexes[delete.index] = Index::default();
@@ -86,7 +110,7 @@ impl Store {
                 self.progress = progress;
                 return Ok(false);
             }
-            progress = Progress { parts: progress.parts + 1, ..Progress::default() };
+            progress = EntryProgress { parts: progress.parts + 1, ..EntryProgress::default() };
         }
         Ok(true)
     }
@@ -98,8 +122,8 @@ impl Store {
         delete: &Delete<'_>,
         now: u64,
         beside: Option<&[Ttl]>,
-        progress: &mut Progress,
-    ) -> Result<bool, String> {
+        progress: &mut EntryProgress,
+    ) -> Result<bool, Damaged> {
         let last = progress.key.as_deref();
         let left = self.indexes[delete.index].from(last.unwrap_or_default());
         let left = left.map(|(key, _)| key).filter(|key| Some(*key) != last);
@@ -124,23 +148,12 @@ impl Store {
         now: u64,
         beside: Option<&[Ttl]>,
         done: &mut usize,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, Damaged> {
         if !self.settle(delete.index, key, &delete.ttl, now) {
             return Ok(true);
         }
         let Some(list) = self.indexes[delete.index].get(key) else { return Ok(true) };
         let range = positions(list, &delete.which);
-        if let Which::Row { hash, .. } = delete.which {
-            let points: Vec<Point> = list.from(range.start).take(range.len()).collect();
-            let mut gone = Vec::new();
-            for point in points {
-                if self.see(log, point, |value| entry::hash(value) == hash)? {
-                    gone.push(point);
-                }
-            }
-            gone.into_iter().for_each(|point| take(&mut self.indexes[delete.index], key, point));
-            return Ok(true);
-        }
         if let Some(ttls) = beside.filter(|_| self.table.has_schema() && self.indexes.len() > 1) {
             let left = range.len().saturating_sub(*done);
             let points = list.from(range.start + *done).take(left.min(AT_ONCE));
@@ -156,6 +169,31 @@ impl Store {
         Ok(true)
     }
 
+    /// Deletes the rows of a key and time whose values have these hashes.
+    fn delete_named(
+        &mut self,
+        log: &Log,
+        delete: &Delete<'_>,
+        key: &[u8],
+        now: u64,
+        hashes: &HashSet<u64>,
+    ) -> Result<(), Damaged> {
+        if !self.settle(delete.index, key, &delete.ttl, now) {
+            return Ok(());
+        }
+        let Some(list) = self.indexes[delete.index].get(key) else { return Ok(()) };
+        let range = positions(list, &delete.which);
+        let points: Vec<Point> = list.from(range.start).take(range.len()).collect();
+        let mut gone = Vec::new();
+        for point in points {
+            if hashes.contains(&self.see(log, point, entry::hash)?) {
+                gone.push(point);
+            }
+        }
+        gone.into_iter().for_each(|point| take(&mut self.indexes[delete.index], key, point));
+        Ok(())
+    }
+
     /// Removes the rows of a key that have expired at wall time `now`. Returns whether some are left.
     pub(super) fn settle(&mut self, index: usize, key: &[u8], ttl: &Ttl, now: u64) -> bool {
         let Some(list) = self.indexes[index].get(key) else { return false };
@@ -167,14 +205,14 @@ impl Store {
     }
 
     /// Removes rows from the other indexes, also from deleted ones that still have some.
-    fn delete_elsewhere(
+    pub(super) fn delete_elsewhere(
         &mut self,
         log: &Log,
         not: usize,
         points: &[Point],
         ttls: &[Ttl],
         now: u64,
-    ) -> Result<(), String> {
+    ) -> Result<(), Damaged> {
         let table = self.table.clone();
         let others = (0..self.indexes.len()).filter(|at| *at != not);
         let others: Vec<usize> = others.filter(|at| self.indexes[*at].rows() > 0).collect();
@@ -194,15 +232,16 @@ impl Store {
         for ((at, key), twins) in twins {
             let index = &table.indexes[at];
             if self.settle(at, &key, &ttls[at], now) {
-                let brought = index.added.version.max(table.indexes[not].added.version) > 0;
+                let added = index.added.version.max(table.indexes[not].added.version) > 0;
+                let brought = added || !table.options.replace.is_nothing();
                 self.take_twins(log, at, &key, &twins, brought)?;
             }
         }
         Ok(())
     }
 
-    /// Removes rows of a key. `brought` rows, which were filled into an added index, are stored at a place of their
-    /// own.
+    /// Removes rows of a key. `brought` rows, which were filled into an added index or came after their first entry, are
+    /// stored at a place of their own.
     fn take_twins(
         &mut self,
         log: &Log,
@@ -210,7 +249,7 @@ impl Store {
         key: &[u8],
         twins: &[Twin],
         brought: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), Damaged> {
         let Some(list) = self.indexes[at].get(key) else { return Ok(()) };
         let times: Option<BTreeSet<u64>> = twins.iter().map(|twin| twin.ts).collect();
         let candidates: Vec<Point> = match times {
@@ -243,14 +282,14 @@ impl Store {
         log: &Log,
         point: Point,
         see: impl FnOnce(&[u8]) -> R,
-    ) -> Result<R, String> {
+    ) -> Result<R, Damaged> {
         let values = Values::new(log, self.snapshot.as_ref(), std::iter::once(point.place));
-        values.see(point.place, see).map_err(|e| e.to_string())
+        values.see(point.place, see)
     }
 }
 
 /// Removes one row from an index.
-fn take(index: &mut Index, key: &[u8], point: Point) {
+pub(super) fn take(index: &mut Index, key: &[u8], point: Point) {
     let newer = index.get(key).map(|list| list.newer_than(point.ts));
     let Some(newer) = newer else { return };
     index.change(key, |list| {

@@ -10,6 +10,7 @@
 //! put if newest (kind 7): now u64, expected u8, ts u64, hash u64 | as kind 5
 //! expiry (kind 6): now u64 | an item is: index u16, from u64, to u64, time to live as above
 //! put (kind 8): now u64 | as kind 3
+//! put of rows that take the place of earlier ones (kind 9): see `replacing`
 //! put (kind 1): as kind 3, without checksums. delete (kind 2), an item is: index u16, key length u32, key
 //! ```
 //!
@@ -25,11 +26,15 @@
 //! * [`Entry::parse`] checks every length once; reading the result cannot fail. No input makes a function here panic.
 //! * A value is found by the place of its length alone ([`Row::place`]), which is what an index entry has.
 
+mod replacing;
+
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use stela_common::route::murmur64;
-use stela_common::schema::{Ttl, TtlKind, limits};
+use stela_types::route::murmur64;
+use stela_types::schema::{Ttl, TtlKind, limits};
+
+pub use self::replacing::Terms;
 
 const PLAIN_PUT: u8 = 1;
 const PLAIN_DELETE: u8 = 2;
@@ -39,6 +44,7 @@ const PUT_IF_ABSENT: u8 = 5;
 const EXPIRY: u8 = 6;
 const PUT_IF_NEWEST: u8 = 7;
 const PUT_AT: u8 = 8;
+const REPLACING: u8 = 9;
 const HEAD: usize = 1 + 8 + 8 + 4;
 
 const KEY: u8 = 0;
@@ -173,7 +179,7 @@ impl Writer {
     }
 
     /// Adds rows to delete; in the format of earlier versions, all of a key.
-    pub fn rows(&mut self, index: u16, which: Which<'_>, ttl: &Ttl) {
+    pub fn deletion(&mut self, index: u16, which: Which<'_>, ttl: &Ttl) {
         self.count += 1;
         let (what, key, a, b) = match which {
             Which::Key(key) => (KEY, key, 0, 0),
@@ -247,7 +253,7 @@ pub fn admitted_at(body: &[u8]) -> u64 {
 }
 
 fn is_timed(kind: u8) -> bool {
-    matches!(kind, DELETE | PUT_IF_ABSENT | EXPIRY | PUT_IF_NEWEST | PUT_AT)
+    matches!(kind, DELETE | PUT_IF_ABSENT | EXPIRY | PUT_IF_NEWEST | PUT_AT | REPLACING)
 }
 
 /// The same entry without the id of its request.
@@ -306,6 +312,7 @@ pub struct Rows<'a> {
     cursor: Cursor<'a>,
     summed: bool,
     when: When,
+    terms: Option<Terms<'a>>,
 }
 
 /// When the rows of a put are stored. The time is that at which the put was admitted, wall time in ms.
@@ -447,14 +454,14 @@ impl<'a> Entry<'a> {
         cursor.left = cursor.u32().ok_or(cut)?;
         let plain = matches!(kind, PLAIN_PUT | PLAIN_DELETE);
         let content = match kind {
-            PUT | PLAIN_PUT => Content::Rows(Rows { cursor, summed: !plain, when: When::Always }),
+            PUT | PLAIN_PUT => Content::Rows(Rows::new(cursor, !plain, When::Always)),
             PUT_AT => {
                 cursor.u64().ok_or(cut)?;
-                Content::Rows(Rows { cursor, summed: true, when: When::Always })
+                Content::Rows(Rows::new(cursor, true, When::Always))
             }
             PUT_IF_ABSENT => {
                 let now = cursor.u64().ok_or(cut)?;
-                Content::Rows(Rows { cursor, summed: true, when: When::Absent(now) })
+                Content::Rows(Rows::new(cursor, true, When::Absent(now)))
             }
             PUT_IF_NEWEST => {
                 let now = cursor.u64().ok_or(cut)?;
@@ -464,8 +471,9 @@ impl<'a> Entry<'a> {
                     0 => Expected::Nothing,
                     _ => Expected::Row { ts, hash },
                 };
-                Content::Rows(Rows { cursor, summed: true, when: When::Newest(now, expected) })
+                Content::Rows(Rows::new(cursor, true, When::Newest(now, expected)))
             }
+            REPLACING => Content::Rows(replacing::parse(cursor).ok_or(cut)?),
             DELETE | PLAIN_DELETE => {
                 let (mut now, mut everywhere) = (0, false);
                 if !plain {
@@ -547,7 +555,11 @@ impl<'a> Entry<'a> {
     }
 }
 
-impl Rows<'_> {
+impl<'a> Rows<'a> {
+    fn new(cursor: Cursor<'a>, summed: bool, when: When) -> Self {
+        Self { cursor, summed, when, terms: None }
+    }
+
     /// When the rows are stored.
     #[must_use]
     pub fn when(&self) -> When {
@@ -560,10 +572,8 @@ impl<'a> Iterator for Rows<'a> {
 
     fn next(&mut self) -> Option<Row<'a>> {
         let mut cursor = self.cursor.item()?;
-        let ttl = match self.when {
-            When::Always => None,
-            When::Absent(_) | When::Newest(..) => Some(cursor.ttl()?),
-        };
+        let has_ttl = self.terms.is_none() && self.when != When::Always;
+        let mut ttl = if has_ttl { Some(cursor.ttl()?) } else { None };
         let count = cursor.u16()?;
         let dimensions = Cursor { left: count.into(), ..cursor };
         for _ in 0..dimensions.left {
@@ -577,6 +587,9 @@ impl<'a> Iterator for Rows<'a> {
         let value = cursor.take(len)?;
         self.cursor = cursor;
         let dimensions = Dimensions(dimensions);
+        if let Some(terms) = &self.terms {
+            ttl = dimensions.clone().next().and_then(|first| terms.ttls().nth(first.index));
+        }
         Some(Row { dimensions, value, place, summed: self.summed, ttl })
     }
 }
@@ -783,7 +796,7 @@ mod tests {
         }
 
         #[test]
-        fn foreign_bytes_do_not_panic(kind in 0u8..10, bytes in prop::collection::vec(any::<u8>(), 0..120), count in 0u32..5) {
+        fn foreign_bytes_do_not_panic(kind in 0u8..11, bytes in prop::collection::vec(any::<u8>(), 0..120), count in 0u32..5) {
             let _ = Entry::parse(&bytes);
             let shaped = [&[kind][..], &[1; 16], &count.to_le_bytes(), &bytes].concat();
             if let Ok(entry) = Entry::parse(&shaped) {
@@ -807,7 +820,7 @@ mod tests {
             (1, Which::Row { key: b"b", ts: Some(5), hash: hash(b"value") }, ttl),
             (4, Which::Nothing, ttl),
         ];
-        some.iter().for_each(|(index, which, ttl)| writer.rows(*index, *which, ttl));
+        some.iter().for_each(|(index, which, ttl)| writer.deletion(*index, *which, ttl));
         let body = writer.finish();
         let Content::Deletes(deletes) = Entry::parse(&body).unwrap().content() else {
             panic!("not a deletion")
@@ -847,7 +860,7 @@ mod tests {
     #[test]
     fn another_kind_is_told_as_such() {
         let mut body = write(&vec![]).to_vec();
-        body[0] = 9;
+        body[0] = 10;
         assert_eq!(
             Entry::parse(&body),
             Err(Malformed("of a kind that this version does not know"))

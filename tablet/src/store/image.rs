@@ -11,7 +11,7 @@ use std::io;
 use std::sync::Arc;
 
 use stela_common::log::Log;
-use stela_common::schema::Table;
+use stela_types::schema::Table;
 
 use super::Store;
 use super::checkpoint::Saved;

@@ -12,8 +12,8 @@
 use std::ops::RangeInclusive;
 
 use smallvec::SmallVec;
-use stela_common::route::murmur64;
-use stela_common::schema::Ttl;
+use stela_types::route::murmur64;
+use stela_types::schema::Ttl;
 
 use super::list::{List, Point};
 use super::ttl;
@@ -424,7 +424,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use proptest::prelude::*;
-    use stela_common::schema::TtlKind;
+    use stela_types::schema::TtlKind;
 
     use super::*;
 

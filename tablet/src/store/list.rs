@@ -72,6 +72,12 @@ impl List {
         1 + self.older.len() - self.older.not_newer(ts)
     }
 
+    /// How many rows are not older than that.
+    #[must_use]
+    pub fn not_older_than(&self, ts: u64) -> usize {
+        ts.checked_sub(1).map_or(self.len(), |before| self.newer_than(before))
+    }
+
     /// The rows from a position on, newest first.
     pub fn from(&self, position: usize) -> impl Iterator<Item = Point> + '_ {
         let newest = (position == 0).then_some(self.newest);

@@ -17,7 +17,7 @@
 //!
 //! **Modules**
 //! * Entries: [`entry`] is their format, [`check`] validates a write and creates its entry, `condition` decides when one applies, `delete` applies
-//!   deletions, [`places`] finds entries in the log.
+//!   deletions, `replace` removes rows that others take the place of, [`places`] finds entries in the log.
 //! * Indexes: [`index`], [`list`] and [`tree`]; [`values`] reads the values.
 //! * Reads: [`query`] and [`traverse`].
 //! * Starts and snapshots: [`recover`] reads the log, [`checkpoint`] what a clean stop saved, [`image`] converts
@@ -25,6 +25,7 @@
 //!
 //! The node calls it under its lock. Snapshots are made with a store of their own.
 
+pub mod aggregate;
 pub mod bulk;
 pub mod check;
 pub mod checkpoint;
@@ -37,6 +38,7 @@ pub mod list;
 pub mod places;
 pub mod query;
 pub mod recover;
+mod replace;
 pub mod replay;
 pub mod traverse;
 pub mod tree;
@@ -50,12 +52,13 @@ use bytes::Bytes;
 use entry::{Content, Entry, Expected, Part, When, Which};
 use index::Index;
 use list::{List, Point};
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::Offset;
-use stela_common::level::Level;
 use stela_common::log::{Log, Position, RECORD_HEADER};
-use stela_common::schema::{Table, Ttl, TtlKind};
 use stela_proto::tablet as pb;
+use stela_shard::replica::{Applied, Unapplied};
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::Offset;
+use stela_types::level::Level;
+use stela_types::schema::{Table, Ttl, TtlKind};
 use values::PLAIN;
 
 use crate::config::Format;
@@ -79,12 +82,12 @@ pub struct Store {
     /// Keys with a surplus that should be removed soon: index and hash.
     crowded: Vec<(usize, u64)>,
     /// Of the entry that is being applied in steps.
-    progress: Progress,
+    progress: EntryProgress,
 }
 
 /// What is done of an entry that is applied in steps.
 #[derive(Debug, Default)]
-struct Progress {
+struct EntryProgress {
     /// Rows of a put, or parts of a deletion.
     parts: usize,
     /// Whether one of these rows was stored.
@@ -93,19 +96,6 @@ struct Progress {
     key: Option<Vec<u8>>,
     /// Of the next key, how many rows are done.
     rows: usize,
-}
-
-/// The result of applying an entry.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Applied {
-    /// It was applied.
-    Done,
-    /// It has a condition that was not met: its rows were there already, or another row is the newest.
-    Existed,
-    /// It names an index that this replica does not know yet: nothing was done.
-    NotYet,
-    /// A part of it was applied: it must be applied again, before any other.
-    Partly,
 }
 
 impl Store {
@@ -121,7 +111,7 @@ impl Store {
             expires: true,
             most: Vec::new(),
             crowded: Vec::new(),
-            progress: Progress::default(),
+            progress: EntryProgress::default(),
         };
         store.set_table(table);
         store
@@ -217,7 +207,7 @@ impl Store {
         let mut left = left.map(|(at, _)| at).peekable();
         left.peek()?;
         let mut writer = entry::Writer::delete(0, 0, now, false);
-        left.for_each(|at| writer.rows(at, Which::ALL, &Ttl::default()));
+        left.for_each(|at| writer.deletion(at, Which::ALL, &Ttl::default()));
         Some(writer.finish())
     }
 
@@ -225,7 +215,7 @@ impl Store {
     ///
     /// # Errors
     /// The body is not an entry, or data that it depends on cannot be read: the replica cannot go on behind it.
-    pub fn apply(&mut self, log: &Log, at: Position, body: &[u8]) -> Result<Applied, String> {
+    pub fn apply(&mut self, log: &Log, at: Position, body: &[u8]) -> Result<Applied, Unapplied> {
         loop {
             match self.apply_step(log, at, body)? {
                 Applied::Partly => {}
@@ -238,15 +228,20 @@ impl Store {
     ///
     /// # Errors
     /// As [`apply`](Self::apply).
-    pub fn apply_step(&mut self, log: &Log, at: Position, body: &[u8]) -> Result<Applied, String> {
-        let entry = Entry::parse(body).map_err(|e| e.to_string())?;
+    pub fn apply_step(
+        &mut self,
+        log: &Log,
+        at: Position,
+        body: &[u8],
+    ) -> Result<Applied, Unapplied> {
+        let entry = Entry::parse(body).map_err(|e| Unapplied::Everywhere(e.to_string()))?;
         if self.knows(&entry) { self.apply_entry(log, at, &entry) } else { Ok(Applied::NotYet) }
     }
 
     /// Whether only a part of an entry is applied so far.
     #[must_use]
     pub fn is_partly_applied(&self) -> bool {
-        let Progress { parts, key, rows, .. } = &self.progress;
+        let EntryProgress { parts, key, rows, .. } = &self.progress;
         *parts > 0 || *rows > 0 || key.is_some()
     }
 
@@ -262,10 +257,10 @@ impl Store {
         log: &Log,
         at: Position,
         entry: &Entry<'_>,
-    ) -> Result<Applied, String> {
+    ) -> Result<Applied, Unapplied> {
         let applied = match entry.content() {
             Content::Rows(rows) => {
-                let Progress { parts, stored, .. } = std::mem::take(&mut self.progress);
+                let EntryProgress { parts, stored, .. } = std::mem::take(&mut self.progress);
                 // Whether it is applied at all is decided once, before its first step.
                 if let When::Newest(now, expected) = rows.when()
                     && parts == 0
@@ -273,16 +268,23 @@ impl Store {
                 {
                     return Ok(Applied::Existed);
                 }
+                let terms = rows.terms();
+                let most = if terms.is_some() { REPLACED } else { ROWS };
                 let mut stored = stored || !matches!(rows.when(), When::Absent(_));
                 for (done, row) in rows.skip(parts).enumerate() {
-                    if done == ROWS {
+                    if done == most {
                         let parts = parts + done;
-                        self.progress = Progress { parts, stored, ..Progress::default() };
+                        self.progress = EntryProgress { parts, stored, ..EntryProgress::default() };
                         return Ok(Applied::Partly);
                     }
                     if let (When::Absent(now), Some(ttl)) = (rows.when(), row.ttl)
                         && let Some(first) = row.dimensions.clone().next()
                         && self.is_there(log, &first, row.value, &ttl, now)?
+                    {
+                        continue;
+                    }
+                    if let Some(terms) = terms
+                        && !self.make_place(log, &row, terms)?
                     {
                         continue;
                     }
@@ -439,6 +441,8 @@ pub const ONCE: Level = Level(2);
 pub const CONDITION: Level = Level(2);
 /// The most rows of a put that are applied in one step.
 const ROWS: usize = 2048;
+/// The same, if they take the place of others.
+const REPLACED: usize = 256;
 /// The buckets that one step goes through for expired rows.
 const AT_ONCE: usize = 32;
 /// The most keys with a surplus that are remembered; the periodic removal finds the others.

@@ -9,8 +9,8 @@
 //!   left, and their offsets are not below that mark's. So an old entry is never taken for the one that replaced it.
 
 use serde::{Deserialize, Serialize};
-use stela_common::ids::{Offset, PartitionKey};
 use stela_common::log::{Kind, Log, Position, ReadError, RecordRef};
+use stela_types::ids::{Offset, PartitionKey};
 
 /// About how many bytes of log are between two marks.
 const SPARSE: u64 = 32 << 10;

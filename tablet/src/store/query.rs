@@ -1,8 +1,8 @@
-//! Finds the rows of a read under the lock of their shard. Their values are read without it ([`Found::read`]).
+//! Finds the rows of a read under the lock of their shard. Their values are read without it ([`FoundRows::read`]).
 
 use bytes::Bytes;
-use stela_common::code::{Code, Refusal};
 use stela_common::log::Log;
+use stela_types::code::{Code, Refusal};
 
 use super::list::{List, Point};
 use super::values::{Damaged, Values};
@@ -60,6 +60,10 @@ pub struct Range {
     pub at_least: u32,
     /// How many rows with time `newest` are skipped.
     pub skip: u32,
+    /// Of the rows with time `newest`, at most so many are not skipped: the oldest inserts.
+    pub left: Option<u32>,
+    /// Return the oldest rows, and those first. Then `oldest` is inclusive, and `skip` is about rows with that time.
+    pub oldest_first: bool,
     /// Of rows with the same time, only the newest insert.
     pub distinct: bool,
     /// About how many bytes.
@@ -90,16 +94,27 @@ pub struct Scanned {
     pub finished: bool,
 }
 
+/// What is left of a range.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Rest {
+    /// Whether there are no more rows.
+    pub finished: bool,
+    /// How many rows follow that have the time of the last one.
+    pub left: usize,
+}
+
 /// Rows whose values must still be read.
 #[derive(Debug)]
-pub struct Found {
+pub struct FoundRows {
     points: Vec<Point>,
-    finished: bool,
+    /// What is left behind all of them.
+    rest: Rest,
+    oldest_first: bool,
     bytes: usize,
     values: Values,
 }
 
-impl Found {
+impl FoundRows {
     /// Reads the values, as many as fit. Rows with the same time are split only if they are much larger than a reply,
     /// so a client that continues below the last time misses none.
     ///
@@ -107,41 +122,61 @@ impl Found {
     /// A value is damaged.
     pub fn read(self) -> Result<Scanned, Damaged> {
         let mut rows = Vec::with_capacity(self.points.len());
-        let finished = self.see(|ts, value| rows.push((ts, Bytes::copy_from_slice(value))))?;
-        Ok(Scanned { rows, finished })
+        let rest = self.see(|ts, value| rows.push((ts, Bytes::copy_from_slice(value))))?;
+        Ok(Scanned { rows, finished: rest.finished })
     }
 
     /// Like [`read`](Self::read), but calls `row` with the time of each row and with its value where it is stored.
-    /// Returns whether the range has no more rows.
+    /// Returns what is left of the range.
     ///
     /// # Errors
     /// A value is damaged: then the rows before it are void, too.
-    pub fn see(self, mut row: impl FnMut(u64, &[u8])) -> Result<bool, Damaged> {
-        let (mut bytes, mut last) = (0, None);
-        for point in &self.points {
+    pub fn see(self, mut row: impl FnMut(u64, &[u8])) -> Result<Rest, Damaged> {
+        self.see_while(|ts, value| {
+            row(ts, value);
+            true
+        })
+    }
+
+    /// Like [`see`](Self::see), as long as `row` returns that it wants more.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn see_while(self, mut row: impl FnMut(u64, &[u8]) -> bool) -> Result<Rest, Damaged> {
+        let (mut bytes, mut last, mut wanted) = (0, None, true);
+        for (at, point) in self.points.iter().enumerate() {
             let parted = last.is_some_and(|last| last != point.ts);
-            if bytes > self.bytes && (parted || bytes > self.bytes.saturating_mul(4)) {
-                return Ok(false);
+            if !wanted || bytes > self.bytes && (parted || bytes > self.bytes.saturating_mul(4)) {
+                let same = self.points[at..].iter().take_while(|p| last == Some(p.ts)).count();
+                let to_end = at + same == self.points.len();
+                let left = same + if to_end && same > 0 { self.rest.left } else { 0 };
+                return Ok(Rest { finished: false, left });
             }
             bytes += ROW
                 + self.values.see(point.place, |value| {
-                    row(point.ts, value);
+                    wanted = row(point.ts, value);
                     value.len()
                 })?;
             last = Some(point.ts);
         }
-        Ok(self.finished)
+        Ok(self.rest)
     }
 
     /// Loads the values into the processor's cache, and returns about how many bytes they have. They are all over the
     /// files, so reading one after the other would wait for the memory each time, and here it is asked for all at once.
     #[must_use]
     pub fn fetch(&self) -> usize {
-        let lens: Vec<usize> = self.points.iter().map(|p| self.values.len(p.place)).collect();
-        for (point, len) in self.points.iter().zip(&lens) {
-            self.values.touch(point.place, *len);
+        for point in &self.points {
+            self.values.fetch(point.place);
         }
-        lens.iter().sum::<usize>().min(self.bytes)
+        let lens = self.points.iter().map(|p| self.values.fetch_rest(p.place));
+        lens.sum::<usize>().min(self.bytes)
+    }
+
+    /// Whether the oldest row is the first.
+    #[must_use]
+    pub fn oldest_first(&self) -> bool {
+        self.oldest_first
     }
 
     /// The number of rows.
@@ -157,12 +192,32 @@ impl Found {
     }
 }
 
+/// Nothing is left.
+const WHOLE: Rest = Rest { finished: true, left: 0 };
+
 fn invalid(text: &str) -> Refusal {
     Refusal::new(Code::InvalidParameter, text)
 }
 
 const KIND: &str = "st/et sub key type is invalid";
 const ARGS: &str = "invalid args";
+
+/// The oldest of the `live` rows of a key in `[oldest, newest]`, and those first.
+fn oldest(list: &List, live: usize, range: &Range) -> Result<(Vec<Point>, Rest), Refusal> {
+    if range.distinct || range.at_least != 0 {
+        return Err(invalid(ARGS));
+    }
+    let from = if range.newest == 0 { 0 } else { list.newer_than(range.newest) };
+    let to = list.not_older_than(range.oldest).min(live);
+    // Those that are skipped have the oldest time.
+    let of_oldest = to.saturating_sub(list.newer_than(range.oldest));
+    let to = to - of_oldest.min(range.skip as usize);
+    let limit = if range.limit == 0 { AT_ONCE } else { AT_ONCE.min(range.limit as usize) };
+    let begin = to.saturating_sub(limit).max(from);
+    let mut points: Vec<Point> = list.from(begin).take(to.saturating_sub(begin)).collect();
+    points.reverse();
+    Ok((points, Rest { finished: begin <= from, left: 0 }))
+}
 
 impl Store {
     /// Finds one row of a key.
@@ -176,7 +231,7 @@ impl Store {
         key: &[u8],
         get: &Get,
         now: u64,
-    ) -> Result<Found, Refusal> {
+    ) -> Result<FoundRows, Refusal> {
         let (index, ttl) = self.index(index)?;
         let Get { ts, kind, oldest, oldest_kind } = *get;
         if matches!(oldest_kind, Match::Le | Match::Lt) {
@@ -212,7 +267,7 @@ impl Store {
             .filter(|p| matches(p.ts) && bound(p.ts))
             .filter(|p| !self.has_expired(ttl, p.ts, position as u64, now))
             .ok_or(Code::KeyNotFound)?;
-        Ok(self.found(log, vec![point], true, usize::MAX))
+        Ok(self.found(log, vec![point], WHOLE, usize::MAX))
     }
 
     /// The rows of a key in `(oldest, newest]`, newest first.
@@ -226,7 +281,7 @@ impl Store {
         key: &[u8],
         range: Range,
         now: u64,
-    ) -> Result<Found, Refusal> {
+    ) -> Result<FoundRows, Refusal> {
         let (index, ttl) = self.index(index)?;
         if range.newest != 0 && range.newest < range.oldest {
             return Err(Code::StartBeforeEnd.into());
@@ -235,14 +290,29 @@ impl Store {
             return Err(invalid(ARGS));
         }
         let Some(list) = index.get(key) else {
-            return Ok(self.found(log, Vec::new(), true, range.bytes));
+            let found = self.found(log, Vec::new(), WHOLE, range.bytes);
+            return Ok(FoundRows { oldest_first: range.oldest_first, ..found });
         };
+        if range.oldest_first {
+            let live = self.live(list, ttl, now);
+            let (points, rest) = oldest(list, live, &range)?;
+            let found = self.found(log, points, rest, range.bytes);
+            return Ok(FoundRows { oldest_first: true, ..found });
+        }
         let (limit, at_least) = (range.limit as usize, range.at_least as usize);
         let start = if range.newest == 0 { 0 } else { list.newer_than(range.newest) };
         let live = self.live(list, ttl, now);
         let room = if limit == 0 { live } else { live.min(limit) }.min(AT_ONCE);
         let (mut points, mut finished) = (Vec::with_capacity(room), true);
-        let (mut skip, mut last) = (range.skip, None);
+        let (mut last, mut passed) = (None, start);
+        let mut skip = match range.left {
+            // Rows may have come since then, before the others, and old ones may have gone.
+            Some(left) if range.newest != 0 => {
+                let same = list.not_older_than(range.newest) - start;
+                same.saturating_sub(left as usize).max(range.skip as usize)
+            }
+            _ => range.skip as usize,
+        };
         for point in list.from(start).take(live.saturating_sub(start)) {
             if point.ts <= range.oldest && points.len() >= at_least {
                 break;
@@ -256,6 +326,7 @@ impl Store {
                 finished = false;
                 break;
             }
+            passed += 1;
             if skip > 0 && range.newest != 0 && point.ts == range.newest {
                 skip -= 1;
                 continue;
@@ -263,13 +334,14 @@ impl Store {
             last = Some(point.ts);
             points.push(point);
         }
-        Ok(self.found(log, points, finished, range.bytes))
+        let left = last.map_or(0, |last| list.not_older_than(last).saturating_sub(passed));
+        Ok(self.found(log, points, Rest { finished, left }, range.bytes))
     }
 
-    fn found(&self, log: &Log, points: Vec<Point>, finished: bool, bytes: usize) -> Found {
+    fn found(&self, log: &Log, points: Vec<Point>, rest: Rest, bytes: usize) -> FoundRows {
         let places = points.iter().map(|p| p.place);
         let values = Values::new(log, self.snapshot.as_ref(), places);
-        Found { points, finished, bytes, values }
+        FoundRows { points, rest, oldest_first: false, bytes, values }
     }
 
     /// Counts the rows of a key: without a filter all stored rows, with one those that match and have not expired.

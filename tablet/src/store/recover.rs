@@ -10,15 +10,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use stela_common::ids::{Epoch, Offset, PartitionKey};
 use stela_common::log::{End, Kind, Log, Position, Record, Recovery};
 use stela_replica::epochs::Epochs;
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::checkpoint::Saved;
 use super::places::Places;
-use crate::dedup::Dedup;
 use crate::snapshot::Snapshot;
-use crate::snapshot::files::Found;
+use crate::snapshot::files::FoundSnapshots;
+use stela_shard::dedup::Dedup;
 
 /// An entry that is in force.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -75,7 +75,7 @@ pub struct Loaded {
 pub fn replay(
     log: &Log,
     recovery: &Recovery,
-    found: &BTreeMap<PartitionKey, Found>,
+    found: &BTreeMap<PartitionKey, FoundSnapshots>,
 ) -> BTreeMap<PartitionKey, Loaded> {
     let mut loaded: BTreeMap<PartitionKey, Loaded> =
         found.iter().map(|(key, found)| (*key, Loaded::begin(found))).collect();
@@ -134,7 +134,7 @@ impl Loaded {
         self.damaged("its entries were moved to lost+found");
     }
 
-    fn begin(found: &Found) -> Self {
+    fn begin(found: &FoundSnapshots) -> Self {
         match (&found.local, &found.wrong) {
             (Some(snapshot), _) => Self::of(snapshot, snapshot.header().replay_from),
             (None, wrong) => Self { wrong: wrong.clone(), ..Self::default() },
@@ -165,7 +165,12 @@ impl Loaded {
         self.snapshot.as_ref().map_or(Offset(0), |s| s.header().offset)
     }
 
-    fn take(&mut self, at: Position, record: &Record<'_>, found: &BTreeMap<PartitionKey, Found>) {
+    fn take(
+        &mut self,
+        at: Position,
+        record: &Record<'_>,
+        found: &BTreeMap<PartitionKey, FoundSnapshots>,
+    ) {
         if at < self.replay_from {
             return self.pass(at, record);
         }
@@ -255,7 +260,7 @@ impl Loaded {
     }
 
     /// A leader's snapshot took effect here: earlier records are dead (R26).
-    fn install(&mut self, at: Position, record: &Record<'_>, found: Option<&Found>) {
+    fn install(&mut self, at: Position, record: &Record<'_>, found: Option<&FoundSnapshots>) {
         let epoch = self.epoch;
         let id = record.body.first_chunk().map(|id| u64::from_le_bytes(*id));
         let file = id.and_then(|id| found?.installed.get(&id));

@@ -1,12 +1,12 @@
 //! Applies committed entries from the log again, to a store for a snapshot, or after entries were taken back.
 
-use stela_common::ids::{Offset, PartitionKey};
 use stela_common::log::{self, Log};
+use stela_types::ids::{Offset, PartitionKey};
 
 use super::entry::Entry;
 use super::places::{self, Places};
 use super::{Applied, Store};
-use crate::dedup::Dedup;
+use stela_shard::dedup::Dedup;
 
 /// The bytes that are read at a time.
 const BUDGET: usize = 1 << 20;

@@ -1,5 +1,7 @@
 //! Tests of the store with a real log.
 
+mod questions;
+mod replace;
 mod steps;
 
 use std::collections::BTreeMap;
@@ -7,23 +9,23 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use stela_common::fs::Disk;
-use stela_common::ids::{Epoch, Offset, PartitionKey, TableId};
 use stela_common::log::{Kind, NewRecord, Options, Recovery};
-use stela_common::row::{self, Value};
-use stela_common::schema::{self, Column, ColumnType, TtlKind};
+use stela_types::ids::{Epoch, Offset, PartitionKey, TableId};
+use stela_types::row::{self, Value};
+use stela_types::schema::{self, Column, ColumnType, TtlKind};
 
 use super::entry::Which;
 use super::places::{Unreadable, read_entries};
-use super::query::{Filter, Get, Match, Range, Scanned};
+use super::query::{Filter, Get, Match, Range, Rest, Scanned};
 use super::recover::{Loaded, replay};
 use super::traverse::{Page, Pages};
 use super::*;
-use crate::dedup::{Dedup, Verdict};
 use crate::replica::loading::{Pending, Ready, make};
 use crate::snapshot::Header;
 use crate::snapshot::write::Writer;
+use stela_shard::dedup::{Dedup, Verdict};
 
-const KEY: PartitionKey = PartitionKey { tid: TableId(7), pid: stela_common::ids::PartitionId(1) };
+const KEY: PartitionKey = PartitionKey { tid: TableId(7), pid: stela_types::ids::PartitionId(1) };
 
 /// A table without a schema, with one index.
 pub(crate) fn plain() -> Table {
@@ -277,12 +279,45 @@ fn a_scan_cut_by_size_goes_on_below_its_last_time() {
 }
 
 #[test]
+fn pages_go_on_behind_their_last_row_whatever_arrives() {
+    let mut scene = Scene::new();
+    for (ts, value) in [(4, "a"), (5, "b"), (5, "c"), (5, "d"), (5, "e"), (6, "f")] {
+        scene.put(1, 0, "k", ts, value);
+    }
+    let page = |scene: &Scene, range: Range| {
+        let (store, mut rows) = (scene.store(plain()), String::new());
+        let found = store.find_range(&scene.log, 0, b"k", range, 0).unwrap();
+        let add = |_, value: &[u8]| rows += std::str::from_utf8(value).unwrap();
+        let Rest { finished, left } = found.see(add).unwrap();
+        (rows, finished, left)
+    };
+    let two = |bytes| Range { limit: 2, bytes, ..Range::default() };
+    assert_eq!(page(&scene, two(1 << 20)), ("fe".into(), false, 3));
+    scene.put(1, 0, "k", 5, "new");
+    let next = Range { newest: 5, left: Some(3), limit: 2, bytes: 1 << 20, ..Range::default() };
+    assert_eq!(page(&scene, next), ("dc".into(), false, 1));
+    let next = Range { left: Some(1), limit: 0, ..next };
+    assert_eq!(page(&scene, next), ("ba".into(), true, 0));
+
+    let oldest = |range: Range| Range { oldest_first: true, ..range };
+    assert_eq!(page(&scene, oldest(two(1 << 20))), ("ab".into(), false, 0));
+    let next = Range { oldest: 5, skip: 1, ..two(1 << 20) };
+    assert_eq!(page(&scene, oldest(next)), ("cd".into(), false, 0));
+    let next = Range { oldest: 5, skip: 3, limit: 0, newest: 5, ..next };
+    assert_eq!(page(&scene, oldest(next)), ("enew".into(), true, 0));
+    assert_eq!(
+        page(&scene, oldest(Range { oldest: 7, newest: 0, ..next })),
+        (String::new(), true, 0)
+    );
+}
+
+#[test]
 fn a_deleted_key_is_gone_until_it_is_written_again() {
     let mut scene = Scene::new();
     scene.put(1, 0, "k", 1, "a");
     scene.put(1, 0, "l", 1, "b");
     let mut writer = entry::Writer::delete(0, 0, 0, true);
-    writer.rows(0, Which::Key(b"k"), &Ttl::default());
+    writer.deletion(0, Which::Key(b"k"), &Ttl::default());
     scene.entry(1, 0, writer.finish());
     scene.put(1, 0, "k", 2, "c");
     let store = scene.store(plain());
@@ -429,10 +464,7 @@ fn through(format: Format, scene: &Scene, store: &Store) -> (tempfile::TempDir, 
         epochs: [(Epoch(1), Offset(1))].into_iter().collect(),
         dedup: dedup.remembered(),
         replay_from: scene.log.end(),
-        uncleans: 0,
-        damaged: None,
-        values_end: 0,
-        indexes: vec![],
+        ..Default::default()
     };
     writer.finish(header).unwrap();
     let snapshot = Arc::new(Snapshot::open(&Disk::real(), &path).unwrap());
@@ -601,7 +633,7 @@ proptest! {
             let (key, ts, value) = (format!("k{key}"), ts + 1, format!("v{value}"));
             if deletes == 0 {
                 let mut writer = entry::Writer::delete(0, 0, 0, true);
-                writer.rows(0, Which::Key(key.as_bytes()), &Ttl::default());
+                writer.deletion(0, Which::Key(key.as_bytes()), &Ttl::default());
                 scene.entry(1, 0, writer.finish());
                 naive.remove(&key);
             } else {
@@ -781,7 +813,7 @@ fn an_entry_waits_until_the_replica_is_told_of_its_index() {
     let at = scene.entry(1, 0, writer.finish());
     scene.put(1, 0, "a", 3, "v");
     let mut writer = entry::Writer::delete(0, 0, 0, true);
-    writer.rows(1, Which::Key(b"b"), &Ttl::default());
+    writer.deletion(1, Which::Key(b"b"), &Ttl::default());
     let deletion = scene.entry(1, 0, writer.finish());
 
     let body = |at: usize| scene.entries[at].2.clone();
@@ -844,7 +876,7 @@ fn a_row_that_was_brought_into_an_index_goes_with_the_others() {
             }
             let mut writer = entry::Writer::delete(0, 0, 0, true);
             let key: &[u8] = if by == 0 { b"a" } else { b"b" };
-            writer.rows(by, Which::Key(key), &Ttl::default());
+            writer.deletion(by, Which::Key(key), &Ttl::default());
             scene.entry(1, 0, writer.finish());
             let store = scene.store(table.clone());
             let left = (store.stored(0, b"a"), store.stored(1, b"b"), store.stored(1, b"c"));
@@ -869,7 +901,7 @@ fn what_was_deleted_by_an_index_that_is_deleted_later_does_not_come_back() {
     scene.entry(1, 0, writer.finish());
     let (_dir, before) = through_a_snapshot(&scene, &scene.store(table.clone()));
     let mut writer = entry::Writer::delete(0, 0, 0, true);
-    writer.rows(1, Which::Key(b"a"), &Ttl::default());
+    writer.deletion(1, Which::Key(b"a"), &Ttl::default());
     let deletion = writer.finish();
     let at = scene.entry(1, 0, deletion.clone());
     table.indexes[1].deleted = true;
@@ -897,7 +929,7 @@ fn many_rows_at_a_time_are_the_same_as_one_after_the_other() {
         match random.random_range(0..50) {
             0 => {
                 let mut writer = entry::Writer::delete(0, 0, 0, false);
-                writer.rows(0, entry::Which::Key(key.as_bytes()), &Ttl::default());
+                writer.deletion(0, entry::Which::Key(key.as_bytes()), &Ttl::default());
                 scene.entry(1, 0, writer.finish());
             }
             1 => {

@@ -9,9 +9,9 @@
 //! ones, and do not change that number. Cursors come from clients, and are validated.
 
 use bytes::Bytes;
-use stela_common::code::Refusal;
 use stela_common::log::Log;
-use stela_common::wire::Malformed;
+use stela_types::code::Refusal;
+use stela_types::wire::Malformed;
 
 use super::list::{List, Point};
 use super::values::{Damaged, Values};
@@ -20,7 +20,7 @@ use super::{ROW, Store};
 /// The most rows in a page.
 pub const ROWS: usize = 1000;
 /// The most keys that are examined for a page: all rows of many keys may have expired.
-const VISITS: usize = 16_384;
+pub(super) const VISITS: usize = 16_384;
 /// About how many bytes a page has.
 const BYTES: usize = 1 << 20;
 /// The first byte of a cursor; those of earlier versions begin with another one.
@@ -64,14 +64,23 @@ pub struct FoundPage {
 
 /// The place where a page begins.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Cursor {
-    key: Bytes,
+pub(super) struct Cursor {
+    pub(super) key: Bytes,
     /// The time, and the number of rows with it that are left.
     at: (u64, u32),
 }
 
 impl Cursor {
-    fn parse(bytes: &[u8]) -> Result<Self, Malformed> {
+    /// The first row of a key.
+    pub(super) fn first(key: &[u8]) -> Self {
+        Self { key: Bytes::copy_from_slice(key), at: NEWEST }
+    }
+
+    /// The place that a client names; empty: the first row of all.
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self, Malformed> {
+        if bytes.is_empty() {
+            return Ok(Self::first(&[]));
+        }
         let (head, key) = bytes.split_first_chunk::<HEAD>().ok_or(Malformed("cursor"))?;
         let [VERSION, at @ ..] = head else { return Err(Malformed("cursor")) };
         let (ts, left) = at.split_first_chunk().ok_or(Malformed("cursor"))?;
@@ -80,7 +89,7 @@ impl Cursor {
         Ok(Self { key: Bytes::copy_from_slice(key), at })
     }
 
-    fn bytes(&self) -> Bytes {
+    pub(super) fn bytes(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(HEAD + self.key.len());
         bytes.push(VERSION);
         bytes.extend(self.at.0.to_le_bytes());
@@ -89,18 +98,24 @@ impl Cursor {
         bytes.into()
     }
 
-    /// The cursor for a row in a list.
-    fn of(key: &Bytes, list: &List, position: usize, ts: u64) -> Self {
-        let same = list.from(position).take_while(|p| p.ts == ts).count();
+    /// The cursor for the row with this position and time in a list.
+    pub(super) fn of(key: &Bytes, list: &List, position: usize, ts: u64) -> Self {
+        let same = list.not_older_than(ts).saturating_sub(position);
         Self { key: key.clone(), at: (ts, u32::try_from(same).unwrap_or(u32::MAX)) }
     }
 
+    /// The cursor for rows of a key that were found and not used: so many with this time, and those from `next` on.
+    pub(super) fn before(key: &Bytes, (ts, found): (u64, usize), next: Option<&Self>) -> Self {
+        let behind = next.filter(|next| next.key == *key && next.at.0 == ts).map_or(0, |n| n.at.1);
+        let found = u32::try_from(found).unwrap_or(u32::MAX);
+        Self { key: key.clone(), at: (ts, found.saturating_add(behind)) }
+    }
+
     /// The position at which the page begins in the list of its key.
-    fn position(&self, list: &List) -> usize {
+    pub(super) fn position(&self, list: &List) -> usize {
         let (ts, left) = self.at;
         let newer = list.newer_than(ts);
-        let same = list.from(newer).take_while(|p| p.ts == ts).count();
-        newer + same.saturating_sub(left as usize)
+        list.not_older_than(ts).saturating_sub(left as usize).max(newer)
     }
 }
 
@@ -117,10 +132,7 @@ impl Store {
         now: u64,
     ) -> Result<FoundPage, Refusal> {
         let (index, ttl) = self.index(index)?;
-        let begin = match pages.cursor {
-            [] => Cursor { key: Bytes::new(), at: NEWEST },
-            cursor => Cursor::parse(cursor)?,
-        };
+        let begin = Cursor::parse(pages.cursor)?;
         let limit = if (1..=ROWS).contains(&pages.limit) { pages.limit } else { ROWS };
         let (mut rows, mut next) = (Vec::new(), None);
         for (visit, (key, list)) in index.from(&begin.key).enumerate() {
@@ -130,13 +142,13 @@ impl Store {
             }
             let key = Bytes::copy_from_slice(key);
             if visit == VISITS {
-                next = Some(Cursor { key, at: NEWEST });
+                next = Some(Cursor::first(&key));
                 break;
             }
             let live = self.live(list, ttl, now);
             if pages.newest {
                 if live > 0 && rows.len() >= limit {
-                    next = Some(Cursor { key, at: NEWEST });
+                    next = Some(Cursor::first(&key));
                     break;
                 }
                 rows.extend((live > 0).then(|| (key, list.newest())));
@@ -175,12 +187,9 @@ impl FoundPage {
         let mut bytes = 0;
         for (at, (key, point)) in self.rows.iter().enumerate() {
             if bytes >= BYTES {
-                let mut cursor = Cursor { key: key.clone(), at: (point.ts, 0) };
                 let same = |(k, p): &&(Bytes, Point)| k == key && p.ts == point.ts;
                 let here = self.rows[at..].iter().take_while(same).count();
-                let behind = self.next.take().filter(|n| n.key == *key && n.at.0 == point.ts);
-                cursor.at.1 = behind.map_or(0, |n| n.at.1) + u32::try_from(here).unwrap_or(0);
-                self.next = Some(cursor);
+                self.next = Some(Cursor::before(key, (point.ts, here), self.next.as_ref()));
                 break;
             }
             let value = self.values.value(*point)?;
@@ -210,6 +219,7 @@ mod tests {
 
     #[test]
     fn a_cursor_from_outside_is_judged() {
+        assert_eq!(Cursor::parse(&[]), Ok(Cursor::first(&[])));
         for bad in [&[VERSION; 12][..], &[3; 13], &[255; 40]] {
             assert_eq!(Cursor::parse(bad), Err(Malformed("cursor")));
         }
@@ -227,6 +237,6 @@ mod tests {
         // Older ones have expired.
         list.keep(3);
         assert_eq!(cursor.position(&list), 2);
-        assert_eq!(Cursor { key: Bytes::new(), at: NEWEST }.position(&list), 0);
+        assert_eq!(Cursor::first(&[]).position(&list), 0);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Rows always expire from the old end of a list, so the result is a number of rows.
 
-use stela_common::schema::{Ttl, TtlKind};
+use stela_types::schema::{Ttl, TtlKind};
 
 use super::list::List;
 

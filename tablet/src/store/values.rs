@@ -11,7 +11,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use stela_common::log::{Log, Position, SegmentRef};
+use stela_common::log::{Log, Position, SegmentRef, prefetch};
+use stela_shard::replica::Unapplied;
 
 use super::list::Point;
 use crate::snapshot::Snapshot;
@@ -29,6 +30,17 @@ pub struct Damaged {
     at: u64,
     why: &'static str,
 }
+
+impl From<Damaged> for Unapplied {
+    fn from(damaged: Damaged) -> Self {
+        Self::Here(damaged.to_string())
+    }
+}
+
+/// The most bytes before a value: its length and its checksum.
+const HEAD: usize = 8;
+/// How many bytes are prefetched before the length of a value is known.
+const FIRST: usize = 128;
 
 /// The files from which values are read.
 #[derive(Clone, Debug, Default)]
@@ -60,6 +72,7 @@ impl Values {
         values
     }
 
+    #[inline(always)]
     fn segment(&self, at: Position) -> Option<(&SegmentRef, &[u8])> {
         // Mostly it is the last one that was used.
         self.segments.iter().rev().find_map(|segment| Some((segment, segment.from(at)?)))
@@ -74,23 +87,24 @@ impl Values {
         }
     }
 
-    /// The length of the value at a place, which is not verified; 0: it cannot be read.
-    #[must_use]
-    pub fn len(&self, place: u64) -> usize {
-        let len = self.bytes(place).and_then(<[u8]>::first_chunk);
-        len.map_or(0, |len| u32::from_le_bytes(*len) as usize)
+    /// Prefetches the first bytes at a place.
+    pub fn fetch(&self, place: u64) {
+        if let Some(bytes) = self.bytes(place) {
+            prefetch(bytes.get(..FIRST).unwrap_or(bytes));
+        }
     }
 
-    /// Loads the value of that length at a place into the processor's cache, or its beginning if it is long: the
-    /// processor notices by itself that it is read on.
-    pub fn touch(&self, place: u64, len: usize) {
-        const LINE: usize = 64;
-        let bytes = self.bytes(place).unwrap_or_default();
-        let lines = bytes.get(..len.min(8 * LINE) + LINE).unwrap_or_default();
-        std::hint::black_box(lines.iter().step_by(LINE).fold(0, |all, byte| all | byte));
+    /// Prefetches what [`fetch`](Self::fetch) has left of a value, or more of it if it is long: the processor notices by
+    /// itself that it is read on. Returns its length, which is not verified; 0: it cannot be read.
+    pub fn fetch_rest(&self, place: u64) -> usize {
+        let Some(bytes) = self.bytes(place) else { return 0 };
+        let len = bytes.first_chunk().map_or(0, |len| u32::from_le_bytes(*len) as usize);
+        prefetch(bytes.get(FIRST..(HEAD + len).min(FIRST * 4)).unwrap_or_default());
+        len
     }
 
     /// The file from a place on.
+    #[inline(always)]
     fn bytes(&self, place: u64) -> Option<&[u8]> {
         if place & IN_SNAPSHOT != 0 {
             self.snapshot.as_ref().and_then(|s| s.from(position(place).0))
@@ -131,6 +145,7 @@ fn damaged(place: u64, why: &'static str) -> Damaged {
 }
 
 /// The value at the start of these bytes, if its checksum is right.
+#[inline]
 pub(crate) fn checked(bytes: Option<&[u8]>, place: u64) -> Result<&[u8], Damaged> {
     let cut = || damaged(place, "is not there");
     let (len, rest) = bytes.and_then(<[u8]>::split_first_chunk).ok_or_else(cut)?;

@@ -4,14 +4,15 @@
 //! repeated when the core requests it again and the pause is over.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use stela_common::clock::Millis;
-use stela_common::ids::{Incarnation, Offset, PartitionKey, TabletId};
+use stela_types::ids::{Incarnation, Offset, PartitionKey, TabletId};
 
-/// The pause after a failed attempt, ms: at first, and at most.
-const PAUSE: (u64, u64) = (500, 30_000);
-/// A request that was not repeated for this long is obsolete, ms.
-const STALE: u64 = 10_000;
+/// The pause after a failed attempt: at first, and at most.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+/// A request that was not repeated for this long is obsolete.
+const STALE: Duration = Duration::from_secs(10);
 
 /// A core's request for a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,7 +29,7 @@ pub struct Want {
 
 /// The progress of a transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Progress {
+pub struct TransferProgress {
     /// Bytes that have arrived.
     pub done: u64,
     /// Bytes in all; 0: not known yet.
@@ -44,8 +45,8 @@ struct Job {
     /// It was requested since the last attempt began.
     due: bool,
     not_before: Millis,
-    pause: u64,
-    progress: Progress,
+    pause: Duration,
+    progress: TransferProgress,
 }
 
 /// The transfers by partition.
@@ -61,7 +62,7 @@ impl Jobs {
             due: true,
             not_before: now,
             pause: PAUSE.0,
-            progress: Progress::default(),
+            progress: TransferProgress::default(),
         });
         (job.want, job.asked, job.due) = (want, now, true);
     }
@@ -85,7 +86,7 @@ impl Jobs {
     }
 
     /// Records the progress.
-    pub(crate) fn advanced(&mut self, key: PartitionKey, progress: Progress) {
+    pub(crate) fn advanced(&mut self, key: PartitionKey, progress: TransferProgress) {
         if let Some(job) = self.0.get_mut(&key) {
             if progress.done > job.progress.done && job.progress.total == progress.total {
                 job.pause = PAUSE.0;
@@ -94,9 +95,9 @@ impl Jobs {
         }
     }
 
-    /// The attempt failed. Returns the pause until the next one, ms.
-    pub(crate) fn failed(&mut self, key: PartitionKey, now: Millis) -> u64 {
-        let Some(job) = self.0.get_mut(&key) else { return 0 };
+    /// The attempt failed. Returns the pause until the next one.
+    pub(crate) fn failed(&mut self, key: PartitionKey, now: Millis) -> Duration {
+        let Some(job) = self.0.get_mut(&key) else { return Duration::ZERO };
         let pause = job.pause;
         job.running = false;
         job.not_before = now.plus(pause);
@@ -114,7 +115,7 @@ impl Jobs {
         self.0.values().filter(|job| job.running).count()
     }
 
-    pub(crate) fn progress(&self, key: PartitionKey) -> Option<Progress> {
+    pub(crate) fn progress(&self, key: PartitionKey) -> Option<TransferProgress> {
         self.0.get(&key).filter(|job| job.running).map(|job| job.progress)
     }
 }
@@ -122,6 +123,7 @@ impl Jobs {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use stela_common::clock::ms;
 
     const KEY: PartitionKey = PartitionKey::new(7, 0);
 
@@ -137,17 +139,17 @@ mod tests {
         assert_eq!(jobs.begin(2, Millis(0)), Some((KEY, want(1))));
         jobs.want(KEY, want(2), Millis(10));
         assert_eq!(jobs.begin(2, Millis(10)), None, "it runs");
-        assert_eq!(jobs.failed(KEY, Millis(20)), 500);
+        assert_eq!(jobs.failed(KEY, Millis(20)), ms(500));
         assert_eq!(jobs.begin(2, Millis(519)), None);
         assert_eq!(jobs.begin(2, Millis(520)), Some((KEY, want(2))));
-        assert_eq!(jobs.failed(KEY, Millis(600)), 1000);
+        assert_eq!(jobs.failed(KEY, Millis(600)), ms(1000));
         assert_eq!(jobs.begin(2, Millis(9000)), None, "nobody has asked since");
         jobs.want(KEY, want(3), Millis(9000));
         jobs.begin(2, Millis(9000)).unwrap();
-        jobs.advanced(KEY, Progress { done: 0, total: 9 });
-        jobs.advanced(KEY, Progress { done: 4, total: 9 });
-        assert_eq!(jobs.progress(KEY), Some(Progress { done: 4, total: 9 }));
-        assert_eq!(jobs.failed(KEY, Millis(9100)), 500, "it got on");
+        jobs.advanced(KEY, TransferProgress { done: 0, total: 9 });
+        jobs.advanced(KEY, TransferProgress { done: 4, total: 9 });
+        assert_eq!(jobs.progress(KEY), Some(TransferProgress { done: 4, total: 9 }));
+        assert_eq!(jobs.failed(KEY, Millis(9100)), ms(500), "it got on");
         assert_eq!(jobs.progress(KEY), None);
         assert!(jobs.is_wanted(KEY, Millis(18_999)) && !jobs.is_wanted(KEY, Millis(19_000)));
     }

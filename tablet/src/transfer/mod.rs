@@ -9,10 +9,10 @@ mod source;
 
 use std::sync::Arc;
 
-pub use job::{Progress, Want};
+pub use job::{TransferProgress, Want};
 use parking_lot::Mutex;
 use stela_common::clock::Millis;
-use stela_common::ids::{PartitionKey, TabletId};
+use stela_types::ids::{PartitionKey, TabletId};
 use tokio::sync::{Notify, Semaphore};
 
 use self::job::Jobs;
@@ -60,7 +60,7 @@ impl Transfers {
 
     /// The progress of the transfer for a partition, if one is running.
     #[must_use]
-    pub fn progress(&self, key: PartitionKey) -> Option<Progress> {
+    pub fn progress(&self, key: PartitionKey) -> Option<TransferProgress> {
         self.jobs.lock().progress(key)
     }
 

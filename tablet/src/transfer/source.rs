@@ -7,16 +7,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use stela_common::clock::Millis;
 use stela_common::fs::File;
-use stela_common::ids::{PartitionKey, TabletId};
 use stela_common::log::Position;
+use stela_types::ids::{PartitionKey, TabletId};
 
 use crate::pins::Pin;
 
-/// How long it is kept for a follower that does not come back, ms.
-pub(crate) const KEPT: u64 = 60_000;
+/// How long it is kept for a follower that does not come back.
+pub(crate) const KEPT: Duration = Duration::from_secs(60);
 
 /// A snapshot that is sent to one follower. The open file stays readable when it is removed.
 #[derive(Clone)]
@@ -136,6 +137,8 @@ mod tests {
 
     use super::*;
 
+    const KEPT_MS: u64 = KEPT.as_millis() as u64;
+
     const KEY: PartitionKey = PartitionKey::new(7, 0);
     const PEER: TabletId = TabletId(2);
 
@@ -207,12 +210,12 @@ mod tests {
         assert!(!b.pinned());
 
         b.begin(1000, 0);
-        b.tidy(1000, false, KEPT - 1);
+        b.tidy(1000, false, KEPT_MS - 1);
         assert!(b.pinned());
-        b.sources.used(KEY, PEER, Millis(KEPT - 1));
-        b.tidy(1000, false, KEPT + 1);
+        b.sources.used(KEY, PEER, Millis(KEPT_MS - 1));
+        b.tidy(1000, false, KEPT_MS + 1);
         assert!(b.pinned());
-        b.tidy(1000, false, 2 * KEPT);
+        b.tidy(1000, false, 2 * KEPT_MS);
         assert!(!b.pinned() && !b.goes_on(9));
     }
 }

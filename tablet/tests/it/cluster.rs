@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use stela_common::fs::Disk;
-use stela_common::route::partition_of;
-use stela_common::schema::Table;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_client::TabletClient;
 use stela_tablet::{Config, StartError};
 pub use stela_test_support::until_async as until;
+use stela_types::route::partition_of;
+use stela_types::schema::Table;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;

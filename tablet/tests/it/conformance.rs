@@ -9,28 +9,21 @@ use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use stela_common::fs::{Disk, Op, Recorder};
-use stela_common::row::{Value, encode};
-use stela_common::schema::{Column, ColumnType, Index, Sync, Ttl, TtlKind};
 use stela_proto::common::Table as Described;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::{ReadFrom, TimeMatch, answer, call};
 use stela_tablet::Config;
+use stela_types::row::{Value, encode};
+use stela_types::schema::{Column, ColumnType, Index, Sync, Ttl, TtlKind};
 
 use crate::cluster::*;
 use crate::image::{Cut, Image};
 use crate::nameserver::FakeNameserver;
+use crate::one::leading_with;
 
 /// A tablet that leads the one partition of a table.
 async fn leading(table: Described) -> (FakeNameserver, Home, Running, Client) {
-    let nameserver = FakeNameserver::start().await;
-    let home = Home::new(&nameserver);
-    let sweep = std::time::Duration::from_millis(200);
-    let running = home.start_with(Config { sweep, ..home.config() }).await;
-    nameserver.create(table, &[1]);
-    nameserver.elect(TID, 1, &[1]);
-    until("it serves", || nameserver.report(1, TID, 0).serving).await;
-    let client = running.client().await;
-    (nameserver, home, running, client)
+    leading_with(table, |config| config.sweep = Duration::from_millis(200)).await
 }
 
 fn with_ttl(kind: TtlKind, abs: u64, lat: u64) -> Described {
@@ -409,13 +402,8 @@ async fn refused_with(client: &mut Client, code: i32, text: &str) {
 
 #[tokio::test]
 async fn c13_without_room_on_the_disk_puts_are_refused_and_reads_go_on() {
-    let nameserver = FakeNameserver::start().await;
-    let home = Home::new(&nameserver);
-    let running = home.start().await;
-    nameserver.create(table(1, 1), &[1]);
-    nameserver.elect(TID, 1, &[1]);
-    until("it serves", || nameserver.report(1, TID, 0).serving).await;
-    running.client().await.store("k", 1, "v").await;
+    let (nameserver, home, running, mut client) = leading(table(1, 1)).await;
+    client.store("k", 1, "v").await;
     running.stop().await;
 
     // Kept in reserve is more than any disk has.
@@ -436,13 +424,8 @@ async fn c13_without_room_on_the_disk_puts_are_refused_and_reads_go_on() {
 
 #[tokio::test]
 async fn c13_without_memory_puts_are_refused_until_rows_are_deleted() {
-    let nameserver = FakeNameserver::start().await;
-    let home = Home::new(&nameserver);
-    let running = home.start_with(Config { max_memory: 100_000, ..home.config() }).await;
-    nameserver.create(table(1, 1), &[1]);
-    nameserver.elect(TID, 1, &[1]);
-    until("it serves", || nameserver.report(1, TID, 0).serving).await;
-    let mut client = running.client().await;
+    let (_nameserver, _home, _running, mut client) =
+        leading_with(table(1, 1), |config| config.max_memory = 100_000).await;
     client.store("hot", 1, "v").await;
     let mut session = Session::open(&mut client).await;
     for batch in 0..10u64 {
@@ -459,14 +442,8 @@ async fn c13_without_memory_puts_are_refused_until_rows_are_deleted() {
 #[tokio::test]
 async fn c11_what_nobody_reads_is_found_when_it_rots() {
     for snapshot in [false, true] {
-        let nameserver = FakeNameserver::start().await;
-        let home = Home::new(&nameserver);
-        let scrub = std::time::Duration::from_millis(300);
-        let running = home.start_with(Config { scrub, ..home.config() }).await;
-        nameserver.create(table(1, 1), &[1]);
-        nameserver.elect(TID, 1, &[1]);
-        until("it serves", || nameserver.report(1, TID, 0).serving).await;
-        let mut client = running.client().await;
+        let often = |config: &mut Config| config.scrub = Duration::from_millis(300);
+        let (nameserver, home, running, mut client) = leading_with(table(1, 1), often).await;
         client.store("k", 1, "a value that nobody reads").await;
         let mut at = home.path().join("log");
         if snapshot {

@@ -1,15 +1,17 @@
 //! Inspects the directory of a stopped tablet.
 
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use stela_common::fs::{Disk, Op, Recorder, read, write};
 use stela_proto::tablet as pb;
+use stela_tablet::Config;
 use stela_tablet::inspect::{Item, inspect, inspect_on};
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
+use crate::one::{leading, leading_with};
 
 #[allow(clippy::disallowed_methods)] // behind the tablet's back
 fn flip(path: &Path, at: u64) {
@@ -23,15 +25,26 @@ fn damaged(items: &[Item]) -> Vec<(&'static str, String)> {
     items.iter().filter_map(|i| Some((i.kind, i.damage.clone()?))).collect()
 }
 
+/// A stopped tablet with 200 rows, and the segments of its log.
+async fn stopped() -> (FakeNameserver, Home, Vec<PathBuf>) {
+    let (nameserver, home, running, mut client) = leading_with(table(1, 1), short).await;
+    for n in 0..200 {
+        client.store("k", n, &"v".repeat(5000)).await;
+    }
+    running.stop().await;
+    let mut segments = files(&home.path().join("log"));
+    segments.retain(|path| path.extension().is_some_and(|e| e == "seg"));
+    assert!(segments.len() > 3, "{segments:?}");
+    (nameserver, home, segments)
+}
+
+fn short(config: &mut Config) {
+    config.segment_bytes = 256 << 10;
+}
+
 #[tokio::test]
 async fn every_file_is_listed_and_whatever_rots_in_it_is_told() {
-    let nameserver = FakeNameserver::start().await;
-    let home = Home::new(&nameserver);
-    let running = home.start().await;
-    nameserver.create(table(1, 1), &[1]);
-    nameserver.elect(TID, 1, &[1]);
-    until("it serves", || nameserver.report(1, TID, 0).serving).await;
-    let mut client = running.client().await;
+    let (_nameserver, home, running, mut client) = leading().await;
     for n in 0..200 {
         client.store(&format!("k{n}"), 1, "a value").await;
     }
@@ -78,20 +91,7 @@ async fn every_file_is_listed_and_whatever_rots_in_it_is_told() {
 /// A file that is cut while it is mapped raises the same signal as a sector that the disk cannot read.
 #[tokio::test]
 async fn a_sector_that_the_disk_cannot_read_is_told_and_ends_no_process() {
-    let nameserver = FakeNameserver::start().await;
-    let home = Home::new(&nameserver);
-    let config = stela_tablet::Config { segment_bytes: 256 << 10, ..home.config() };
-    let running = home.start_with(config).await;
-    nameserver.create(table(1, 1), &[1]);
-    nameserver.elect(TID, 1, &[1]);
-    until("it serves", || nameserver.report(1, TID, 0).serving).await;
-    let mut client = running.client().await;
-    for n in 0..200 {
-        client.store("k", n, &"v".repeat(5000)).await;
-    }
-    running.stop().await;
-    let mut segments = files(&home.path().join("log"));
-    segments.retain(|path| path.extension().is_some_and(|e| e == "seg"));
+    let (nameserver, home, segments) = stopped().await;
     let (file, next) = (segments[1].clone(), segments[2].clone());
     let bytes = read(&file).unwrap();
     let recorder = Arc::new(Recorder::new());
@@ -122,21 +122,9 @@ async fn a_sector_that_the_disk_cannot_read_is_told_and_ends_no_process() {
 /// Files that are gone: a start shows nothing of what they held, and says why.
 #[tokio::test]
 async fn a_directory_that_lacks_a_segment_or_is_another_tablet_s_is_refused_with_the_reason() {
-    let nameserver = FakeNameserver::start().await;
-    let home = Home::new(&nameserver);
-    let config = stela_tablet::Config { segment_bytes: 256 << 10, ..home.config() };
-    let running = home.start_with(config.clone()).await;
-    nameserver.create(table(1, 1), &[1]);
-    nameserver.elect(TID, 1, &[1]);
-    until("it serves", || nameserver.report(1, TID, 0).serving).await;
-    let mut client = running.client().await;
-    for n in 0..200 {
-        client.store("k", n, &"v".repeat(5000)).await;
-    }
-    running.stop().await;
-    let mut segments = files(&home.path().join("log"));
-    segments.retain(|path| path.extension().is_some_and(|e| e == "seg"));
-    assert!(segments.len() > 3, "{segments:?}");
+    let (nameserver, home, segments) = stopped().await;
+    let mut config = home.config();
+    short(&mut config);
     assert_eq!(damaged(&inspect(&home.path()).unwrap()), []);
 
     for gone in [segments[0].clone(), segments[1].clone()] {
@@ -157,7 +145,7 @@ async fn a_directory_that_lacks_a_segment_or_is_another_tablet_s_is_refused_with
     }
     // In the directory of one that listens elsewhere.
     let other = Home::new(&nameserver);
-    let config = stela_tablet::Config { dir: home.path(), ..other.config() };
+    let config = Config { dir: home.path(), ..other.config() };
     let (running, _) = other.launch(stela_common::fs::Disk::real(), config);
     let refused = running.ended().await.unwrap_err().to_string();
     assert!(refused.contains("belongs to tablet") && refused.contains(&home.endpoint), "{refused}");

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use stela_common::code::Code;
-use stela_common::schema::{Index, Ttl, TtlKind};
 use stela_proto::common::Table;
 use stela_proto::tablet as pb;
+use stela_types::code::Code;
+use stela_types::schema::{Index, Ttl, TtlKind};
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;

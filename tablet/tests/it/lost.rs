@@ -1,7 +1,7 @@
 //! Entries that were set aside can be listed and read.
 
-use stela_common::code::Code;
 use stela_proto::tablet as pb;
+use stela_types::code::Code;
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;

@@ -9,6 +9,8 @@ mod conformance;
 mod image;
 mod inspect;
 mod interleavings;
+mod keys;
+mod lossy;
 mod lost;
 mod nameserver;
 mod one;

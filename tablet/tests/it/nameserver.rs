@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
-use stela_common::code::{Code, Refusal};
-use stela_common::wire;
 use stela_proto::common;
 use stela_proto::heartbeat as pb;
 use stela_proto::heartbeat::registry_server::{Registry, RegistryServer};
 use stela_proto::nameserver as ns;
 use stela_proto::nameserver::nameserver_server::{Nameserver, NameserverServer};
+use stela_types::code::{Code, Refusal};
+use stela_types::wire;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_stream::wrappers::TcpListenerStream;

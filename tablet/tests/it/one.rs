@@ -3,23 +3,34 @@
 use std::io::Write as _;
 
 use bytes::Bytes;
-use stela_common::code::Code;
 use stela_common::fs::Disk;
-use stela_common::level::Level;
-use stela_common::schema::limits;
+use stela_proto::common::Table;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::{answer, call};
-use stela_tablet::StartError;
+use stela_tablet::{Config, StartError};
+use stela_types::code::Code;
+use stela_types::level::Level;
+use stela_types::schema::limits;
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
 
 /// A tablet that leads the one partition of a table.
 pub async fn leading() -> (FakeNameserver, Home, Running, Client) {
+    leading_with(table(1, 1), |_| {}).await
+}
+
+/// The same of that table, with another configuration.
+pub async fn leading_with(
+    table: Table,
+    set: impl FnOnce(&mut Config),
+) -> (FakeNameserver, Home, Running, Client) {
     let nameserver = FakeNameserver::start().await;
     let home = Home::new(&nameserver);
-    let running = home.start().await;
-    nameserver.create(table(1, 1), &[1]);
+    let mut config = home.config();
+    set(&mut config);
+    let running = home.start_with(config).await;
+    nameserver.create(table, &[1]);
     nameserver.elect(TID, 1, &[1]);
     until("it serves", || nameserver.report(1, TID, 0).serving).await;
     let client = running.client().await;
@@ -210,19 +221,13 @@ async fn a_snapshot_is_made_on_command_and_found_again() {
 
 #[tokio::test]
 async fn snapshots_come_and_the_log_goes_by_itself() {
-    let nameserver = FakeNameserver::start().await;
-    let home = Home::new(&nameserver);
-    let mut config = home.config();
-    config.segment_bytes = 64 << 10;
-    config.log_keep = 256 << 10;
-    config.snapshots.grown = 64 << 10;
-    config.snapshots.look = std::time::Duration::from_millis(5);
-    let (running, ready) = home.launch(Disk::real(), config.clone());
-    ready.await.unwrap();
-    nameserver.create(table(2, 1), &[1]);
-    nameserver.elect(TID, 1, &[1]);
-    until("it serves", || nameserver.report(1, TID, 0).serving).await;
-    let mut client = running.client().await;
+    let short = |config: &mut Config| {
+        config.segment_bytes = 64 << 10;
+        config.log_keep = 256 << 10;
+        config.snapshots.grown = 64 << 10;
+        config.snapshots.look = std::time::Duration::from_millis(5);
+    };
+    let (nameserver, home, running, mut client) = leading_with(table(2, 1), short).await;
     let key = key_in(0, 2);
     for n in 1..=800 {
         client.store(&key, n, &"v".repeat(1000)).await;
@@ -233,8 +238,9 @@ async fn snapshots_come_and_the_log_goes_by_itself() {
     };
     until("the log is short", || segments() <= 5).await;
     running.kill().await;
-    let (running, ready) = home.launch(Disk::real(), config);
-    ready.await.unwrap();
+    let mut config = home.config();
+    short(&mut config);
+    let running = home.start_with(config).await;
     nameserver.elect(TID, 1, &[1]);
     until("it leads", || nameserver.report(1, TID, 0).epoch == 2).await;
     let mut client = running.client().await;

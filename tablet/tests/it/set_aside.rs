@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use stela_common::code::Code;
 use stela_common::fs::{self, Disk};
 use stela_proto::tablet as pb;
+use stela_types::code::Code;
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;

@@ -48,9 +48,8 @@ impl Hook for Files {
     }
 }
 
-#[tokio::test]
-async fn leases_and_reports_go_on_while_the_files_of_a_new_table_are_synced() {
-    const NEW: u32 = 8;
+/// A tablet that leads, with a short lease and one row.
+async fn leading() -> (FakeNameserver, Arc<Files>, Home, Running, Client) {
     let nameserver = FakeNameserver::start().await;
     nameserver.state.lock().lease_ms = LEASE;
     let home = Home::new(&nameserver);
@@ -60,6 +59,13 @@ async fn leases_and_reports_go_on_while_the_files_of_a_new_table_are_synced() {
     nameserver.elect(TID, 1, &[1]);
     let mut client = running.client().await;
     client.store("k", 1, "v").await;
+    (nameserver, files, home, running, client)
+}
+
+#[tokio::test]
+async fn leases_and_reports_go_on_while_the_files_of_a_new_table_are_synced() {
+    const NEW: u32 = 8;
+    let (nameserver, files, _home, _running, mut client) = leading().await;
 
     files.stick(true);
     nameserver.create(stela_proto::common::Table { tid: NEW, ..table(1, 1) }, &[1]);
@@ -83,15 +89,7 @@ async fn leases_and_reports_go_on_while_the_files_of_a_new_table_are_synced() {
 /// R17: a lease holds for no partition that has yet to hear a decision.
 #[tokio::test]
 async fn a_leader_that_is_replaced_gets_no_lease_while_the_disk_keeps_the_news_from_it() {
-    let nameserver = FakeNameserver::start().await;
-    nameserver.state.lock().lease_ms = LEASE;
-    let home = Home::new(&nameserver);
-    let files = Arc::new(Files::default());
-    let running = home.start_on(Disk::with_hook(files.clone())).await;
-    nameserver.create(table(1, 1), &[1]);
-    nameserver.elect(TID, 1, &[1]);
-    let mut client = running.client().await;
-    client.store("k", 1, "v").await;
+    let (nameserver, files, _home, _running, mut client) = leading().await;
     files.stick(true);
     nameserver.change(|s| {
         let index = s.index;

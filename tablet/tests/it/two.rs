@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stela_common::code::Code;
 use stela_common::fs::{Disk, Op, Recorder};
 use stela_proto::tablet as pb;
+use stela_types::code::Code;
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use stela_common::code::Code;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::{answer, call};
+use stela_types::code::Code;
 
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use stela_common::ids::PartitionKey;
-use stela_common::schema::Ack;
+use stela_types::ids::PartitionKey;
+use stela_types::schema::Ack;
 
 use super::clock::MS;
 use super::context::{Context, Event};
@@ -17,8 +17,8 @@ use super::random::Random;
 /// What a client requests.
 #[derive(Clone, Copy, Debug)]
 pub enum Ask {
-    /// Store a value; acknowledged as this level requires.
-    Put(Id, Ack),
+    /// Store a value; acknowledged as this level requires, or the table.
+    Put(Id, Option<Ack>),
     /// Read everything from the leader.
     Get,
     /// Read everything from any replica, which must show at least this much (R35).
@@ -45,6 +45,8 @@ pub enum Outcome {
     Done(Token),
     /// Refused, with the tablet to ask instead, if known.
     Refused(Option<usize>),
+    /// The write may have been applied before: the leader does not remember the session.
+    Unknown,
 }
 
 /// The reply to a request.
@@ -73,7 +75,8 @@ pub struct Client {
     writes: bool,
     home: PartitionKey,
     key: PartitionKey,
-    seq: u64,
+    /// Its last write in each partition.
+    last: BTreeMap<PartitionKey, Id>,
     /// The request that is not answered yet.
     pub asking: Option<Ask>,
     attempt: u64,
@@ -85,8 +88,8 @@ pub struct Client {
 impl Client {
     /// A client of a partition.
     pub fn new(at: usize, writes: bool, key: PartitionKey) -> Self {
-        let seen = BTreeMap::new();
-        Self { at, writes, home: key, key, seq: 0, asking: None, attempt: 0, target: 0, seen }
+        let (last, seen) = (BTreeMap::new(), BTreeMap::new());
+        Self { at, writes, home: key, key, last, asking: None, attempt: 0, target: 0, seen }
     }
 
     /// Handles an event of the client.
@@ -105,9 +108,16 @@ impl Client {
                 self.asking = Some(if follows {
                     Ask::Follow(self.seen.get(&self.key).copied().unwrap_or_default())
                 } else if self.writes {
-                    self.seq += 1;
-                    let level = if context.random.chance(80) { Ack::Leader } else { Ack::All };
-                    Ask::Put(Id { session: self.at as u64 + 1, seq: self.seq }, level)
+                    let first = || Id { session: context.number(), seq: 0 };
+                    let id = self.last.entry(self.key).or_insert_with(first);
+                    id.seq += 1;
+                    let id = *id;
+                    let level = match context.random.below(1000) {
+                        0..80 => Some(Ack::Leader),
+                        80..160 => Some(Ack::All),
+                        _ => None,
+                    };
+                    Ask::Put(id, level)
                 } else {
                     Ask::Get
                 });
@@ -161,6 +171,11 @@ impl Client {
             {
                 self.has_seen(request.key, token);
                 self.done(context)
+            }
+            (Some(_), Outcome::Unknown) if request.attempt == self.attempt => {
+                // The next write begins another session.
+                self.last.remove(&request.key);
+                self.done(context);
             }
             (Some(_), Outcome::Refused(hint)) if request.attempt == self.attempt => match hint {
                 Some(hint) if hint < context.profile.tablets => {

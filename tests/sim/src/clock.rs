@@ -49,6 +49,8 @@ fn draw_rate(random: &mut Random) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use stela_common::clock::ms;
+
     use super::*;
 
     #[test]
@@ -58,7 +60,7 @@ mod tests {
         let asked = slow.at(0);
         let granted = fast.at(0);
         let over_at_grantor =
-            (0..1_000_000).step_by(100).find(|t| fast.at(*t).since(granted) >= 330).unwrap();
-        assert!(slow.at(over_at_grantor).since(asked) >= 300);
+            (0..1_000_000).step_by(100).find(|t| fast.at(*t).since(granted) >= ms(330)).unwrap();
+        assert!(slow.at(over_at_grantor).since(asked) >= ms(300));
     }
 }

@@ -1,10 +1,10 @@
 //! The commands that operators give with `ns_client` and `stela ops`, about any tablet and at any moment.
 
-use stela_common::ids::{OpId, PartitionKey, TabletId};
 use stela_meta_state::command::Command;
 use stela_meta_state::job::JobKind;
 use stela_meta_state::order::{Candidate, Order, Row, TableRef};
 use stela_meta_state::state::Partition;
+use stela_types::ids::{OpId, PartitionKey, TabletId};
 
 use super::clock::MS;
 use super::context::{Context, Event};

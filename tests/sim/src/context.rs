@@ -8,9 +8,14 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::fmt;
 
-use stela_common::ids::{Incarnation, PartitionKey, Version};
-use stela_common::wire::Member;
+use bytes::BytesMut;
+use prost::Message;
+use stela_common::clock::ms;
+use stela_proto::replication as pb;
 use stela_replica::message::{Conn, Timing};
+use stela_shard::frame;
+use stela_types::ids::{Incarnation, PartitionKey, Version};
+use stela_types::wire::Member;
 
 use super::client::{ClientEvent, Reply, Request};
 use super::clock::{MS, Moment};
@@ -21,7 +26,7 @@ use super::oracle::Oracle;
 use super::point::{Lurker, Point};
 use super::profile::Profile;
 use super::random::Random;
-use super::wire::{FollowerBox, LeaderBox, Link, Parcel};
+use super::wire::{Frame, Link, Parcel};
 
 /// Stands for the nameservers in network routes.
 pub const NAMESERVER: usize = usize::MAX;
@@ -37,6 +42,8 @@ pub struct Pace {
     pub heartbeat: u64,
     /// The interval between keep-alives of a stream.
     pub keep_alive: u64,
+    /// The longest time for which a commit offset waits for records that it can go with.
+    pub ride: u64,
     /// The interval between ticks.
     pub tick: u64,
     /// After this silence a tablet leaves a nameserver, and a call without a reply has failed.
@@ -48,12 +55,18 @@ pub struct Pace {
 }
 
 impl Pace {
+    /// After this silence, in milliseconds, a follower leaves the in-sync set.
+    pub fn lag(&self) -> u64 {
+        self.timing.replica_lag.as_millis() as u64
+    }
+
     /// The values of the servers.
     pub const REAL: Self = Self {
         timing: Timing::REAL,
         lease: 2000,
         heartbeat: 200,
         keep_alive: 100,
+        ride: 5,
         tick: 25,
         silence: 1000,
         again: 50,
@@ -63,16 +76,17 @@ impl Pace {
     /// The same proportions in a third of the time, so that more happens in a run.
     pub const BRISK: Self = Self {
         timing: Timing {
-            read_lease: 100,
-            read_lease_grantor: 110,
-            replica_lag: 300,
-            propose_again: 150,
-            slow_follower: 15,
-            slow_for: 1500,
+            read_lease: ms(100),
+            read_lease_grantor: ms(110),
+            replica_lag: ms(300),
+            propose_again: ms(150),
+            slow_follower: ms(15),
+            slow_for: ms(1500),
         },
         lease: 700,
         heartbeat: 70,
         keep_alive: 35,
+        ride: 2,
         tick: 25,
         silence: 350,
         again: 20,
@@ -95,6 +109,8 @@ pub enum Doing {
     SendUp(Conn),
     /// Requests the next permit.
     KeepAlive(Conn),
+    /// Sends commit offsets that have waited for records to go with.
+    Ride(Conn),
     /// Checks which followers need a connection.
     Peers,
     /// Opens a stream to that tablet, if one is still needed.
@@ -119,6 +135,8 @@ pub enum Doing {
     Verdict(PartitionKey, Version, Vec<Member>, bool),
     /// Checks the waiting reads again.
     Unpark,
+    /// Applies what has taken too long before.
+    CatchUp,
 }
 
 /// An event of the simulation.
@@ -338,9 +356,18 @@ macro_rules! trace {
 }
 pub(super) use trace;
 
+/// A message as it arrives over a link.
+fn carried<M: Message + Default>(message: &M) -> M {
+    let mut bytes = BytesMut::new();
+    frame::put(message, &mut bytes);
+    let arrived = frame::take(&mut bytes, usize::MAX).ok().flatten();
+    arrived.filter(|_| bytes.is_empty()).expect("what a tablet sends can be read")
+}
+
 impl Context {
     /// Sends messages of a leader.
-    pub fn send_down(&mut self, conn: Conn, message: FollowerBox) {
+    pub fn send_down(&mut self, conn: Conn, Frame { message, records }: Frame) {
+        let message = Frame { message: carried(&message), records };
         let ends = self.links.get(&conn).map(|l| [l.leader.0, l.follower.0]);
         let arrives = self.now + self.latency_of(ends.unwrap_or_default());
         if let Some(link) = self.links.get_mut(&conn).filter(|l| !l.broken) {
@@ -350,7 +377,8 @@ impl Context {
     }
 
     /// Sends messages of a follower.
-    pub fn send_up(&mut self, conn: Conn, message: LeaderBox) {
+    pub fn send_up(&mut self, conn: Conn, message: pb::ToLeader) {
+        let message = carried(&message);
         let ends = self.links.get(&conn).map(|l| [l.leader.0, l.follower.0]);
         let arrives = self.now + self.latency_of(ends.unwrap_or_default());
         if let Some(link) = self.links.get_mut(&conn).filter(|l| !l.broken) {

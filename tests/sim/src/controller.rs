@@ -1,12 +1,14 @@
 //! Heartbeat streams at the active controller, and the faults that break them.
 
+use std::time::Duration;
+
 use stela_common::clock::Millis;
-use stela_common::ids::{Epoch, Incarnation, PartitionKey, TableId, TabletId};
-use stela_common::level::Level;
-use stela_common::schema::Table;
-use stela_common::wire::View;
 use stela_meta::control::failure_detector::StreamId;
 use stela_meta::control::updates::{self, News};
+use stela_types::ids::{Epoch, Incarnation, PartitionKey, TableId, TabletId};
+use stela_types::level::Level;
+use stela_types::schema::Table;
+use stela_types::wire::View;
 
 use super::clock::MS;
 use super::context::{Context, Doing, Event, NAMESERVER, trace};
@@ -125,7 +127,7 @@ impl Nameserver {
     pub(super) fn tell(
         &mut self,
         session: u64,
-        lease: Option<(Millis, u64)>,
+        lease: Option<(Millis, Duration)>,
         context: &mut Context,
     ) {
         if let Some(news) = self.news(session) {
@@ -146,7 +148,7 @@ impl Nameserver {
         &mut self,
         session: u64,
         news: News,
-        lease: Option<(Millis, u64)>,
+        lease: Option<(Millis, Duration)>,
         context: &mut Context,
     ) {
         let now = self.local(context);

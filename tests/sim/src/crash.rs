@@ -1,8 +1,8 @@
 //! Processes that end, and disks that lose data.
 
-use stela_common::ids::Incarnation;
 use stela_meta_state::command::Register;
 use stela_meta_state::state::Partition;
+use stela_types::ids::Incarnation;
 
 use super::clock::MS;
 use super::context::{Event, trace};
@@ -109,7 +109,8 @@ impl World {
         if machine.process.is_none() || machine.spoiled {
             return;
         }
-        let here: Vec<_> = machine.process.iter().flat_map(|p| p.copies.keys()).copied().collect();
+        let here: Vec<_> =
+            machine.process.iter().flat_map(|p| p.shard.partitions.keys()).copied().collect();
         let Some(key) = self.context.random.pick(&here).copied() else { return };
         trace!(self.context, "{at}: the log of {key} is found damaged");
         machine.disk.find_damage(key);

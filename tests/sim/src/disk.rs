@@ -9,9 +9,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use stela_common::ids::{Epoch, Offset, PartitionKey};
 use stela_replica::epochs::Epochs;
 use stela_replica::message::Stored;
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::random::Random;
 
@@ -318,7 +318,7 @@ mod tests {
     use super::*;
 
     const KEY: PartitionKey =
-        PartitionKey { tid: stela_common::ids::TableId(1), pid: stela_common::ids::PartitionId(0) };
+        PartitionKey { tid: stela_types::ids::TableId(1), pid: stela_types::ids::PartitionId(0) };
 
     fn entry(epoch: u64, seq: u64) -> Entry {
         Entry { epoch: Epoch(epoch), id: Id { session: 1, seq }, commit: Offset(0) }

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use stela_common::ids::Incarnation;
+use stela_types::ids::Incarnation;
 
 use super::clock::{MS, Moment};
 use super::disk::Disk;
@@ -119,12 +119,12 @@ impl Positions {
 mod tests {
     use super::*;
     use crate::context::Context;
-    use crate::{core, profile};
+    use crate::{profile, tablet};
 
     #[test]
     fn an_image_is_known_to_be_old_once_the_nameservers_remember_a_later_position() {
         let mut context = Context::new(1, profile::MIXED, false);
-        let make_core = core::make_core::<stela_replica::mutations::NoMutations>;
+        let make_core = tablet::make_core::<stela_replica::mutations::NoMutations>;
         let mut machine = Machine::new(0, &mut context, make_core);
         machine.start(&mut context);
         let run = machine.process.as_ref().unwrap().incarnation;

@@ -102,7 +102,7 @@ impl World {
                 self.machines[at].clock.drift(self.context.now, &mut self.context.random)
             }
             Fault::Delay => {
-                let most = self.context.random.between(10, self.context.pace.timing.replica_lag);
+                let most = self.context.random.between(10, self.context.pace.lag());
                 self.context.lag.insert(at, most * MS);
                 let length = self.context.random.between(100, 2500);
                 self.context.after(length * MS, Event::Heal(Healing::FastWays(at)));
@@ -141,7 +141,7 @@ impl World {
                 let ends = (0..self.machines.len()).filter(|o| *o != at).chain([NAMESERVER]);
                 let ways: Vec<_> = ends.flat_map(|end| [(at, end), (end, at)]).collect();
                 self.context.blocked.extend(ways.iter().copied());
-                let (lag, lease) = (self.context.pace.timing.replica_lag, self.context.pace.lease);
+                let (lag, lease) = (self.context.pace.lag(), self.context.pace.lease);
                 let length = self.context.random.between(lag / 2, 2 * lease);
                 self.context.after(length * MS, Event::Heal(Healing::Ways(ways)));
             }
@@ -230,7 +230,7 @@ impl World {
         }
         if self.context.random.chance(400) {
             ways.push((NAMESERVER, at));
-            let delay = self.context.random.below(self.context.pace.timing.read_lease / 2);
+            let delay = self.context.random.below(self.context.pace.lag() / 6);
             self.context.after(delay * MS, Event::Strike(Fault::WrongSuspicion, at, None));
         }
         self.block(ways);
@@ -239,7 +239,7 @@ impl World {
     /// Blocks routes, mostly for less time than it takes until a connection is given up.
     fn block(&mut self, ways: Vec<(usize, usize)>) {
         self.context.blocked.extend(ways.iter().copied());
-        let lag = self.context.pace.timing.replica_lag;
+        let lag = self.context.pace.lag();
         let most = if self.context.random.chance(200) { 5 * lag } else { 2 * lag };
         let length = self.context.random.between(lag / 50, most);
         self.context.after(length * MS, Event::Heal(Healing::Ways(ways)));

@@ -1,7 +1,7 @@
 //! What must be kept of copies that are deleted, and of acknowledged writes that an unclean election discarded (promise
 //! 6).
 
-use stela_common::ids::{Offset, PartitionKey};
+use stela_types::ids::{Offset, PartitionKey};
 
 use super::disk::{Id, Log};
 use super::tablet::{Machine, place_of};

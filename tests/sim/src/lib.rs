@@ -2,9 +2,9 @@
 //! scheduler.
 //!
 //! These parts are real: [`State::apply_with`](stela_meta_state::state::State::apply_with), the controller's
-//! [`VolatileState`](stela_meta::control::volatile_state::VolatileState) with the planner, and
-//! [`Replica`](stela_replica::core::Replica). Everything around them is simulated:
-//! * the shell of a tablet with its streams and its log
+//! [`VolatileState`](stela_meta::control::volatile_state::VolatileState) with the planner, and the tablet's decisions with
+//! what carries them out: [`stela_replica`] and [`stela_shard`]. Everything around them is simulated:
+//! * the rows and the log of a tablet
 //! * disks that lose unsynced data in a power cut
 //! * connections that break and lose messages
 //! * clocks that drift
@@ -20,13 +20,11 @@
 //!
 //! A seed and a profile determine a run. `stela-tests sim --seed N --trace` repeats it and prints each step.
 
-mod batch;
 mod client;
 mod clock;
 mod commands;
 mod context;
 mod controller;
-mod core;
 pub mod coverage;
 mod crash;
 mod disk;

@@ -1,8 +1,8 @@
 //! Connections between tablets on the simulated network. They deliver in order, hold messages back while the route is
 //! blocked, and are given up after a while.
 
-use stela_common::ids::Incarnation;
 use stela_replica::message::Conn;
+use stela_types::ids::Incarnation;
 
 use super::clock::MS;
 use super::context::{Context, Doing, Event, trace};

@@ -3,9 +3,9 @@
 use stela_meta_state::mutations as metadata;
 use stela_replica::mutations as replication;
 
-use super::core::{MakeCore, make_core};
 use super::nameserver::Law;
 use super::profile::{self, Profile};
+use super::tablet::{MakeCore, make_core};
 
 macro_rules! mistakes {
     (
@@ -72,6 +72,7 @@ mistakes! {
         B11: ACK_BEFORE_SYNC, "acknowledges before the sync has ended", profile::CRASHES;
         B12: RESUME_AFTER_SURRENDER, "a leader continues after its surrender", profile::DRAINS;
         B13: READ_WITHOUT_PERMIT, "a leader reads without permits", profile::SWITCHES;
+        B15: WEAKER_LEVEL, "the leader acknowledges alone what all must have", profile::LEADER_ALONE;
     }
     metadata {
         B2: ELECT_OUTSIDE, "elects outside the in-sync set", profile::PROPOSALS;

@@ -6,11 +6,9 @@
 //! before each lease (R17) and the way of a proposal into the log are simulated.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use stela_common::clock::Millis;
-use stela_common::ids::{Epoch, Incarnation, NodeId, PartitionKey, TableId, TabletId};
-use stela_common::schema;
-use stela_common::wire::View;
+use stela_common::clock::{Millis, ms};
 use stela_meta::control::failure_detector::Timing;
 use stela_meta::control::updates;
 use stela_meta::control::volatile_state::VolatileState;
@@ -20,6 +18,9 @@ use stela_meta_state::mutations::Mutations;
 use stela_meta_state::object::Changed;
 use stela_meta_state::state::State;
 use stela_proto::heartbeat as pb;
+use stela_types::ids::{Epoch, Incarnation, NodeId, PartitionKey, TableId, TabletId};
+use stela_types::schema;
+use stela_types::wire::View;
 
 use super::clock::{Clock, MS, Moment};
 use super::context::{Context, Event};
@@ -64,7 +65,7 @@ pub struct Told {
     /// Tablets that changed.
     pub addresses: Vec<(usize, Incarnation)>,
     /// The lease: when the heartbeat that it answers was sent, and its length.
-    pub lease: Option<(Millis, u64)>,
+    pub lease: Option<(Millis, Duration)>,
     /// R12: partition, epoch, milliseconds until the deadline.
     pub drains: Vec<(PartitionKey, Epoch, u64)>,
 }
@@ -252,9 +253,7 @@ impl Nameserver {
 /// How long leases last, and how often tablets send heartbeats.
 pub(super) fn timing(context: &Context) -> Timing {
     Timing {
-        lease: context.pace.lease,
-        heartbeat: context.pace.heartbeat,
-        replace_after: context.profile.replace_after,
-        drop_keep: 0,
+        replace_after: ms(context.profile.replace_after),
+        ..Timing::new(context.pace.lease, context.pace.heartbeat)
     }
 }

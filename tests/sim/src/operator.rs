@@ -1,10 +1,10 @@
 //! The operator of the cluster: planned switches, `confset`, creating, changing and dropping tables, and the unclean
 //! election that no planner may decide (R16).
 
-use stela_common::ids::{PartitionKey, TableId, TabletId, Version};
-use stela_common::schema::{Ack, Index, OptionChanges, Options, Read, Sync, Table, Ttl};
 use stela_meta_state::command::{Command, Elect};
 use stela_meta_state::state::Partition;
+use stela_types::ids::{PartitionKey, TableId, TabletId, Version};
+use stela_types::schema::{Ack, Index, OptionChanges, Options, Read, Sync, Table};
 
 use super::context::Context;
 use super::nameserver::{Nameserver, Origin};
@@ -118,15 +118,9 @@ impl Nameserver {
         let Some(incarnation) = self.state.tablets.get(&leader).map(|t| t.incarnation) else {
             return;
         };
-        let elect = Elect {
-            key,
-            expected,
-            leader,
-            incarnation,
-            auto: false,
-            surrendered: None,
-            unclean: Some("what each copy has".into()),
-        };
+        let unclean = Some("what each copy has".into());
+        let chosen = Elect::automatic(key, expected, (leader, incarnation));
+        let elect = Elect { auto: false, unclean, ..chosen };
         self.order(Command::Elect(elect), context);
     }
 
@@ -172,14 +166,7 @@ pub(super) fn auto_failover(on: bool) -> Command {
 }
 
 fn table(number: u32, profile: &Profile, partitions: u32) -> Table {
-    let index = Index {
-        name: "idx0".into(),
-        columns: Vec::new(),
-        ts: None,
-        ttl: Ttl::default(),
-        deleted: false,
-        added: Default::default(),
-    };
+    let index = Index::new("idx0", &[]);
     Table {
         tid: TableId(0),
         db: String::new(),
@@ -190,6 +177,7 @@ fn table(number: u32, profile: &Profile, partitions: u32) -> Table {
         replica_num: u32::try_from(profile.replicas).unwrap_or(1),
         options: Options {
             sync: if profile.interval { Sync::Interval(100) } else { Sync::Commit },
+            ack: if profile.leader_alone { Ack::Leader } else { Ack::All },
             min_insync: profile.min_insync,
             ..Options::default()
         },

@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use stela_common::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId};
+use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId};
 
 use super::disk::{Entry, Id, Log};
 
@@ -278,7 +278,7 @@ impl Oracle {
 
     /// A follower answers a read with its entries up to `shown`. The reader has seen `seen` before (R35).
     pub fn followed(&mut self, key: PartitionKey, by: Run, shown: Token, seen: Token) {
-        let Some(promised) = self.of(key) else { return };
+        let Some(promised) = self.of(key).filter(|promised| !promised.weak) else { return };
         let before = promised.shown.insert(by, shown).unwrap_or_default();
         let at = by.0;
         if shown < before {
@@ -343,7 +343,7 @@ impl Oracle {
 
 #[cfg(test)]
 mod tests {
-    use stela_common::ids::PartitionId;
+    use stela_types::ids::PartitionId;
 
     use super::super::disk::{Disk, Record};
     use super::*;

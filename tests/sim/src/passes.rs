@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use stela_common::ids::TabletId;
 use stela_meta_state::command::Command;
+use stela_types::ids::TabletId;
 
 use super::clock::MS;
 use super::context::{Context, Event};

@@ -217,7 +217,7 @@ impl Lurker {
             _ => OTHERS[random.index(OTHERS.len())],
         };
         // The first passage, or one of the first few thousand, with equal weight for each order of magnitude.
-        let every = if random.chance(300) { 1 } else { random.between(1, 3) << random.below(11) };
+        let every = if random.chance(500) { 1 } else { random.between(1, 3) << random.below(11) };
         Self { point, fault, every, next: every, left: 4 }
     }
 

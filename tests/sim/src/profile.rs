@@ -19,6 +19,8 @@ pub struct Profile {
     pub partitions: u32,
     /// `sync=interval` instead of `sync=commit`.
     pub interval: bool,
+    /// `ack=leader` instead of `ack=all`.
+    pub leader_alone: bool,
     /// `min_insync` of the table.
     pub min_insync: u32,
     /// The average time between two random faults, in milliseconds.
@@ -94,6 +96,7 @@ pub const MIXED: Profile = Profile {
     pace: Pace::REAL,
     partitions: 2,
     interval: false,
+    leader_alone: false,
     min_insync: 1,
     every: 250,
     faults: EVERYTHING,
@@ -109,6 +112,7 @@ pub const MIXED: Profile = Profile {
         Ambush::new(Point::Activated, Fault::Break, 60),
         Ambush::new(Point::Truncating, Fault::Break, 150),
         Ambush::new(Point::Truncating, Fault::PowerCut, 100),
+        Ambush::new(Point::Cut, Fault::PowerCut, 100).at(Whom::Here),
         Ambush::new(Point::Appended, Fault::PowerCut, 3),
         Ambush::new(Point::Acknowledged, Fault::PowerCut, 5),
         Ambush::new(Point::Joined, Fault::Break, 60),
@@ -149,6 +153,27 @@ pub const PAIR: Profile = Profile {
 pub const INTERVAL: Profile =
     Profile { name: "interval", interval: true, sync_ms: 200, partitions: 2, ..MIXED };
 
+/// `ack=leader`: what the leader has written is acknowledged and shown, and may be lost, unless a write asks for more.
+pub const LEADER_ALONE: Profile = Profile { name: "leader alone", leader_alone: true, ..MIXED };
+
+/// Disks that refuse writes while earlier ones are not synced, so that replicas are suspended and rebuilt from their logs.
+pub const REFUSALS: Profile = Profile {
+    name: "refusals",
+    every: 100,
+    faults: &[
+        (Fault::FullDisk, 30),
+        (Fault::SlowDisk, 20),
+        (Fault::PowerCut, 5),
+        (Fault::Break, 5),
+    ],
+    ambushes: &[
+        Ambush::new(Point::Suspended, Fault::SlowDisk, 200).at(Whom::Here),
+        Ambush::new(Point::Suspended, Fault::PowerCut, 200).at(Whom::Here).after(20),
+        Ambush::new(Point::Suspended, Fault::WrongSuspicion, 200),
+    ],
+    ..MIXED
+};
+
 /// Crashes between a write and its sync, and slow disks.
 pub const CRASHES: Profile = Profile {
     name: "crashes",
@@ -169,6 +194,8 @@ pub const CRASHES: Profile = Profile {
         Ambush::new(Point::Activated, Fault::PowerCut, 150),
         Ambush::new(Point::Activated, Fault::SlowDisk, 100),
         Ambush::new(Point::Truncating, Fault::PowerCut, 200),
+        Ambush::new(Point::Cut, Fault::PowerCut, 200).at(Whom::Here),
+        Ambush::new(Point::GaveUp, Fault::PowerCut, 1000).at(Whom::Here),
         Ambush::new(Point::Joined, Fault::PowerCut, 50),
     ],
     sync_ms: 20,
@@ -460,7 +487,7 @@ pub const IMAGES: Profile = Profile {
 };
 
 /// The profiles of a batch. A seed selects one by its number.
-pub const ALL: [Profile; 16] = [
+pub const ALL: [Profile; 18] = [
     MIXED,
     CRASHES,
     PROPOSALS,
@@ -477,6 +504,8 @@ pub const ALL: [Profile; 16] = [
     SHRINKS,
     RUINS,
     COMMANDS,
+    LEADER_ALONE,
+    REFUSALS,
 ];
 
 /// Profiles that only run by name: no rule prevents these losses yet, and every batch shows some.

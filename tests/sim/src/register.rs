@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use stela_common::code::Code;
-use stela_common::ids::{PartitionKey, TableId, TabletId};
-use stela_common::schema::Ack;
 use stela_meta::control::volatile_state::VolatileState;
 use stela_meta_state::check;
 use stela_meta_state::command::{Batch, Command, Proposal, Reply, Verdict};
 use stela_meta_state::object::Changed;
 use stela_meta_state::op::{OpKind, OpStatus};
 use stela_meta_state::state::{Partition, State};
+use stela_types::code::Code;
+use stela_types::ids::{PartitionKey, TableId, TabletId};
+use stela_types::schema::Ack;
 
 use super::clock::MS;
 use super::context::{Context, Doing, Event, NAMESERVER, trace};
@@ -46,6 +46,10 @@ impl Nameserver {
             context.oracle.dropped(tid);
         }
         context.live = self.state.partitions.keys().copied().collect();
+        let weak = |key: &&PartitionKey| {
+            self.state.tables.get(&key.tid).is_some_and(|t| t.options.ack == Ack::Leader)
+        };
+        context.live.iter().filter(weak).for_each(|key| context.oracle.weaken(*key));
         replies
     }
 
@@ -193,16 +197,6 @@ impl Nameserver {
                     self.ordered.extend(epoch.map(|epoch| (elect.key, epoch)));
                 }
                 context.coverage.switches += u64::from(moved);
-            }
-            (Command::SetTable { .. }, Reply::Done) => {
-                let weak = |key: &&PartitionKey| {
-                    self.state.tables.get(&key.tid).is_some_and(|t| t.options.ack == Ack::Leader)
-                };
-                self.state
-                    .partitions
-                    .keys()
-                    .filter(weak)
-                    .for_each(|key| context.oracle.weaken(*key));
             }
             (Command::Register(register), Reply::Registered(id)) => {
                 let at = place_of(*id);

@@ -1,9 +1,9 @@
 //! The messages between tablets and nameservers: registration (R14), heartbeats, and the proposals of leaders (R7).
 
-use stela_common::ids::TabletId;
-use stela_common::level::Level;
 use stela_meta_state::command::{ChangeInSync, Register};
 use stela_proto::heartbeat as pb;
+use stela_types::ids::TabletId;
+use stela_types::level::Level;
 
 use super::clock::MS;
 use super::context::{Doing, Event, NAMESERVER, trace};
@@ -142,20 +142,20 @@ impl World {
         let sent = machine.local(&self.context);
         let Some(process) = &machine.process else { return };
         let Some(session) = process.session else { return };
-        let reports = process.copies.iter().map(|(key, copy)| {
+        let reports = process.shard.partitions.iter().map(|(key, copy)| {
             let log = machine.disk.written(*key);
             pb::ReplicaReport {
                 tid: key.tid.0,
                 pid: key.pid.0,
                 epoch: copy.core.epoch().0,
                 leading: copy.core.leads(),
-                serving: copy.core.serving() && copy.suspended.is_none(),
-                quarantined: copy.quarantine.is_some() || copy.suspended.is_some(),
-                waits_for_others: copy.core.waits_for_others() && copy.suspended.is_none(),
+                serving: copy.core.serving() && !copy.health.is_suspended(),
+                quarantined: copy.health.quarantine().is_some() || copy.health.is_suspended(),
+                waits_for_others: copy.core.waits_for_others() && !copy.health.is_suspended(),
                 surrendered: process.surrendered.get(key).map_or(0, |epoch| epoch.0),
                 last_epoch: log.epoch_at(log.last()).0,
                 offset: log.last().0,
-                commit: copy.applied.0,
+                commit: copy.shown().1.0,
                 ..Default::default()
             }
         });
@@ -246,10 +246,10 @@ impl World {
         let Some(process) = &mut self.machines[at].process else { return };
         let incarnation = process.incarnation;
         let connected = process.session.is_some();
-        for proposal in std::mem::take(&mut process.proposals) {
+        for (key, proposal) in std::mem::take(&mut process.shard.proposals) {
             trace!(
                 self.context,
-                "{at}: {} proposes on {}: {:?}", proposal.key, proposal.expected, proposal.in_sync
+                "{at}: {key} proposes on {}: {:?}", proposal.expected, proposal.in_sync
             );
             if !connected || self.context.is_blocked(at, NAMESERVER) {
                 continue;
@@ -257,14 +257,13 @@ impl World {
             self.context.reached(Point::Proposed, at);
             self.look_at_roles();
             let change = ChangeInSync {
-                key: proposal.key,
+                key,
                 epoch: proposal.epoch,
                 expected: proposal.expected,
                 in_sync: proposal.in_sync,
                 by: id_of(at),
                 by_incarnation: incarnation,
             };
-            let key = change.key;
             let repeated = self.context.befalls(Fault::Repeat, at, key);
             for _ in 0..=u32::from(repeated) {
                 let mut held = 0;

@@ -5,12 +5,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use stela_meta_state::mutations as metadata;
 use stela_replica::mutations as replication;
 
-use super::core::{MakeCore, make_core};
 use super::coverage::Coverage;
 use super::mistake::Mistake;
 use super::nameserver::Law;
 use super::profile::Profile;
 use super::report::Broken;
+use super::tablet::{MakeCore, make_core};
 use super::world::{Ended, World};
 
 /// One run. A panic counts as a broken promise.

@@ -1,25 +1,26 @@
-//! The shell of a tablet. It carries out the outputs of the cores as `stela-tablet` does, in the same order.
-//!
-//! Each input is a critical section. The cores are stepped, their records are collected into one batch and written
-//! together, and only then the other outputs are carried out. No message or visible result depends on a write that
-//! failed: a core whose write failed is rebuilt from the log.
+//! The critical sections of a simulated tablet: what [`stela_shard`] needs to carry out the decisions of the replicas.
 
-use std::collections::{BTreeMap, VecDeque};
+use stela_common::clock::{Millis, ms};
+use stela_common::log::{AppendError, Appended, Position};
+use stela_replica::message::{Conn, Input, Output, Timing, ToFollower, ToLeader, Write};
+use stela_shard::batch::{self, Work};
+use stela_shard::host::{Host, Unanswered, Uncut};
+use stela_shard::outputs::commit;
+use stela_shard::replica::{Applied, Unapplied};
+use stela_shard::restart::{quarantine, resume_due};
+use stela_shard::shard::{Incoming, Shard};
+use stela_shard::step::{self, step};
+use stela_types::ids::{Offset, PartitionKey};
+use stela_types::schema::Ack;
 
-use stela_common::clock::Millis;
-use stela_common::ids::{Offset, PartitionKey};
-use stela_replica::core::Env;
-use stela_replica::message::{Conn, Input, Output, ToFollower, ToLeader, Write};
-
-use super::batch::After;
-use super::client::{Outcome, Reply, Request};
+use super::client::{Ask, Outcome, Reply, Request};
 use super::clock::MS;
 use super::context::{Context, Doing, Event, trace};
-use super::core::MakeCore;
 use super::disk::{Disk, Entry, Record};
+use super::fault::Healing;
+use super::oracle::Token;
 use super::point::Point;
-use super::tablet::{Copy, Fences, Machine, Process, Proposal, Ship};
-use super::wire::{FollowerBox, LeaderBox};
+use super::tablet::{Copy, Fences, Machine, MakeCore, Outbox, Process, Sent, Waiter, identity};
 
 /// One critical section of a process.
 pub struct Acting<'a> {
@@ -35,9 +36,7 @@ pub struct Acting<'a> {
     pub(super) life: u64,
     pub(super) now: Millis,
     pub(super) slow_ms: u64,
-    pub(super) batch: Vec<Record>,
-    pub(super) after: Vec<After>,
-    pub(super) later: VecDeque<(PartitionKey, Output)>,
+    work: Work<Copy>,
 }
 
 impl Machine {
@@ -58,114 +57,280 @@ impl Machine {
             life: self.life,
             now,
             slow_ms: self.slow_ms,
-            batch: Vec::new(),
-            after: Vec::new(),
-            later: VecDeque::new(),
+            work: Work::default(),
         };
         let result = f(&mut acting);
-        acting.finish();
+        step::finish(&mut acting);
+        acting.send();
+        acting.sync();
+        if !acting.process.shard.behind.is_empty() && !acting.process.catching_up {
+            acting.process.catching_up = true;
+            acting.soon(Doing::CatchUp);
+        }
         Some(result)
     }
 }
 
-impl Acting<'_> {
-    /// Steps one replica.
-    pub fn step(&mut self, key: PartitionKey, input: Input, frame: &[(Offset, Entry)]) {
-        let Some(copy) = self.process.copies.get_mut(&key) else { return };
-        if let Some(suspended) = &mut copy.suspended {
-            // The restart replaces everything else. The connections join again.
-            if let Input::View(view) = input
-                && suspended.view.as_ref().is_none_or(|v| v.version <= view.version)
-            {
-                suspended.view = Some(view);
-            }
-            return;
-        }
-        let env = Env {
-            permits: &self.process.permits,
-            grants: &self.process.grants,
-            paces: &self.process.paces,
+impl Host for Acting<'_> {
+    type Replica = Copy;
+
+    fn shard(&mut self) -> &mut Shard<Copy> {
+        &mut self.process.shard
+    }
+
+    fn work(&mut self) -> &mut Work<Copy> {
+        &mut self.work
+    }
+
+    fn now(&self) -> Millis {
+        self.now
+    }
+
+    fn timing(&self) -> Timing {
+        self.context.pace.timing
+    }
+
+    fn lease_until(&self) -> Millis {
+        self.process.lease_until
+    }
+
+    fn append(
+        &mut self,
+        records: &[(PartitionKey, batch::Record<Copy>)],
+    ) -> Result<Appended, AppendError> {
+        // Sometimes a batch is too long for one append, and the disk may be full before the next one.
+        let parts = self.context.random.chance(10);
+        let count =
+            if parts { 1 + self.context.random.index(records.len()) } else { records.len() };
+        let records = &records[..count];
+        let batch: Vec<Record> = records.iter().map(|(key, record)| plain(*key, record)).collect();
+        let Some(end) = self.disk.append(&batch) else {
+            return Err(AppendError::Io(std::io::ErrorKind::StorageFull.into()));
         };
-        let before = copy.core.commit();
-        let mut outputs = Vec::new();
-        copy.core.step(self.now, &env, input, &mut outputs);
-        let after = copy.core.commit();
+        if parts && !self.context.healed && self.context.random.chance(100) {
+            self.disk.full = true;
+            let length = self.context.random.between(5, 500);
+            self.context.after(length * MS, Event::Heal(Healing::RoomOnDisk(self.at)));
+        }
+        for record in &batch {
+            self.appended(record);
+        }
+        for (_, record) in records {
+            self.context.reached(
+                match record {
+                    batch::Record::New { .. } => Point::Admitted,
+                    batch::Record::Received { .. } => Point::Stored,
+                    batch::Record::Epoch { leads: true, .. } => Point::Activated,
+                    batch::Record::Epoch { .. } => Point::Followed,
+                    batch::Record::Truncate { .. } | batch::Record::Purge => Point::Cut,
+                },
+                self.at,
+            );
+        }
+        self.context.reached(Point::Appended, self.at);
+        let end = Position(end as u64);
+        Ok(Appended { positions: vec![end; count], end })
+    }
+
+    fn save_tail(&mut self, key: PartitionKey, to: Offset) -> Result<(), Uncut> {
+        self.disk.save(key, to);
+        let shown = self.process.shard.partitions.get(&key).map_or(Offset(0), |c| c.agreed);
+        let log = self.disk.written(key);
+        self.context.oracle.truncated(self.at, key, to, shown, log);
+        self.context.coverage.cut += log.last().0.saturating_sub(to.0);
+        Ok(())
+    }
+
+    fn truncated(&mut self, key: PartitionKey, to: Offset, _: Position) {
+        let Some(copy) = self.process.shard.partitions.get_mut(&key) else { return };
+        copy.truncated(to);
+        copy.last = to;
+        copy.agreed = copy.agreed.min(to);
+        if to < copy.applied {
+            copy.fill(self.disk, key, to);
+        }
+    }
+
+    fn purged(&mut self, _: PartitionKey, _: Position) {}
+
+    fn apply(&mut self, key: PartitionKey) -> Result<(), Unapplied> {
+        // Sometimes it takes longer than a critical section.
+        let late = self.context.random.chance(20);
+        let Some(copy) = self.process.shard.partitions.get_mut(&key) else { return Ok(()) };
+        copy.apply(|| late, |_| Ok(Applied::Done))?;
+        let (epoch, to) = (copy.core.epoch(), copy.shown().1);
+        if to > copy.agreed {
+            let log = self.disk.written(key);
+            self.context.oracle.committed(self.at, (key, epoch), copy.agreed, to, log);
+            copy.agreed = to;
+            self.context.reached(Point::Committed, self.at);
+        }
+        Ok(())
+    }
+
+    fn acknowledge(&mut self, key: PartitionKey, done: Vec<(Offset, Vec<Waiter>)>) {
+        let Some(copy) = self.process.shard.partitions.get(&key) else { return };
+        let by = (self.at, self.process.incarnation);
+        let (epoch, uncleans, min_insync) =
+            (copy.core.epoch(), copy.uncleans, u64::from(copy.options.min_insync));
+        let members = copy.core.view().map_or(0, |v| v.in_sync.len()) as u64;
+        let all = done.into_iter().flat_map(|(at, all)| all.into_iter().map(move |w| (at, w)));
+        for (offset, waiter) in all {
+            if waiter.level == Ack::Leader {
+                self.acknowledge_early(waiter, (uncleans, offset));
+                continue;
+            }
+            if min_insync > members {
+                self.context.oracle.broken(format_args!(
+                    "{key}: {} acknowledges in epoch {epoch} with {members} in sync; {min_insync} are required (R36)",
+                    self.at
+                ));
+            }
+            self.context.oracle.acknowledged(key, epoch, by, offset, waiter.id);
+            self.answer(waiter.request, Outcome::Done((uncleans, offset)));
+            self.context.reached(Point::Acknowledged, self.at);
+        }
+    }
+
+    fn refuse(&mut self, key: PartitionKey, waiters: Vec<Waiter>, why: Unanswered<'_>) {
+        let hint = match why {
+            Unanswered::NotWritten(_) => None,
+            Unanswered::NotLeading | Unanswered::NoLease => self.process.leader_hint(key),
+        };
+        for waiter in waiters {
+            self.answer(waiter.request, Outcome::Refused(hint));
+        }
+    }
+
+    fn performs(&mut self, key: PartitionKey, output: &Output) {
+        trace!(self.context, "{}: {key}: {output:?}", self.at);
+        let point = match output {
+            Output::SendFollower(_, ToFollower::Lead { .. }) => Point::Leads,
+            Output::SendFollower(_, ToFollower::CommonPoint { .. }) => Point::Truncating,
+            Output::SendFollower(..) => Point::SaysCommit,
+            Output::SendLeader(_, ToLeader::Left { .. }) => Point::Leaves,
+            Output::SendLeader(_, ToLeader::Hello { epoch, .. } | ToLeader::Ack { epoch, .. }) => {
+                self.context.oracle.speaks(self.at, key, *epoch);
+                let greets = matches!(output, Output::SendLeader(_, ToLeader::Hello { .. }));
+                if greets { Point::Joined } else { Point::Acks }
+            }
+            Output::Ship { .. } => Point::Shipping,
+            Output::StopShip(_) => Point::ShippingEnds,
+            Output::FetchSnapshot { .. } if self.disk.is_damaged(key) => {
+                return self.soon(Doing::Replace(key));
+            }
+            Output::FetchSnapshot { .. } => {
+                return self.context.oracle.broken(format_args!(
+                    "{key}: the replica on {} requests a snapshot, although every log here is complete",
+                    self.at
+                ));
+            }
+            Output::Serving { epoch, .. } => {
+                let log = self.disk.written(key);
+                let shown = self.process.shard.partitions.get(&key).map_or(Offset(0), |c| c.agreed);
+                self.context.oracle.committed(self.at, (key, *epoch), Offset(0), shown, log);
+                self.soon(Doing::Unpark);
+                self.soon(Doing::Beat);
+                Point::Serving
+            }
+            Output::SteppedDown => {
+                self.soon(Doing::Beat);
+                Point::Deposed
+            }
+            Output::FailWaiting => Point::GaveUp,
+            Output::Surrendered(epoch) => {
+                self.process.surrendered.insert(key, *epoch);
+                self.soon(Doing::Beat);
+                Point::Surrendered
+            }
+            Output::Quarantined(why) => {
+                return self.context.oracle.broken(format_args!(
+                    "{key}: the replica on {} is quarantined: {why}",
+                    self.at
+                ));
+            }
+            _ => return,
+        };
+        self.context.reached(point, self.at);
+    }
+
+    fn changed(&mut self, key: PartitionKey) {
+        let Some(copy) = self.process.shard.partitions.get_mut(&key) else { return };
+        let commit = copy.core.commit();
         // Only an epoch that is recorded as unclean may take committed entries back (R16).
-        if after < before && self.context.oracle.uncleans(key) == 0 {
+        if commit < copy.agreed && self.context.oracle.uncleans(key) == 0 {
             self.context.oracle.broken(format_args!(
-                "{key}: the commit offset of {} went back from {before} to {after}",
-                self.at
+                "{key}: the commit offset of {} went back from {} to {commit}",
+                self.at, copy.agreed
             ));
         }
-        for output in outputs {
-            self.gather(key, output, frame);
-            // One of its writes failed: its other outputs are dropped.
-            if self.is_suspended(key) {
-                break;
-            }
+    }
+
+    fn damaged(&mut self, key: PartitionKey, why: &str) {
+        trace!(self.context, "{}: {key} is quarantined: {why}", self.at);
+        self.soon(Doing::Beat);
+    }
+
+    fn restart(&mut self, key: PartitionKey, written: Write) -> bool {
+        trace!(self.context, "{}: {key} is rebuilt from its log", self.at);
+        let Some(options) = self.process.shard.partitions.get(&key).map(|c| c.options) else {
+            return false;
+        };
+        let identity = identity(self.process, self.context, key, options);
+        if let Some(copy) = self.process.shard.partitions.get_mut(&key) {
+            copy.reset(self.make_core, identity, self.disk, written, self.now);
+        }
+        self.context.reached(Point::Suspended, self.at);
+        true
+    }
+
+    fn close(&mut self, conn: Conn, _: Incoming<Outbox<stela_shard::outbox::LeaderBox>>) {
+        self.context.break_link(conn, false);
+    }
+}
+
+/// A record as the disk has it.
+fn plain(key: PartitionKey, record: &batch::Record<Copy>) -> Record {
+    match record {
+        batch::Record::New { admitted, body, .. } => {
+            let entry = Entry { epoch: admitted.epoch, id: *body, commit: admitted.commit };
+            Record::Entry(key, admitted.offset, entry)
+        }
+        batch::Record::Received { entry: Sent(offset, entry), .. } => {
+            Record::Entry(key, *offset, *entry)
+        }
+        batch::Record::Epoch { epoch, .. } => Record::EpochStart(key, *epoch),
+        batch::Record::Truncate { to, .. } => Record::Truncate(key, *to),
+        batch::Record::Purge => Record::Purge(key),
+    }
+}
+
+impl Acting<'_> {
+    fn appended(&mut self, record: &Record) {
+        if let Record::Entry(key, offset, entry) = record {
+            let log = self.disk.written(*key);
+            self.context.oracle.appended(self.at, *key, *offset, *entry, log);
         }
     }
 
-    pub(super) fn is_suspended(&self, key: PartitionKey) -> bool {
-        self.process.copies.get(&key).is_some_and(|c| c.suspended.is_some())
-    }
-
-    pub(super) fn step_all(&mut self, wants: impl Fn(&Copy) -> bool, input: impl Fn() -> Input) {
-        let keys: Vec<_> =
-            self.process.copies.iter().filter(|(_, c)| wants(c)).map(|(k, _)| *k).collect();
-        for key in keys {
-            self.step(key, input(), &[]);
+    /// Answers a write that asked for the leader alone (R34). It may be lost later, but like all entries it must not be
+    /// discarded without a trace.
+    fn acknowledge_early(&mut self, waiter: Waiter, token: Token) {
+        let Waiter { request, id, table, .. } = waiter;
+        let asked = if let Ask::Put(_, asked) = request.ask { asked } else { None };
+        if asked.unwrap_or(table) == Ack::All {
+            self.context.oracle.broken(format_args!(
+                "{}: {} acknowledges write {id:?} alone, which all members must have (R34)",
+                request.key, self.at
+            ));
         }
+        self.context.reached(Point::AcknowledgedEarly, self.at);
+        self.answer(request, Outcome::Done(token));
     }
 
     pub(super) fn soon(&mut self, doing: Doing) {
         let delay = self.context.soon();
         self.context.after(delay, Event::Tablet(self.at, self.life, doing));
-    }
-
-    /// Sorts an output: records go into the batch, everything else waits for them.
-    pub(super) fn gather(&mut self, key: PartitionKey, output: Output, frame: &[(Offset, Entry)]) {
-        match output {
-            Output::StoreEpoch { write, epoch, leads, .. } => {
-                self.batch.push(Record::EpochStart(key, epoch));
-                self.after.push(After::Epoch { key, epoch, leads, write });
-            }
-            Output::Append { write, from, to } => {
-                for (offset, entry) in frame.get(from..to).unwrap_or_default() {
-                    self.batch.push(Record::Entry(key, *offset, *entry));
-                    self.after.push(After::Entry { key, offset: *offset, entry: *entry, write });
-                }
-            }
-            Output::Truncate { write, to } => {
-                // The entries that will be truncated must first be in the log, and then in `lost+found` (R4).
-                self.flush();
-                if self.is_suspended(key) {
-                    return;
-                }
-                self.disk.save(key, to);
-                let shown = self.process.copies.get(&key).map_or(Offset(0), |c| c.applied);
-                let log = self.disk.written(key);
-                self.context.oracle.truncated(self.at, key, to, shown, log);
-                self.context.coverage.cut += log.last().0.saturating_sub(to.0);
-                self.batch.push(Record::Truncate(key, to));
-                self.after.push(After::Truncate { key, to, write });
-            }
-            other => self.later.push_back((key, other)),
-        }
-    }
-
-    pub(super) fn finish(mut self) {
-        self.perform_now();
-        self.answer_early();
-        self.sync();
-    }
-
-    pub(super) fn fail_waiters(&mut self, key: PartitionKey) {
-        let hint = self.process.leader_hint(key);
-        let Some(copy) = self.process.copies.get_mut(&key) else { return };
-        for waiter in std::mem::take(&mut copy.waiters).into_values().flatten() {
-            self.answer(waiter.request, Outcome::Refused(hint));
-        }
     }
 
     pub(super) fn answer(&mut self, request: Request, outcome: Outcome) {
@@ -174,196 +339,44 @@ impl Acting<'_> {
         self.context.after(delay, Event::Answered(request.client, reply));
     }
 
-    pub(super) fn fill_down(&mut self, conn: Conn, add: impl FnOnce(&mut FollowerBox)) {
-        let Some(outgoing) = self.process.outgoing.get_mut(&conn) else { return };
-        add(&mut outgoing.outbox);
-        if !outgoing.sending && !outgoing.outbox.is_empty() {
-            outgoing.sending = true;
-            self.soon(Doing::SendDown(conn));
-        }
-    }
-
-    pub(super) fn fill_up(&mut self, conn: Conn, add: impl FnOnce(&mut LeaderBox)) {
-        let Some(incoming) = self.process.incoming.get_mut(&conn) else { return };
-        add(&mut incoming.outbox);
-        if !incoming.sending && !incoming.outbox.is_empty() {
-            incoming.sending = true;
-            self.soon(Doing::SendUp(conn));
-        }
-    }
-
-    pub(super) fn perform(&mut self, key: PartitionKey, output: Output) {
-        match output {
-            Output::SendFollower(conn, message) => {
-                self.context.reached(
-                    match message {
-                        ToFollower::Lead { .. } => Point::Leads,
-                        ToFollower::CommonPoint { .. } => Point::Truncating,
-                        _ => Point::SaysCommit,
-                    },
-                    self.at,
-                );
-                trace!(self.context, "{}: {key} to follower over {}: {message:?}", self.at, conn.0);
-                self.fill_down(conn, |b| b.message(key, message));
-            }
-            Output::SendLeader(conn, message) => {
-                let (point, epoch) = match message {
-                    ToLeader::Hello { epoch, .. } => (Point::Joined, Some(epoch)),
-                    ToLeader::Ack { epoch, .. } => (Point::Acks, Some(epoch)),
-                    ToLeader::Left { .. } => (Point::Leaves, None),
-                };
-                if let Some(epoch) = epoch {
-                    self.context.oracle.speaks(self.at, key, epoch);
-                }
-                self.context.reached(point, self.at);
-                trace!(self.context, "{}: {key} to leader over {}: {message:?}", self.at, conn.0);
-                if let Some(copy) = self.process.copies.get_mut(&key) {
-                    match message {
-                        ToLeader::Hello { .. } => _ = copy.greeted.insert(conn),
-                        ToLeader::Left { .. } => _ = copy.greeted.remove(&conn),
-                        ToLeader::Ack { epoch, .. } => copy.joined(epoch),
-                    }
-                }
-                self.fill_up(conn, |b| b.message(key, message));
-            }
-            Output::Ship { conn, from, prev } => {
-                if let Some(outgoing) = self.process.outgoing.get_mut(&conn) {
-                    outgoing.ships.insert(key, Ship { next: from, prev });
-                    self.fill_down(conn, |b| b.dirty(key));
-                    self.context.reached(Point::Shipping, self.at);
-                }
-            }
-            Output::StopShip(conn) => {
-                if let Some(outgoing) = self.process.outgoing.get_mut(&conn) {
-                    outgoing.ships.remove(&key);
-                }
-                self.context.reached(Point::ShippingEnds, self.at);
-            }
-            Output::FetchSnapshot { .. } if self.disk.is_damaged(key) => {
-                self.soon(Doing::Replace(key));
-            }
-            Output::FetchSnapshot { .. } => self.context.oracle.broken(format_args!(
-                "{key}: the replica on {} requests a snapshot, although every log here is complete",
-                self.at
-            )),
-            Output::Propose { epoch, expected, in_sync } => {
-                self.process.proposals.retain(|p| p.key != key);
-                self.process.proposals.push_back(Proposal { key, epoch, expected, in_sync });
-            }
-            Output::Committed(to) => self.commit(key, to),
-            Output::Acknowledged(to) => self.acknowledge(key, to),
-            Output::Serving { epoch, start } => {
-                trace!(self.context, "{}: {key} serves in epoch {epoch} from {start} on", self.at);
-                self.soon(Doing::Unpark);
-                self.soon(Doing::Beat);
-                if let Some(copy) = self.process.copies.get_mut(&key) {
-                    copy.joined(epoch);
-                    let log = self.disk.written(key);
-                    let shown = copy.applied;
-                    self.context.oracle.committed(self.at, (key, epoch), Offset(0), shown, log);
-                }
-                self.context.reached(Point::Serving, self.at);
-            }
-            Output::SteppedDown => {
-                trace!(self.context, "{}: {key} steps down", self.at);
-                self.context.reached(Point::Deposed, self.at);
-                self.fail_waiters(key);
-                for outgoing in self.process.outgoing.values_mut() {
-                    outgoing.ships.remove(&key);
-                }
-                self.soon(Doing::Beat);
-            }
-            Output::FailWaiting => {
-                self.context.reached(Point::GaveUp, self.at);
-                self.fail_waiters(key);
-            }
-            Output::Surrendered(epoch) => {
-                trace!(self.context, "{}: {key} surrenders epoch {epoch}", self.at);
-                self.process.surrendered.insert(key, epoch);
-                self.context.reached(Point::Surrendered, self.at);
-                self.soon(Doing::Beat);
-            }
-            Output::Quarantined(why) => {
-                self.context.oracle.broken(format_args!(
-                    "{key}: the replica on {} is quarantined: {why}",
-                    self.at
-                ));
-                if let Some(copy) = self.process.copies.get_mut(&key) {
-                    copy.quarantine = Some(why);
-                }
-            }
-            Output::TakesPart => {
-                let damaged = self.disk.is_damaged(key);
-                if let Some(copy) = self.process.copies.get_mut(&key).filter(|_| !damaged) {
-                    copy.quarantine = None;
-                }
-            }
-            // `gather` has written these.
-            Output::StoreEpoch { .. } | Output::Truncate { .. } | Output::Append { .. } => {}
-        }
-    }
-
-    /// Makes entries up to `to` readable, on leaders and followers alike.
-    pub(super) fn commit(&mut self, key: PartitionKey, to: Offset) {
-        let Some(copy) = self.process.copies.get_mut(&key) else { return };
-        if to < copy.applied {
-            // An earlier incarnation committed them already.
+    /// Starts a sync of the written records, if none is running.
+    fn sync(&mut self) {
+        if self.process.syncing.is_some() || self.disk.synced() == self.disk.end() {
             return;
         }
-        let (epoch, log) = (copy.core.epoch(), self.disk.written(key));
-        self.context.oracle.committed(self.at, (key, epoch), copy.applied, to, log);
-        copy.applied = to;
-        self.context.reached(Point::Committed, self.at);
+        self.process.syncing = Some(self.disk.end());
+        self.process.syncing_since = self.context.now;
+        let most = self.context.profile.sync_ms * MS;
+        let delay = self.context.random.between(100, most) + self.slow_ms * MS;
+        self.context.after(delay, Event::DiskSynced(self.at, self.life, self.disk.end()));
     }
 
-    /// Acknowledges the writes up to `to`.
-    pub(super) fn acknowledge(&mut self, key: PartitionKey, to: Offset) {
-        let Some(copy) = self.process.copies.get_mut(&key) else { return };
-        let by = (self.at, self.process.incarnation);
-        let (epoch, uncleans) = (copy.core.epoch(), copy.uncleans);
-        let members = copy.core.view().map_or(0, |v| v.in_sync.len());
-        if u64::from(copy.options.min_insync) > members as u64 {
-            self.context.oracle.broken(format_args!(
-                "{key}: {} acknowledges in epoch {epoch} with {members} in sync; {} are required (R36)",
-                self.at, copy.options.min_insync
-            ));
-        }
-        let mut done = Vec::new();
-        while let Some(entry) = copy.waiters.first_entry() {
-            if *entry.key() > to {
-                break;
-            }
-            let offset = *entry.key();
-            done.extend(entry.remove().into_iter().map(|w| (offset, w)));
-        }
-        let any = !done.is_empty();
-        for (offset, waiter) in done {
-            self.context.oracle.acknowledged(key, epoch, by, offset, waiter.id);
-            self.answer(waiter.request, Outcome::Done((uncleans, offset)));
-        }
-        if any {
-            trace!(self.context, "{}: {key} acknowledges up to {to} in epoch {epoch}", self.at);
-            self.context.reached(Point::Acknowledged, self.at);
-        }
+    /// Quarantines a replica whose copy is found damaged.
+    pub fn quarantine(&mut self, key: PartitionKey) {
+        quarantine(self, key, "its entries in the log are damaged".to_owned());
     }
 
-    /// Carries out an action of the process. `false`: there is nothing left to do for it.
+    /// Carries out an action of the process.
     pub fn go_on(&mut self, doing: Doing) {
         match doing {
             Doing::Tick => {
-                let (process, timing) = (&mut *self.process, self.context.pace.timing);
-                process.permits.tick(self.now, &timing);
-                let silent = process.permits.is_any_old(process.outgoing.keys().copied(), &timing);
-                self.step_all(|c| c.core.wants_tick(silent), || Input::Tick);
-                self.resume();
-                let delay = self.context.pace.tick * MS;
-                self.context.after(delay, Event::Tablet(self.at, self.life, Doing::Tick));
+                let every = self.context.pace.tick;
+                step::tick(self, ms(every));
+                resume_due(self);
+                self.context.after(every * MS, Event::Tablet(self.at, self.life, Doing::Tick));
             }
             Doing::Drain => self.drain(),
+            Doing::CatchUp => {
+                self.process.catching_up = false;
+                for key in std::mem::take(&mut self.process.shard.behind) {
+                    commit(self, key, Offset(0));
+                }
+            }
             Doing::Synced(to) => self.synced(to),
             Doing::SendDown(conn) => self.send_down(conn),
             Doing::SendUp(conn) => self.send_up(conn),
             Doing::KeepAlive(conn) => self.keep_alive(conn),
+            Doing::Ride(conn) => self.let_commits_wait(conn, false),
             Doing::Peers => self.peers(),
             Doing::Dial(peer) => self.dial(peer),
             Doing::Undialed(peer) => {
@@ -374,7 +387,7 @@ impl Acting<'_> {
             Doing::Verdict(key, expected, in_sync, applied) => {
                 let word = if applied { "applied" } else { "rejected" };
                 trace!(self.context, "{}: {key}: the proposal on {expected} was {word}", self.at);
-                self.step(key, Input::Verdict { expected, in_sync, applied }, &[]);
+                step(self, key, Input::Verdict { expected, in_sync, applied }, &[]);
                 self.context.reached(Point::Answered, self.at);
             }
             Doing::Unpark => self.unpark(),
@@ -389,21 +402,9 @@ impl Acting<'_> {
         }
     }
 
-    pub(super) fn synced(&mut self, to: usize) {
+    fn synced(&mut self, to: usize) {
         self.process.syncing = None;
-        let mut done: BTreeMap<PartitionKey, Write> = BTreeMap::new();
-        while let Some(first) = self.process.unsynced.front().copied().filter(|u| u.end <= to) {
-            self.process.unsynced.pop_front();
-            done.insert(first.key, first.write);
-        }
-        let last = done.keys().next_back().copied();
-        for (key, write) in done {
-            self.step(key, Input::Synced(write), &[]);
-        }
-        let Process { copies, paces, .. } = self.process;
-        if let Some(copy) = last.and_then(|key| copies.get(&key)) {
-            copy.core.time_followers(paces, self.now);
-        }
+        step::synced(self, Position(to as u64));
         self.fences
             .held
             .retain(|key, _| self.process.dropping.get(&key.tid).is_none_or(|end| *end > to));

@@ -2,15 +2,22 @@
 
 use std::collections::BTreeMap;
 
-use stela_common::ids::Incarnation;
-use stela_replica::message::{Conn, Input, ToFollower, ToLeader};
+use stela_proto::replication as pb;
+use stela_replica::message::{Conn, ToFollower, ToLeader};
+use stela_shard::outbox::LeaderBox;
+use stela_shard::shard::{Incoming, Outgoing};
+use stela_shard::step::finish;
+use stela_shard::streams::{connected, disconnected, hear_follower, hear_leader, left_by_leader};
+use stela_shard::wire;
+use stela_types::ids::Incarnation;
+use stela_types::level::Level;
 
 use super::clock::MS;
 use super::context::{Doing, Event};
 use super::point::Point;
 use super::shell::Acting;
-use super::tablet::{Copy, Incoming, Outgoing, Ship, id_of};
-use super::wire::{FollowerBox, LeaderBox, Parcel, Run};
+use super::tablet::{Outbox, Sent, id_of};
+use super::wire::{Frame, Parcel};
 
 /// The most entries of one partition in a frame.
 const FRAME: u64 = 16;
@@ -23,7 +30,7 @@ impl Acting<'_> {
     }
 
     pub(super) fn dial(&mut self, peer: usize) {
-        let open = self.process.outgoing.values().any(|o| o.peer == peer);
+        let open = self.process.shard.outgoing.values().any(|o| o.peer == id_of(peer));
         if open
             || self.process.dialing.contains(&peer)
             || !self.process.followers_wanted().contains(&peer)
@@ -38,136 +45,135 @@ impl Acting<'_> {
 
     /// Accepts a stream from a leader.
     pub fn accept(&mut self, conn: Conn, peer: usize, incarnation: Incarnation) {
-        let incoming = Incoming { peer, incarnation, outbox: LeaderBox::default(), sending: false };
-        self.process.incoming.insert(conn, incoming);
-        let own = self.process.incarnation;
-        self.fill_up(conn, |b| b.open = Some(own));
+        let mut queue = Outbox::<LeaderBox>::default();
+        let open = pb::Open { incarnation: self.process.incarnation.0, ..Default::default() };
+        queue.next.open = Some(open);
+        let incoming = Incoming { peer: id_of(peer), incarnation, queue };
+        self.process.shard.incoming.insert(conn, incoming);
         self.context.reached(Point::Accepts, self.at);
     }
 
     pub(super) fn keep_alive(&mut self, conn: Conn) {
-        if !self.process.outgoing.contains_key(&conn) {
-            return;
-        }
-        let now = self.now;
-        self.fill_down(conn, |b| b.asked_at = Some(now));
+        let Some(outgoing) = self.process.shard.outgoing.get_mut(&conn) else { return };
+        outgoing.queue.next.asked_at = self.now.0;
         let delay = self.context.pace.keep_alive * MS;
         self.context.after(delay, Event::Tablet(self.at, self.life, Doing::KeepAlive(conn)));
     }
 
+    pub(super) fn let_commits_wait(&mut self, conn: Conn, wait: bool) {
+        let Some(outgoing) = self.process.shard.outgoing.get_mut(&conn) else { return };
+        let waited = std::mem::replace(&mut outgoing.queue.next.commits_wait, wait);
+        if wait && !waited {
+            let delay = self.context.pace.ride * MS;
+            self.context.after(delay, Event::Tablet(self.at, self.life, Doing::Ride(conn)));
+        }
+    }
+
+    /// Lets the transport fetch what waits for it.
+    pub(super) fn send(&mut self) {
+        let mut due = Vec::new();
+        for (conn, outgoing) in &mut self.process.shard.outgoing {
+            let queue = &mut outgoing.queue;
+            if !queue.next.is_empty() && !std::mem::replace(&mut queue.sending, true) {
+                due.push(Doing::SendDown(*conn));
+            }
+        }
+        for (conn, incoming) in &mut self.process.shard.incoming {
+            let queue = &mut incoming.queue;
+            if !queue.next.is_empty() && !std::mem::replace(&mut queue.sending, true) {
+                due.push(Doing::SendUp(*conn));
+            }
+        }
+        due.into_iter().for_each(|doing| self.soon(doing));
+    }
+
     pub(super) fn send_down(&mut self, conn: Conn) {
-        let Some(outgoing) = self.process.outgoing.get_mut(&conn) else { return };
-        outgoing.sending = false;
-        let mut gathered = std::mem::take(&mut outgoing.outbox);
-        let mut left = Vec::new();
+        let shard = &mut self.process.shard;
+        let Some(outgoing) = shard.outgoing.get_mut(&conn) else { return };
+        outgoing.queue.sending = false;
+        let mut gathered = outgoing.queue.next.cut();
+        let (mut runs, mut records) = (Vec::new(), Vec::new());
         for key in std::mem::take(&mut gathered.dirty) {
-            let (Some(ship), Some(copy)) =
-                (outgoing.ships.get_mut(&key), self.process.copies.get(&key))
-            else {
-                continue;
-            };
+            let ship = outgoing.ships.get_mut(&key);
+            let (Some(ship), Some(copy)) = (ship, shard.partitions.get(&key)) else { continue };
             let log = self.disk.written(key);
             let most = 1 + self.context.random.below(FRAME);
             let entries: Vec<_> =
                 log.from(ship.next).take(usize::try_from(most).unwrap_or(1)).collect();
             let Some((last, entry)) = entries.last().copied() else { continue };
-            let run = Run {
-                epoch: copy.core.epoch(),
-                prev: ship.prev,
-                entries,
-                commit: copy.core.commit(),
-            };
-            *ship = Ship { next: last.next(), prev: (last, entry.epoch) };
+            runs.push(ship.run(key, &copy.core, Some((last, entry.epoch))));
             if ship.next <= log.last() {
-                left.push(key);
+                outgoing.queue.next.dirty(key);
             }
-            gathered.runs.push((key, run));
+            records.push(entries);
         }
-        if !left.is_empty() {
-            self.fill_down(conn, |b| b.dirty.extend(left));
-        }
-        if !gathered.is_empty() {
-            self.context.send_down(conn, gathered);
+        if !runs.is_empty() || !gathered.is_empty() {
+            let message = gathered.into_message(runs, Level::FIRST);
+            self.context.send_down(conn, Frame { message, records });
         }
     }
 
     pub(super) fn send_up(&mut self, conn: Conn) {
-        let Some(incoming) = self.process.incoming.get_mut(&conn) else { return };
-        incoming.sending = false;
-        let gathered = std::mem::take(&mut incoming.outbox);
+        let Some(incoming) = self.process.shard.incoming.get_mut(&conn) else { return };
+        incoming.queue.sending = false;
+        // What does not fit goes with the next message.
+        let gathered = incoming.queue.next.cut();
         if !gathered.is_empty() {
-            self.context.send_up(conn, gathered);
+            self.context.send_up(conn, gathered.into_message());
         }
     }
 
     /// Handles what arrives from a leader.
-    pub fn hear_leader(&mut self, conn: Conn, parcel: Parcel<FollowerBox>) {
-        let Some((peer, incarnation)) =
-            self.process.incoming.get(&conn).map(|i| (i.peer, i.incarnation))
-        else {
-            return;
-        };
-        let frame = match parcel {
+    pub fn hear_leader(&mut self, conn: Conn, parcel: Parcel<Frame>) {
+        let Some(peer) = self.process.shard.incoming.get(&conn).map(|i| i.peer) else { return };
+        let Frame { message: frame, records } = match parcel {
             Parcel::Message(frame) => frame,
             Parcel::End => {
-                self.process.incoming.remove(&conn);
                 self.context.reached(Point::Disconnected, self.at);
-                return self.step_all(of_peer(peer), || Input::Disconnected(conn));
+                return left_by_leader(self, conn, peer);
             }
         };
-        let from = |message| Input::FromLeader { conn, peer: id_of(peer), incarnation, message };
-        for (key, epoch) in frame.leads {
-            self.context.reached(Point::HearsLead, self.at);
-            self.step(key, from(ToFollower::Lead { epoch }), &[]);
-        }
-        for (key, point) in frame.points {
-            self.context.reached(Point::HearsOrder, self.at);
-            self.step(key, from(point), &[]);
-        }
-        for (key, run) in frame.runs {
-            let entries =
-                run.entries.iter().map(|(offset, entry)| (*offset, entry.epoch)).collect();
-            let say = ToFollower::Records {
-                epoch: run.epoch,
-                prev: run.prev,
-                entries,
-                commit: run.commit,
+        let runs = frame.runs.iter().zip(records).map(|(run, records)| {
+            let entries = records.iter().map(|(offset, entry)| (*offset, entry.epoch)).collect();
+            (wire::records(run, entries), records.into_iter().map(|(at, e)| Sent(at, e)).collect())
+        });
+        let plain = |heard| (heard, Vec::new());
+        let heard = wire::before_records(&frame)
+            .map(plain)
+            .chain(runs)
+            .chain(wire::behind_records(&frame).map(plain))
+            .collect::<Vec<_>>();
+        for (heard, _) in &heard {
+            let point = match heard.message {
+                ToFollower::Lead { .. } => Point::HearsLead,
+                ToFollower::CommonPoint { .. } | ToFollower::NeedSnapshot { .. } => {
+                    Point::HearsOrder
+                }
+                ToFollower::Records { .. } => Point::HearsRecords,
+                ToFollower::Commit { .. } => Point::HearsCommit,
             };
-            self.context.reached(Point::HearsRecords, self.at);
-            self.step(key, from(say), &run.entries);
+            self.context.reached(point, self.at);
         }
-        for (key, (epoch, commit)) in frame.commits {
-            self.context.reached(Point::HearsCommit, self.at);
-            self.step(key, from(ToFollower::Commit { epoch, commit }), &[]);
-        }
-        if let Some(asked_at) = frame.asked_at {
+        hear_leader(self, conn, heard);
+        if frame.asked_at != 0 {
             // The cores have run: if they left an epoch, Left is sent before or with this grant (R11).
-            self.perform_now();
-            self.process.grants.grant(id_of(peer), self.now);
-            self.fill_up(conn, |b| b.granted = Some(asked_at));
+            finish(self);
+            let (now, shard) = (self.now, &mut self.process.shard);
+            shard.grants.grant(peer, now);
+            if let Some(incoming) = shard.incoming.get_mut(&conn) {
+                incoming.queue.next.granted = frame.asked_at;
+            }
             self.context.reached(Point::Grants, self.at);
         }
     }
 
-    /// Completes the current critical section and begins a new one.
-    pub(super) fn perform_now(&mut self) {
-        loop {
-            self.flush();
-            let Some((key, output)) = self.later.pop_front() else { break };
-            self.perform(key, output);
-        }
-    }
-
     /// Handles what arrives from a follower.
-    pub fn hear_follower(&mut self, conn: Conn, peer: usize, parcel: Parcel<LeaderBox>) {
+    pub fn hear_follower(&mut self, conn: Conn, peer: usize, parcel: Parcel<pb::ToLeader>) {
         let message = match parcel {
             Parcel::Message(message) => message,
             Parcel::End => {
-                if self.process.outgoing.remove(&conn).is_some() {
-                    self.process.permits.dropped(conn);
-                    self.process.paces.dropped(id_of(peer));
+                if disconnected(self, conn).is_some() {
                     self.context.reached(Point::Disconnected, self.at);
-                    self.step_all(of_peer(peer), || Input::Disconnected(conn));
                 }
                 self.process.dialing.remove(&peer);
                 let delay = self.context.pace.again * MS;
@@ -176,53 +182,37 @@ impl Acting<'_> {
                     .after(delay, Event::Tablet(self.at, self.life, Doing::Dial(peer)));
             }
         };
-        if let Some(incarnation) = message.open {
+        if let Some(open) = &message.open {
             self.process.dialing.remove(&peer);
-            let outgoing = Outgoing {
-                peer,
-                incarnation,
-                outbox: FollowerBox::default(),
-                sending: false,
-                ships: BTreeMap::new(),
-            };
-            self.process.outgoing.insert(conn, outgoing);
-            self.step_all(
-                |c| c.core.leads() && of_peer(peer)(c),
-                || Input::Connected { conn, peer: id_of(peer), incarnation },
-            );
+            let (incarnation, ships) = (Incarnation(open.incarnation), BTreeMap::new());
+            let queue = Outbox::default();
+            connected(self, conn, Outgoing { peer: id_of(peer), incarnation, queue, ships });
             self.soon(Doing::KeepAlive(conn));
             self.context.reached(Point::Connected, self.at);
         }
-        if !self.process.outgoing.contains_key(&conn) {
+        if !self.process.shard.outgoing.contains_key(&conn) {
             return;
         }
-        let from = |message| Input::FromFollower { conn, message };
-        for (key, epoch) in message.lefts {
-            self.context.reached(Point::HearsLeft, self.at);
-            self.step(key, from(ToLeader::Left { epoch }), &[]);
+        let Some(said) = wire::from_follower(&message) else {
+            return self.context.oracle.broken(format_args!("{peer} sends a malformed message"));
+        };
+        for (_, message) in &said {
+            let point = match message {
+                ToLeader::Left { .. } => Point::HearsLeft,
+                ToLeader::Hello { .. } => Point::HearsHello,
+                ToLeader::Ack { .. } => Point::HearsAck,
+            };
+            self.context.reached(point, self.at);
         }
-        for (key, (epoch, nonce, history, last, rebuild)) in message.hellos {
-            self.context.reached(Point::HearsHello, self.at);
-            self.step(key, from(ToLeader::Hello { epoch, nonce, history, last, rebuild }), &[]);
+        if !message.acks.is_empty() {
+            self.let_commits_wait(conn, true);
         }
-        for (key, (epoch, nonce, offset)) in message.acks {
-            self.context.reached(Point::HearsAck, self.at);
-            let timing = self.context.pace.timing;
-            self.process.paces.acked(id_of(peer), (key, offset), self.now, &timing);
-            self.step(key, from(ToLeader::Ack { epoch, nonce, offset }), &[]);
-        }
-        if let Some(asked_at) = message.granted {
-            self.process.permits.granted(conn, asked_at);
-            self.process.paces.answered(id_of(peer), self.now.since(asked_at));
+        hear_follower(self, conn, said, message.granted);
+        if message.granted != 0 {
             self.context.reached(Point::HearsGrant, self.at);
             if !self.process.parked.is_empty() {
                 self.soon(Doing::Unpark);
             }
         }
     }
-}
-
-/// Returns whether a replica's partition has another replica on that tablet.
-fn of_peer(peer: usize) -> impl Fn(&Copy) -> bool {
-    move |copy| copy.core.view().is_some_and(|v| v.replicas.contains(&id_of(peer)))
 }

@@ -3,23 +3,27 @@
 //! The process has the state that `stela-tablet` keeps under its lock, without tokio and sockets.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::{Deref, DerefMut};
 
 use stela_common::clock::Millis;
-use stela_common::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId, Version};
-use stela_common::schema::{Ack, Options};
-use stela_common::wire::{Member, View};
+use stela_common::log::Position;
 use stela_meta_state::state::Partition;
-use stela_replica::lease::{Grants, Permits};
-use stela_replica::message::{Conn, Identity, Stored, Write};
-use stela_replica::pace::Paces;
+use stela_replica::message::{Identity, Stored, Write};
+use stela_replica::mutations::Mutations;
+use stela_shard::core::Core;
+use stela_shard::dedup::Dedup;
+use stela_shard::outbox::{FollowerBox, LeaderBox};
+use stela_shard::replica::{Queue, Received, Replica, Standing};
+use stela_shard::shard::Shard;
+use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId};
+use stela_types::schema::{Ack, Options};
+use stela_types::wire::View;
 
 use super::client::Request;
 use super::clock::{Clock, Moment};
 use super::context::{Context, Pace};
-use super::core::{Core, MakeCore};
-use super::disk::{Disk, Id, Log};
+use super::disk::{Disk, Entry, Id, Log};
 use super::images::Image;
-use super::wire::{FollowerBox, LeaderBox};
 
 /// The beginning of a read.
 #[derive(Clone, Copy, Debug)]
@@ -30,39 +34,19 @@ pub struct Arrived {
     pub floor: Offset,
 }
 
-/// How far a partition's log was sent over a connection.
-#[derive(Clone, Copy, Debug)]
-pub struct Ship {
-    /// The next entry.
-    pub next: Offset,
-    /// Offset and epoch of the entry before it (R5).
-    pub prev: (Offset, Epoch),
+/// Messages for a stream.
+#[derive(Default)]
+pub struct Outbox<B> {
+    /// The next one.
+    pub next: B,
+    /// The transport will fetch it.
+    pub sending: bool,
 }
 
-/// A stream to a follower.
-pub struct Outgoing {
-    /// The tablet at the other end.
-    pub peer: usize,
-    /// Its incarnation.
-    pub incarnation: Incarnation,
-    /// The messages that are sent next.
-    pub outbox: FollowerBox,
-    /// The transport will fetch the messages.
-    pub sending: bool,
-    /// The partitions whose records are sent.
-    pub ships: BTreeMap<PartitionKey, Ship>,
-}
-
-/// A stream from a leader.
-pub struct Incoming {
-    /// The tablet at the other end.
-    pub peer: usize,
-    /// Its incarnation.
-    pub incarnation: Incarnation,
-    /// The messages that are sent next.
-    pub outbox: LeaderBox,
-    /// The transport will fetch the messages.
-    pub sending: bool,
+impl<B> Queue<B> for Outbox<B> {
+    fn fill(&mut self, add: impl FnOnce(&mut B)) {
+        add(&mut self.next);
+    }
 }
 
 /// A client request that waits for a write.
@@ -74,62 +58,97 @@ pub struct Waiter {
     pub id: Id,
     /// The replicas that must have the write (R34).
     pub level: Ack,
+    /// The level of the table when it was admitted.
+    pub table: Ack,
+}
+
+impl stela_shard::writes::Waiter for Waiter {
+    fn level(&self) -> Ack {
+        self.level
+    }
+}
+
+/// An entry as a follower receives it.
+#[derive(Clone, Copy)]
+pub struct Sent(pub Offset, pub Entry);
+
+impl Received for Sent {
+    fn offset(&self) -> Offset {
+        self.0
+    }
+
+    fn epoch(&self) -> Epoch {
+        self.1.epoch
+    }
+
+    fn request(&self) -> (u64, u64) {
+        (self.1.id.session, self.1.id.seq)
+    }
 }
 
 /// One replica in a process.
 pub struct Copy {
-    /// Its decisions.
-    pub core: Box<dyn Core>,
-    /// The last entry that can be read here.
-    pub applied: Offset,
-    /// The last epoch in which its log matched the leader's, or in which it led.
-    pub in_line: Epoch,
-    /// The number of unclean epochs before that one (R35).
-    pub uncleans: u64,
+    standing: Standing<Box<dyn Core>, Waiter>,
+    /// The last entry in its log.
+    pub last: Offset,
     /// The table's options.
     pub options: Options,
-    /// The writes in its log, by request id (R32).
-    pub ids: BTreeMap<Id, Offset>,
-    /// Requests that wait for their acknowledgement.
-    pub waiters: BTreeMap<Offset, Vec<Waiter>>,
-    /// Why it is quarantined.
-    pub quarantine: Option<String>,
-    /// Set while it is suspended after a failed write.
-    pub suspended: Option<Suspended>,
-    /// Connections on which a Hello was sent and no Left since. A grant there covers this replica (R11).
-    pub greeted: BTreeSet<Conn>,
+    /// The last entry that it has shown as committed.
+    pub agreed: Offset,
 }
 
-/// A suspended replica, whose core is not used any more.
-pub struct Suspended {
-    /// When it is rebuilt, by the tablet's clock.
-    pub until: Millis,
-    /// The decision that it receives then.
-    pub view: Option<View>,
+impl Deref for Copy {
+    type Target = Standing<Box<dyn Core>, Waiter>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.standing
+    }
 }
 
-/// A proposal for the meta group (R7).
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Proposal {
-    /// The partition.
-    pub key: PartitionKey,
-    /// The epoch of the leader that proposes.
-    pub epoch: Epoch,
-    /// The version that it builds on.
-    pub expected: Version,
-    /// The new set.
-    pub in_sync: Vec<Member>,
+impl DerefMut for Copy {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.standing
+    }
 }
 
-/// A write of a replica, and its end in the log.
-#[derive(Clone, Copy, Debug)]
-pub struct Unsynced {
-    /// The end of its batch.
-    pub end: usize,
-    /// The partition.
-    pub key: PartitionKey,
-    /// Its number within the replica.
-    pub write: Write,
+impl Replica for Copy {
+    type Core = Box<dyn Core>;
+    type Waiter = Waiter;
+    type Received = Sent;
+    type Body = Id;
+    type ToFollower = Outbox<FollowerBox>;
+    type ToLeader = Outbox<LeaderBox>;
+
+    fn last(&self) -> Offset {
+        self.last
+    }
+
+    fn options(&self) -> Options {
+        self.options
+    }
+
+    fn created_index(&self) -> u64 {
+        0 // all know the same table
+    }
+
+    fn appended(&mut self, offset: Offset, _: Epoch, _: Position) {
+        self.last = offset;
+    }
+
+    fn acts_in(&mut self, _: Epoch) {}
+}
+
+/// Builds a core from the state that a log holds. With or without mutations it is one type, so that the simulation is
+/// compiled only once.
+pub type MakeCore = fn(Identity, Stored, Millis) -> Box<dyn Core>;
+
+/// [`MakeCore`] for one set of mutations.
+pub fn make_core<V: Mutations + 'static>(
+    identity: Identity,
+    stored: Stored,
+    now: Millis,
+) -> Box<dyn Core> {
+    Box::new(stela_replica::core::Replica::<V>::new(identity, stored, now))
 }
 
 /// One run of a tablet's process.
@@ -140,18 +159,8 @@ pub struct Process {
     pub adopted: bool,
     /// The incarnation of this process.
     pub incarnation: Incarnation,
-    /// The replicas.
-    pub copies: BTreeMap<PartitionKey, Copy>,
-    /// R11: permits that it holds as leader.
-    pub permits: Permits,
-    /// R7b: how long its followers keep writes waiting.
-    pub paces: Paces,
-    /// R11: permits that it granted as follower.
-    pub grants: Grants,
-    /// Streams to followers.
-    pub outgoing: BTreeMap<Conn, Outgoing>,
-    /// Streams from leaders.
-    pub incoming: BTreeMap<Conn, Incoming>,
+    /// Its replicas and streams, as the tablet has them.
+    pub shard: Shard<Copy>,
     /// The registered incarnations of the other tablets.
     pub addresses: BTreeMap<usize, Incarnation>,
     /// Tablets to which a stream is being opened.
@@ -160,10 +169,6 @@ pub struct Process {
     pub lease_until: Millis,
     /// It has applied the decisions up to this Raft index.
     pub known_index: u64,
-    /// Proposals that are not sent yet.
-    pub proposals: VecDeque<Proposal>,
-    /// Writes that are not synced yet.
-    pub unsynced: VecDeque<Unsynced>,
     /// The end of the records that the running sync covers.
     pub syncing: Option<usize>,
     /// When that sync began.
@@ -172,8 +177,8 @@ pub struct Process {
     pub inbox: Vec<Request>,
     /// Admitting them is scheduled.
     pub draining: bool,
-    /// Partitions with writes that only require the leader (R34).
-    pub early: BTreeSet<PartitionKey>,
+    /// Applying what was left is scheduled.
+    pub catching_up: bool,
     /// Reads that wait for a permit, with the time at which they fail.
     pub parked: Vec<(Request, Moment, Arrived)>,
     /// Checking them is scheduled.
@@ -313,23 +318,16 @@ impl Machine {
             tablet: TabletId(0),
             adopted: false,
             incarnation,
-            copies: BTreeMap::new(),
-            permits: Permits::default(),
-            paces: Paces::default(),
-            grants: Grants::new(now),
-            outgoing: BTreeMap::new(),
-            incoming: BTreeMap::new(),
+            shard: Shard::new(now),
             addresses: BTreeMap::new(),
             dialing: BTreeSet::new(),
             lease_until: Millis::default(),
             known_index: 0,
-            proposals: VecDeque::new(),
-            unsynced: VecDeque::new(),
             syncing: None,
             syncing_since: 0,
             inbox: Vec::new(),
             draining: false,
-            early: BTreeSet::new(),
+            catching_up: false,
             parked: Vec::new(),
             unparking: false,
             session: None,
@@ -342,7 +340,7 @@ impl Machine {
         for (key, options) in &self.fences.held {
             let identity = identity(&process, context, *key, *options);
             let copy = Copy::load(self.make_core, identity, *options, &self.disk, now);
-            process.copies.insert(*key, copy);
+            process.shard.partitions.insert(*key, copy);
         }
         self.process = Some(process);
         if self.fences.starts.last() != Some(&incarnation) {
@@ -360,11 +358,13 @@ impl Machine {
         if std::mem::replace(&mut process.adopted, true) {
             return;
         }
-        let keys: Vec<PartitionKey> = process.copies.keys().copied().collect();
+        let keys: Vec<PartitionKey> = process.shard.partitions.keys().copied().collect();
         for key in keys {
-            let Some(options) = process.copies.get(&key).map(|c| c.options) else { continue };
+            let Some(options) = process.shard.partitions.get(&key).map(|c| c.options) else {
+                continue;
+            };
             let identity = identity(process, context, key, options);
-            if let Some(copy) = process.copies.get_mut(&key) {
+            if let Some(copy) = process.shard.partitions.get_mut(&key) {
                 copy.reset(self.make_core, identity, &self.disk, Write(0), now);
             }
         }
@@ -416,7 +416,8 @@ pub fn identity(
 }
 
 impl Copy {
-    /// Builds a replica from the log. Entries that are known to be committed are readable immediately.
+    /// Builds a replica from the log. Entries that are known to be committed are readable immediately, and where the
+    /// leader alone acknowledges all are (R34).
     pub fn load(
         make: MakeCore,
         identity: Identity,
@@ -427,35 +428,28 @@ impl Copy {
         let log = disk.written(identity.key);
         let damaged = disk.is_damaged(identity.key);
         let stored = Stored { damaged, ..log.stored() };
-        let ids = log.from(Offset(1)).map(|(offset, entry)| (entry.id, offset)).collect();
-        let applied = stored.commit;
-        Self {
-            core: make(identity, stored, now),
-            applied,
-            in_line: Epoch(0),
-            uncleans: 0,
-            options,
-            ids,
-            waiters: BTreeMap::new(),
-            quarantine: damaged.then(|| "its entries in the log are damaged".to_owned()),
-            suspended: None,
-            greeted: BTreeSet::new(),
+        let agreed = stored.commit;
+        let damage = damaged.then(|| "its entries in the log are damaged".to_owned());
+        let standing = Standing::new(make(identity.clone(), stored, now), damage);
+        let mut copy = Self { standing, last: log.last(), options, agreed };
+        copy.fill(disk, identity.key, if options.ack == Ack::Leader { copy.last } else { agreed });
+        copy
+    }
+
+    /// Makes exactly the entries up to `to` readable, and collects the request ids of all.
+    pub fn fill(&mut self, disk: &Disk, key: PartitionKey, to: Offset) {
+        let mut dedup = Dedup::default();
+        for (offset, entry) in disk.written(key).from(Offset(1)) {
+            dedup.appended(offset, entry.id.session, entry.id.seq);
         }
+        dedup.committed(to);
+        (self.dedup, self.applied) = (dedup, to);
     }
 
     /// Whether it waits for its first copy, and so answers no reads: the others may have rows.
-    pub fn awaits_copy(&self, disk: &Disk, key: PartitionKey, tablet: TabletId) -> bool {
+    pub fn awaits_copy(&self, tablet: TabletId) -> bool {
         let in_sync = |view: &View| view.in_sync.iter().any(|m| m.tablet == tablet && !m.untrusted);
-        let is_empty = disk.written(key).last() == Offset(0);
-        is_empty && !self.core.leads() && !self.core.view().is_some_and(in_sync)
-    }
-
-    /// Its log matches the leader's in this epoch.
-    pub fn joined(&mut self, epoch: Epoch) {
-        self.in_line = epoch;
-        if let Some(view) = self.core.view().filter(|v| v.epoch == epoch) {
-            self.uncleans = view.uncleans;
-        }
+        self.last == Offset(0) && !self.core.leads() && !self.core.view().is_some_and(in_sync)
     }
 
     /// Rebuilds the core from the log. `written` is the last write of the former core that is not synced yet.
@@ -468,12 +462,13 @@ impl Copy {
         now: Millis,
     ) {
         let stored = Stored {
-            commit: self.applied,
-            damaged: disk.is_damaged(identity.key),
-            contradicted: self.quarantine.is_some().then(|| self.core.epoch()),
+            commit: self.applied.min(self.core.commit()),
+            damaged: !self.health.is_whole(),
+            contradicted: self.health.aside_until(),
             written,
             ..disk.written(identity.key).stored()
         };
+        self.agreed = stored.commit;
         self.core = make(identity, stored, now);
     }
 }
@@ -481,18 +476,11 @@ impl Copy {
 impl Process {
     /// The machine of a partition's leader, as far as this tablet knows.
     pub fn leader_hint(&self, key: PartitionKey) -> Option<usize> {
-        self.copies.get(&key).and_then(|c| c.core.leader()).map(|(id, _)| place_of(id))
+        self.shard.partitions.get(&key).and_then(|c| c.core.leader()).map(|(id, _)| place_of(id))
     }
 
-    /// The tablets to which this one needs a stream: those with replicas of the partitions that it leads.
+    /// The tablets to which this one needs a stream.
     pub fn followers_wanted(&self) -> BTreeSet<usize> {
-        self.copies
-            .values()
-            .filter(|c| c.core.leads())
-            .filter_map(|c| c.core.view())
-            .flat_map(|v| v.replicas.iter().copied())
-            .filter(|t| *t != self.tablet)
-            .map(place_of)
-            .collect()
+        self.shard.followers_wanted().filter(|t| *t != self.tablet).map(place_of).collect()
     }
 }

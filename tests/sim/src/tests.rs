@@ -8,7 +8,7 @@ use super::run::{hunt, run};
 /// Enough for every fault to hit every role often; `stela-tests sim` runs more.
 const SEEDS: u64 = 500;
 /// Where the search for mistakes begins: shortly before the rare moment that B9 needs.
-const FIRST: u64 = 230;
+const FIRST: u64 = 550;
 
 #[test]
 fn sound_code_keeps_its_promises_whatever_happens() {
@@ -63,4 +63,5 @@ noticed! {
     b12_resume_after_surrender: "B12";
     b13_read_without_permit: "B13";
     b14_trust_old_disk: "B14";
+    b15_weaker_level: "B15";
 }

@@ -1,16 +1,26 @@
 //! How a tablet carries out the decisions of the meta group.
 
-use stela_common::ids::{PartitionKey, TableId};
-use stela_common::schema::Options;
-use stela_common::wire::View;
+use std::time::Duration;
+
+use stela_common::clock::ms;
+use stela_common::log::Position;
 use stela_replica::message::{Input, Write};
+use stela_shard::batch::{flush, show_at_once};
+use stela_shard::host::Unanswered;
+use stela_shard::outputs::turn_away;
+use stela_shard::restart::{decide, resume, suspend};
+use stela_shard::shard::Unsynced;
+use stela_shard::step::{renew, step};
+use stela_types::ids::{Offset, PartitionKey, TableId};
+use stela_types::schema::Options;
+use stela_types::wire::View;
 
 use super::context::{Doing, trace};
 use super::disk::Record;
 use super::nameserver::Told;
 use super::point::Point;
 use super::shell::Acting;
-use super::tablet::{Copy, Process, Removing, Unsynced, id_of, identity, place_of};
+use super::tablet::{Copy, Removing, identity, place_of};
 
 impl Acting<'_> {
     /// Handles a message of a nameserver: fences first (R20), then the changes, then the lease (R17). Returns `false`
@@ -49,13 +59,13 @@ impl Acting<'_> {
             let until = sent.plus(length);
             if until > self.process.lease_until {
                 self.process.lease_until = until;
-                self.step_all(|c| c.core.leads(), || Input::MetaLease(until));
+                renew(self, until, |_| true);
                 self.context.reached(Point::ToldLease, self.at);
             }
         }
         for (key, epoch, length) in &told.drains {
-            let deadline = self.now.plus(*length);
-            self.step(*key, Input::Drain { epoch: *epoch, deadline }, &[]);
+            let deadline = self.now.plus(ms(*length));
+            step(self, *key, Input::Drain { epoch: *epoch, deadline }, &[]);
             self.context.reached(Point::ToldDrain, self.at);
         }
         true
@@ -68,22 +78,16 @@ impl Acting<'_> {
             return;
         }
         self.context.reached(Point::ToldView, self.at);
-        if !self.process.copies.contains_key(&key) {
+        if !self.process.shard.partitions.contains_key(&key) {
             let identity = identity(self.process, self.context, key, options);
             let copy = Copy::load(self.make_core, identity, options, self.disk, self.now);
-            self.process.copies.insert(key, copy);
+            self.process.shard.partitions.insert(key, copy);
         }
         self.set_options(key, options);
         let in_sync = view.in_sync.iter().any(|m| m.tablet == self.process.tablet);
         if !in_sync && self.disk.is_damaged(key) {
-            self.rebuild(key);
+            self.replace(key);
         }
-        let leads = |process: &Process| process.copies.get(&key).is_some_and(|c| c.core.leads());
-        let followers = |process: &Process| {
-            let view = process.copies.get(&key).and_then(|c| c.core.view());
-            view.map(|v| v.replicas.clone()).unwrap_or_default()
-        };
-        let (led, before) = (leads(self.process), followers(self.process));
         trace!(
             self.context,
             "{}: {key} receives version {}: epoch {}, leader {}, in sync {:?}",
@@ -93,24 +97,7 @@ impl Acting<'_> {
             place_of(view.leader),
             view.in_sync.iter().map(|m| (place_of(m.tablet), m.untrusted)).collect::<Vec<_>>()
         );
-        self.step(key, Input::View(view), &[]);
-        if let Some(copy) = self.process.copies.get_mut(&key) {
-            copy.joined(copy.in_line);
-        }
-        if !leads(self.process) {
-            return;
-        }
-        let until = self.process.lease_until;
-        self.step(key, Input::MetaLease(until), &[]);
-        // Followers that were connected before this replica needed them.
-        let mut new = followers(self.process);
-        new.retain(|tablet| !led || !before.contains(tablet));
-        let conns = self.process.outgoing.iter().filter(|(_, o)| new.contains(&id_of(o.peer)));
-        let conns: Vec<_> = conns.map(|(c, o)| (*c, o.peer, o.incarnation)).collect();
-        for (conn, peer, incarnation) in conns {
-            self.step(key, Input::Connected { conn, peer: id_of(peer), incarnation }, &[]);
-        }
-        if !led {
+        if decide(self, view) {
             self.soon(Doing::Beat);
         }
     }
@@ -125,46 +112,38 @@ impl Acting<'_> {
     }
 
     fn set_options(&mut self, key: PartitionKey, options: Options) {
-        if let Some(copy) = self.process.copies.get_mut(&key)
+        if let Some(copy) = self.process.shard.partitions.get_mut(&key)
             && copy.options != options
         {
             copy.options = options;
-            self.step(key, Input::Options(options), &[]);
+            step(self, key, Input::Options(options), &[]);
+            show_at_once(self, key);
         }
     }
 
-    /// Replaces a damaged copy once it is not in the in-sync set any more. The new copy receives everything from the
-    /// leader (R30).
-    fn rebuild(&mut self, key: PartitionKey) {
-        let identity = |acting: &Self| {
-            let options = acting.process.copies.get(&key).map(|c| c.options)?;
-            Some((options, identity(acting.process, acting.context, key, options)))
-        };
-        let Some((options, identity)) = identity(self) else { return };
-        self.flush();
-        let Some(end) = self.disk.rebuild(key) else { return };
-        trace!(self.context, "{}: {key} is damaged and starts with an empty copy", self.at);
-        self.process.unsynced.push_back(Unsynced { end, key, write: Write(1) });
-        let mut copy = Copy::load(self.make_core, identity.clone(), options, self.disk, self.now);
-        copy.reset(self.make_core, identity, self.disk, Write(1), self.now);
-        if let Some(mut former) = self.process.copies.insert(key, copy) {
-            former.waiters.clear();
-        }
-        self.context.oracle.forgets(self.at);
-        self.context.oracle.deleted(key, (self.at, self.process.incarnation));
-        self.context.reached(Point::Rebuilt, self.at);
-    }
-
-    /// Replaces a damaged copy when its leader has made sure that nobody relies on it. Logs are complete here, so the
-    /// leader sends all of its own in place of a snapshot.
+    /// Replaces a damaged copy with an empty one when nobody relies on it. Logs are complete here, so the leader sends all
+    /// of its own in place of a snapshot (R30).
     pub(super) fn replace(&mut self, key: PartitionKey) {
-        let Some(copy) = self.process.copies.get(&key) else { return };
-        let (options, view) = (copy.options, copy.core.view().cloned());
-        self.close_joined(key);
-        self.rebuild(key);
-        if let Some(view) = view {
-            self.view(options, view);
+        flush(self);
+        suspend(self, key, Duration::ZERO);
+        let shard = &mut self.process.shard;
+        if let Some(end) = self.disk.rebuild(key)
+            && let Some(copy) = shard.partitions.get_mut(&key)
+        {
+            let before =
+                shard.unsynced.iter().rev().find(|u| u.key == key).map_or(0, |u| u.write.0);
+            let (end, write) = (Position(end as u64), Write(before + 1));
+            shard.unsynced.push_back(Unsynced { end, key, write });
+            copy.truncated(Offset(0));
+            (copy.last, copy.agreed) = (Offset(0), Offset(0));
+            copy.fill(self.disk, key, Offset(0));
+            copy.health.replaced();
+            trace!(self.context, "{}: {key} is damaged and starts with an empty copy", self.at);
+            self.context.oracle.forgets(self.at);
+            self.context.oracle.deleted(key, (self.at, self.process.incarnation));
+            self.context.reached(Point::Rebuilt, self.at);
         }
+        resume(self, key);
     }
 
     /// R37: removes a dropped table completely. Returns `false` if the disk is full.
@@ -190,17 +169,15 @@ impl Acting<'_> {
     /// Deletes copies. Returns the end of their records in the log, or `None` if the disk is full.
     fn purge(&mut self, keys: &[PartitionKey]) -> Option<usize> {
         self.context.reached(Point::ToldDrop, self.at);
-        self.flush();
+        flush(self);
         let records: Vec<_> = keys.iter().map(|key| Record::Purge(*key)).collect();
         let end = self.disk.append(&records)?;
         for key in keys {
-            self.fail_waiters(*key);
-            self.process.copies.remove(key);
+            turn_away(self, *key, Unanswered::NotLeading);
+            self.process.shard.partitions.remove(key);
             self.context.oracle.deleted(*key, (self.at, self.process.incarnation));
-            self.process.proposals.retain(|p| p.key != *key);
-            for outgoing in self.process.outgoing.values_mut() {
-                outgoing.ships.remove(key);
-            }
+            self.process.shard.proposals.remove(key);
+            self.process.shard.stop_shipping(*key);
         }
         Some(end)
     }

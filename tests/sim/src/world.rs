@@ -2,20 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use stela_common::ids::{PartitionKey, TableId};
-use stela_common::level::Level;
 use stela_meta_state::command::{Command, Register, Reply};
+use stela_types::ids::{PartitionKey, TableId};
+use stela_types::level::Level;
 
 use super::client::{Client, ClientEvent, Outcome, Reply as Answer, Request};
 use super::clock::{MS, Moment};
 use super::context::{Context, Doing, Event, NAMESERVER, trace};
-use super::core::MakeCore;
 use super::coverage::Coverage;
 use super::fault::Role;
 use super::kept::Lost;
 use super::nameserver::{Law, MetaEvent, Nameserver, OPERATE};
 use super::profile::Profile;
-use super::tablet::{Machine, id_of, place_of};
+use super::tablet::{Machine, MakeCore, id_of, place_of};
 
 /// The cluster must have recovered within this time after the last fault, in milliseconds.
 const WHOLE_WITHIN: u64 = 15_000;
@@ -230,7 +229,7 @@ impl World {
         }
         for (key, partition) in &state.partitions {
             let leader = place_of(partition.leader);
-            let of = |at: usize| self.machines.get(at)?.process.as_ref()?.copies.get(key);
+            let of = |at: usize| self.machines.get(at)?.process.as_ref()?.shard.partitions.get(key);
             let Some(core) = of(leader).map(|c| &c.core) else {
                 return Some(format!("the leader of {key} does not run"));
             };
@@ -323,7 +322,7 @@ impl World {
                 if self.runs(at, life) && self.paused(at).is_none() {
                     self.machines[at].act(&mut self.context, |acting| {
                         for (options, view) in &told.views {
-                            if acting.process.copies.contains_key(&view.key) {
+                            if acting.process.shard.partitions.contains_key(&view.key) {
                                 acting.view(*options, view.clone());
                             }
                         }
@@ -404,7 +403,7 @@ impl World {
     pub fn role(&self, at: usize, key: PartitionKey) -> Option<Role> {
         let process = self.machines.get(at)?.process.as_ref()?;
         let partition = self.nameserver.state.partitions.get(&key)?;
-        let core = &process.copies.get(&key)?.core;
+        let core = &process.shard.partitions.get(&key)?.core;
         Some(
             if (partition.leader, partition.leader_incarnation) != (id_of(at), process.incarnation)
             {

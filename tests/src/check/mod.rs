@@ -37,7 +37,7 @@ impl fmt::Display for Outcome {
 
 /// The result of one checker.
 #[derive(Debug)]
-pub struct Found {
+pub struct Checked {
     /// Its verdict.
     pub outcome: Outcome,
     /// What it checked and found, in numbers.
@@ -49,14 +49,14 @@ pub struct Found {
 /// The most examples that are shown.
 const EXAMPLES: usize = 10;
 
-impl Found {
+impl Checked {
     fn new(outcome: Outcome, figures: String, mut examples: Vec<String>) -> Self {
         examples.truncate(EXAMPLES);
         Self { outcome, figures, examples }
     }
 }
 
-impl fmt::Display for Found {
+impl fmt::Display for Checked {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.outcome, self.figures)?;
         self.examples.iter().try_for_each(|example| write!(f, "\n  {example}"))
@@ -65,7 +65,7 @@ impl fmt::Display for Found {
 
 /// Runs every checker that applies to the history.
 #[must_use]
-pub fn all(history: &Stored) -> Vec<Found> {
+pub fn all(history: &Stored) -> Vec<Checked> {
     let is_row = |op: &Op| matches!(op, Op::Put { .. } | Op::Scan { .. });
     let (rows, registers) =
         (history.done.iter().any(|d| is_row(&d.op)), history.done.iter().any(|d| !is_row(&d.op)));

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::{Found, Outcome};
+use super::{Checked, Outcome};
 use crate::history::{Done, End, Op, Stored};
 
 /// What an operation did to a register. Values are numbered.
@@ -47,7 +47,7 @@ pub enum Order {
 /// The most steps that are tried, which take some seconds.
 const STEPS: u64 = 20_000_000;
 
-pub(super) fn check(history: &Stored) -> Found {
+pub(super) fn check(history: &Stored) -> Checked {
     let mut registers: BTreeMap<&str, Vec<&Done>> = BTreeMap::new();
     for done in &history.done {
         if let Op::Write { key, .. } | Op::Read { key } | Op::Cas { key, .. } = &done.op {
@@ -93,7 +93,7 @@ pub(super) fn check(history: &Stored) -> Found {
         registers.len(),
         examples.len()
     );
-    Found::new(outcome, figures, examples)
+    Checked::new(outcome, figures, examples)
 }
 
 /// The operation on the register; `None`: it had no effect and returned nothing.

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use super::{Found, Outcome};
+use super::{Checked, Outcome};
 use crate::history::{End, Op, Stored};
 
 type Rows = [(u64, String)];
 
-pub(super) fn check(history: &Stored) -> Found {
+pub(super) fn check(history: &Stored) -> Checked {
     let mut copies: BTreeMap<(&str, &str), BTreeMap<&str, &Rows>> = BTreeMap::new();
     for done in &history.done {
         if let (Op::Scan { table, key, limit: 0, at }, End::Ok) = (&done.op, done.end) {
@@ -46,7 +46,7 @@ pub(super) fn check(history: &Stored) -> Found {
         copies.len(),
         differ.len()
     );
-    Found::new(outcome, figures, differ)
+    Checked::new(outcome, figures, differ)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
-use super::{Found, Outcome};
+use super::{Checked, Outcome};
 use crate::history::{Done, End, Op, Stored};
 
 /// What is known about one row.
@@ -43,7 +43,7 @@ struct Finds {
     unread: Vec<String>,
 }
 
-pub(super) fn check(history: &Stored) -> Found {
+pub(super) fn check(history: &Stored) -> Checked {
     let (mut keys, mut finds) = (Keys::new(), Finds::default());
     for done in &history.done {
         if let Op::Put { table, key, ts, value } = &done.op {
@@ -189,7 +189,7 @@ fn epochs(history: &Stored, finds: &mut Finds) {
 }
 
 impl Finds {
-    fn conclude(self, staleness: Duration) -> Found {
+    fn conclude(self, staleness: Duration) -> Checked {
         let wrong = [&self.lost, &self.stale, &self.doubled, &self.phantom, &self.regressed];
         let outcome = if wrong.iter().any(|list| !list.is_empty()) {
             Outcome::Fail
@@ -222,7 +222,7 @@ impl Finds {
             .chain(named("epoch", self.regressed))
             .chain(named("unread", self.unread))
             .collect();
-        Found::new(outcome, figures, examples)
+        Checked::new(outcome, figures, examples)
     }
 }
 

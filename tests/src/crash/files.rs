@@ -11,9 +11,9 @@ use anyhow::{Context as _, Result};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use stela_common::fs::{self, Disk, Op, Recorder};
-use stela_common::ids::{Incarnation, PartitionId, TableId};
-use stela_common::schema::Table;
 use stela_tablet::disk::{Fences, Files, Held, Identity};
+use stela_types::ids::{Incarnation, PartitionId, TableId};
+use stela_types::schema::Table;
 
 use super::image::{Cut, Image};
 

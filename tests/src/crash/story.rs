@@ -10,8 +10,8 @@ use anyhow::{Context as _, ensure};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use stela_common::fs::{Disk, Op, Recorder};
-use stela_common::ids::{Epoch, Offset, PartitionKey};
 use stela_common::log::{Kind, Log, NewRecord, Options, Position};
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 /// Mark: everything before this position was reported as synced.
 pub const SYNCED: u32 = 1;

@@ -12,7 +12,7 @@ use anyhow::Result;
 use rand::RngExt as _;
 use stela_client::{Range, TableHandle};
 use stela_common::clock::wall_ms;
-use stela_common::schema::{Options, Ttl, TtlKind};
+use stela_types::schema::{Options, Ttl, TtlKind};
 
 use super::promise::Promise;
 use super::stage::{Scene, Stage, TABLES};

@@ -19,9 +19,9 @@ use prost::Message as _;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, Value};
 use stela_client::secure::{Channel, Credentials, Security};
 use stela_client::{Client, NewTable, Options};
-use stela_common::code::Code;
 use stela_common::fs;
 use stela_proto::nameserver::ChangeUserRequest;
+use stela_types::code::Code;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http;
 use tonic::transport::Endpoint;
@@ -35,7 +35,7 @@ use crate::cluster::{Cluster, Role as Server, Setup, stela};
 const DB: &str = "a";
 const TABLE: &str = "t";
 /// How long a call may take. One that waits for something was not refused.
-const PATIENCE: Duration = Duration::from_millis(700);
+const REFUSAL_LIMIT: Duration = Duration::from_millis(700);
 /// And one that has to be refused, on a machine that is busy.
 const REFUSAL: Duration = Duration::from_secs(20);
 /// A right that was taken away ends within this time, everywhere.
@@ -59,7 +59,7 @@ enum Right {
 use Right::{All, Here, Login};
 
 /// Every service with its calls, what each needs, and the field that names the database or the table.
-const CALLS: [(&str, Right, &str); 88] = [
+const CALLS: [(&str, Right, &str); 89] = [
     ("nameserver.Nameserver/Cluster", Login, ""),
     ("nameserver.Nameserver/ShowDb", Login, ""),
     ("nameserver.Nameserver/ShowTable", Here(1), "db"),
@@ -129,6 +129,7 @@ const CALLS: [(&str, Right, &str); 88] = [
     ("tablet.Tablet/Count", Here(1), "target.tid"),
     ("tablet.Tablet/Traverse", Here(1), "target.tid"),
     ("tablet.Tablet/Changes", Here(1), "target.tid"),
+    ("tablet.Tablet/Aggregate", Here(1), "target.tid"),
     ("tablet.Tablet/Put", Here(2), "target.tid"),
     ("tablet.Tablet/Delete", Here(2), "target.tid"),
     ("tablet.Tablet/PutIfNewest", Here(2), "put.target.tid"),
@@ -298,7 +299,7 @@ async fn is_refused(
 
 /// What was asked, and what was answered wrongly.
 #[derive(Default)]
-struct Found {
+struct Judged {
     count: usize,
     wrong: Vec<String>,
 }
@@ -312,7 +313,7 @@ struct Asked<'a> {
     tid: u32,
 }
 
-impl Found {
+impl Judged {
     fn expect(&mut self, what: &str, caller: &Caller, allowed: bool, refused: bool) {
         self.count += 1;
         if allowed == refused {
@@ -324,7 +325,7 @@ impl Found {
 
 impl Asked<'_> {
     /// Each caller asks for everything.
-    async fn by(&self, callers: &[Caller], found: &mut Found) -> Result<()> {
+    async fn by(&self, callers: &[Caller], found: &mut Judged) -> Result<()> {
         let asked = callers.iter().map(|caller| self.by_one(caller));
         for one in futures::future::try_join_all(asked).await? {
             found.count += one.count;
@@ -333,8 +334,8 @@ impl Asked<'_> {
         Ok(())
     }
 
-    async fn by_one(&self, caller: &Caller) -> Result<Found> {
-        let mut found = Found::default();
+    async fn by_one(&self, caller: &Caller) -> Result<Judged> {
+        let mut found = Judged::default();
         let tablet = self.role == Server::Tablet;
         let own: &[&str] = if tablet {
             &["tablet.", "replication."]
@@ -347,7 +348,7 @@ impl Asked<'_> {
         for (path, right, field) in CALLS {
             let is_there = own.iter().any(|own| path.starts_with(own));
             let allowed = caller.may(right);
-            let patience = if allowed { PATIENCE } else { REFUSAL };
+            let patience = if allowed { REFUSAL_LIMIT } else { REFUSAL };
             let (service, name) = path.split_once('/').context("no call")?;
             // Servers and programs ask this first, before it is known who may do what.
             let greets = matches!(name, "Cluster" | "Identity") && !self.state.is_empty();
@@ -369,7 +370,7 @@ impl Asked<'_> {
             Http::builder(TokioExecutor::new()).build_http();
         for (method, path, right, only) in ROUTES {
             let allowed = caller.may(right);
-            let patience = if allowed { PATIENCE } else { REFUSAL };
+            let patience = if allowed { REFUSAL_LIMIT } else { REFUSAL };
             let is_there = only.is_none_or(|only| only == self.role);
             if !is_there || (allowed && matches!(right, Here(2..) | All(3..))) {
                 continue;
@@ -534,7 +535,7 @@ async fn round(older: Option<PathBuf>) -> Result<bool> {
     let level = levels.filter_map(|(_, shown)| Some(shown.ok()?.level)).max().unwrap_or(0);
     let missing = missing(&security, &nameserver).await?;
 
-    let mut found = Found::default();
+    let mut found = Judged::default();
     for (at, role) in [(&nameserver, Server::Nameserver), (&tablet, Server::Tablet)] {
         Asked { at, role, state: "", tid }.by(&callers, &mut found).await?;
     }
@@ -575,7 +576,7 @@ async fn round(older: Option<PathBuf>) -> Result<bool> {
     let asked = Asked { at: &tablet, role: Server::Tablet, state, tid };
     asked.by(&strangers, &mut found).await?;
 
-    let Found { wrong, count } = found;
+    let Judged { wrong, count } = found;
     println!(
         "level {level}: {count} calls, {} with a wrong answer; {} are not in the table",
         wrong.len(),

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use stela_client::{ReadFrom, WriteError};
-use stela_common::code::Code;
+use stela_types::code::Code;
 
 use super::gaps::Gaps;
 use super::promise::Promise;

@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use stela_client::{Client, Deletion, Range, ReadFrom, Row, TableHandle};
-use stela_common::row::Value;
-use stela_common::schema::{Column, ColumnType, Index, Table};
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::alter_table_request::Change;
 use stela_proto::tablet as tablet_pb;
+use stela_types::row::Value;
+use stela_types::schema::{Column, ColumnType, Index, Table};
 
 use super::{Outcome, Plan};
 use crate::cluster::{Cluster, Role, Setup};
@@ -318,7 +318,7 @@ async fn held(cluster: &Cluster, tablet: usize, table: &TableHandle) -> Result<V
                 ..Default::default()
             };
             let reply = tablet.scan(request).await?.into_inner();
-            stela_common::wire::outcome(reply.status.as_ref())?;
+            stela_types::wire::outcome(reply.status.as_ref())?;
             ensure!(reply.finished, "{key} has more rows than an answer takes");
             for row in &reply.rows {
                 numbers.push(number(table, &row.value)?);

@@ -12,9 +12,9 @@ use anyhow::{Result, bail};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use stela_client::TableHandle;
-use stela_common::wire;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_client::TabletClient;
+use stela_types::wire;
 use tonic::transport::Channel;
 
 use super::gaps::Gaps;

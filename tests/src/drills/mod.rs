@@ -7,6 +7,7 @@ mod backup;
 mod backup_speed;
 mod clock_skew;
 mod closed;
+mod corrections;
 mod crash_consistency;
 mod disk_corruption;
 mod disk_faults;
@@ -35,18 +36,24 @@ mod mass_failure;
 mod membership;
 mod metadata_loss;
 mod metrics;
+mod move_in;
 mod moving;
 mod old_image;
+mod openmldb_import;
+mod openmldb_speed;
+mod openmldb_troubles;
 mod partial_partitions;
 mod pause_leader;
 mod power_loss;
 mod programs;
 mod prometheus;
 mod promise;
+mod questions;
 mod quorum_loss;
 mod random_commands;
 mod rewrites;
 mod rolling_restart;
+mod round_trip;
 mod runbook;
 mod scale;
 mod secure;
@@ -160,6 +167,8 @@ pub enum Drill {
     MetadataLoss,
     /// every server gets another address, all at once and one by one
     Move,
+    /// a table moves in from a running OpenMLDB, whose leaders change, and the command is killed
+    MoveIn,
     /// all six processes are killed and restarted in any order
     KillAll,
     /// `confset auto_failover false` survives the death of all nameservers
@@ -178,6 +187,18 @@ pub enum Drill {
     Rewrites,
     /// an index is added to a table under load, and servers are killed while it is filled
     Index,
+    /// readings are corrected by several programs in a table with replace=time, while servers fail and an index is added
+    Corrections,
+    /// rows of every type go through each way in and each way out
+    RoundTrip,
+    /// aggregates of rows are asked for while tablets are killed, and compared with their definitions
+    Questions,
+    /// a table of OpenMLDB is imported from its files, while the import and tablets are killed
+    OpenmldbImport,
+    /// the speed and the memory of an import from OpenMLDB, beside one of the same rows from Parquet
+    OpenmldbSpeed,
+    /// something comes between an import from OpenMLDB: rights, a full disk, a dropped table, old servers
+    OpenmldbTroubles,
     /// the nameservers are 220 ms apart, and need another timing
     FarApart,
     /// a nameserver is killed at every step of a snapshot install, and restarted
@@ -286,6 +307,7 @@ impl Drill {
             Self::QuorumLoss => quorum_loss::run(plan).await?,
             Self::MetadataLoss => metadata_loss::run(plan).await?,
             Self::Move => moving::run(plan).await?,
+            Self::MoveIn => move_in::run(plan).await?,
             Self::CrashConsistency => crash_consistency::run(plan).await?,
             Self::PowerLoss => power_loss::run(plan).await?,
             Self::DiskFaults => disk_faults::run(plan).await?,
@@ -313,6 +335,12 @@ impl Drill {
             Self::Stall => stall::run(plan).await?,
             Self::Rewrites => rewrites::run(plan).await?,
             Self::Index => index::run(plan).await?,
+            Self::Corrections => corrections::run(plan).await?,
+            Self::RoundTrip => round_trip::run(plan).await?,
+            Self::Questions => questions::run(plan).await?,
+            Self::OpenmldbImport => openmldb_import::run(plan).await?,
+            Self::OpenmldbSpeed => openmldb_speed::run(plan).await?,
+            Self::OpenmldbTroubles => openmldb_troubles::run(plan).await?,
             Self::FarApart => far_apart::run(plan).await?,
             Self::Installs => installs::run(plan).await?,
             Self::Applications => applications::run(plan).await?,

@@ -65,7 +65,7 @@ pub(super) struct Programs {
 }
 
 /// What they found.
-pub(super) struct Found {
+pub(super) struct Findings {
     /// The number of acknowledged rows.
     pub(super) rows: u64,
     /// How often a counter was replaced.
@@ -74,7 +74,7 @@ pub(super) struct Found {
     pub(super) verdicts: Vec<(&'static str, Vec<String>)>,
 }
 
-impl Found {
+impl Findings {
     /// Prints the verdicts, and returns the worst.
     pub(super) fn judge(&self) -> Outcome {
         let mut outcome = Outcome::Pass;
@@ -136,7 +136,7 @@ impl Programs {
     ///
     /// # Errors
     /// A program failed, or the table cannot be read.
-    pub(super) async fn finish(mut self) -> Result<Found> {
+    pub(super) async fn finish(mut self) -> Result<Findings> {
         self.stop.store(true, Ordering::Relaxed);
         let mut acknowledged = BTreeMap::new();
         while let Some(writer) = self.writers.join_next().await {
@@ -175,7 +175,7 @@ impl Programs {
         let wrong = !(increments..=increments + unclear).contains(&total);
         let wrong = wrong.then(|| format!("they count {total}")).into_iter().collect();
         verdicts.push(("the counters", wrong));
-        Ok(Found { rows, increments, verdicts })
+        Ok(Findings { rows, increments, verdicts })
     }
 }
 

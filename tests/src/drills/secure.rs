@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use stela_client::secure::{Credentials, Security};
 use stela_client::{Client, Options, ReadFrom, TableHandle};
-use stela_common::code::Code;
 use stela_common::fs;
 use stela_proto::nameserver::ChangeUserRequest;
+use stela_types::code::Code;
 
 use super::{Outcome, Plan};
 use crate::cluster::{Cluster, Setup, stela};

@@ -13,7 +13,7 @@ pub struct Sizes {
     /// stall: the rows of the key that is deleted
     #[arg(long, value_name = "N", default_value_t = 1_000_000)]
     pub rows: u64,
-    /// stall: the rows that are imported into the partition of which snapshots are made
+    /// stall, openmldb-speed: the rows that are imported
     #[arg(long, value_name = "N", default_value_t = 2_000_000)]
     pub imported: u64,
     /// rewrites, backup-speed: the MB of rows that are stored

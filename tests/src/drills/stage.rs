@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use stela_client::Client;
-use stela_common::schema::Options;
+use stela_types::schema::Options;
 
 use super::gaps::Gaps;
 use super::promise::Promise;

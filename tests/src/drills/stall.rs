@@ -19,10 +19,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use stela_client::{Client, Deletion};
 use stela_common::fs;
-use stela_common::row::Value;
-use stela_common::schema::{Column, ColumnType, Index, Options, Table};
-use stela_common::wire;
 use stela_proto::tablet as pb;
+use stela_types::row::Value;
+use stela_types::schema::{Column, ColumnType, Index, Options, Table};
+use stela_types::wire;
 
 use super::gaps::Gaps;
 use super::machine::{Delay, Machine};

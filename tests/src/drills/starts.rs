@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use stela_common::schema::{Column, ColumnType, Options, Table};
+use stela_types::schema::{Column, ColumnType, Options, Table};
 
 use super::promise::Promise;
 use super::scale::{await_served, await_whole};

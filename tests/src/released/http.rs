@@ -82,7 +82,8 @@ const CALLS: &[(&str, &str, &str)] = &[
     ("GET", "/readyz", ""),
 ];
 
-async fn call(endpoint: &str, method: &str, path: &str, body: &str) -> Result<(u16, String)> {
+/// Sends a request. Returns the status and the body of the answer. A word behind the path is the id of the request.
+pub async fn call(endpoint: &str, method: &str, path: &str, body: &str) -> Result<(u16, String)> {
     let (path, id) = path.split_once(' ').unwrap_or((path, ""));
     let mut request = Request::builder().method(method).uri(format!("http://{endpoint}{path}"));
     if !id.is_empty() {

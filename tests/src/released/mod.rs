@@ -10,7 +10,7 @@
 
 mod commands;
 mod files;
-mod http;
+pub mod http;
 mod level;
 #[expect(deprecated, reason = "it is written against the first release")]
 mod level_1;

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use stela_client::{Client, Range, ReadFrom, TableHandle};
-use stela_common::route;
+use stela_types::route;
 
 use super::DB;
 use super::load::text;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use stela_client::{Client, TableHandle};
-use stela_common::schema::{Options, Table};
+use stela_types::schema::{Options, Table};
 
 /// The database of the drills.
 pub const DB: &str = "drill";

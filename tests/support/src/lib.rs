@@ -7,11 +7,13 @@
 // A server that cannot start fails its test.
 #![allow(clippy::unwrap_used)]
 
+pub mod member;
 mod nameserver;
 mod server;
 mod tablet;
 mod until;
 
+pub use member::FakeTablet;
 pub use nameserver::{Metadata, Nameserver, table_row};
 pub use server::{ClosedPort, Server};
 pub use tablet::{Act, Tablet, put_reply, session};

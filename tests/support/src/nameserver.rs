@@ -18,6 +18,8 @@ pub struct Metadata {
     pub leader: String,
     /// All tables: it shows them to every request.
     pub tables: Vec<pb::TableRow>,
+    /// How often it was asked for tables.
+    pub shown: usize,
     /// The metadata writes that it received.
     pub writes: Vec<pb::RequestId>,
     /// What it answers to a metadata write; `None`: done.
@@ -27,7 +29,14 @@ pub struct Metadata {
 impl Default for Metadata {
     fn default() -> Self {
         let (tables, writes) = (vec![], vec![]);
-        Self { cluster: CLUSTER.into(), leader: String::new(), tables, writes, refuse: None }
+        Self {
+            cluster: CLUSTER.into(),
+            leader: String::new(),
+            tables,
+            shown: 0,
+            writes,
+            refuse: None,
+        }
     }
 }
 
@@ -72,8 +81,11 @@ impl Service for Scripted {
         &self,
         _: Request<pb::ShowTableRequest>,
     ) -> Result<Response<pb::ShowTableReply>, Status> {
-        let tables = self.0.lock().tables.clone();
-        let reply = pb::ShowTableReply { status: done(), tables, index: 1, ..Default::default() };
+        let mut metadata = self.0.lock();
+        metadata.shown += 1;
+        let tables = metadata.tables.clone();
+        let reply =
+            pb::ShowTableReply { status: done(), tables, index: 1, level: 3, ..Default::default() };
         Ok(Response::new(reply))
     }
 

@@ -109,6 +109,31 @@ fn an_index_that_is_added_has_every_row() {
 }
 
 #[test]
+fn a_corrected_reading_is_there_once_in_every_index() {
+    drill(&["corrections"]);
+}
+
+#[test]
+fn rows_of_every_type_come_back_from_every_way() {
+    drill(&["round-trip", "--rounds", "2"]);
+}
+
+#[test]
+fn questions_are_answered_right_while_tablets_are_killed() {
+    drill(&["questions", "--rounds", "1"]);
+}
+
+#[test]
+fn an_import_from_openmldb_that_is_killed_stores_each_row_once() {
+    drill(&["openmldb-import"]);
+}
+
+#[test]
+fn an_import_from_openmldb_goes_on_after_every_trouble() {
+    drill(&["openmldb-troubles"]);
+}
+
+#[test]
 fn the_document_is_a_session() {
     drill(&["transcript"]);
 }
@@ -151,4 +176,9 @@ fn an_upgrade_from_the_first_release_and_back_loses_nothing() {
 #[test]
 fn an_upgrade_from_the_second_release_and_back_loses_nothing() {
     drill_with(&["rolling-restart", "--rounds", "0"], &[("STELA_OTHER", "3aefb4a")]);
+}
+
+#[test]
+fn a_table_moves_in_from_a_running_openmldb() {
+    drill(&["move-in", "--seconds", "10"]);
 }

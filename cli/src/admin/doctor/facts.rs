@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use stela_client::Client;
+use stela_client::secure::Security;
 use stela_common::clock::wall_ms;
-use stela_common::secure::Security;
 use stela_proto::nameserver as pb;
 
 use super::findings::{quoted, slow_syncs};

@@ -47,14 +47,14 @@ pub(crate) struct Args {
 
 /// A request to a cluster that works takes less, in seconds. Where something is wrong, nobody should wait for the usual
 /// timeout.
-const PATIENCE: u64 = 5;
+const REQUEST_SECONDS: u64 = 5;
 
 /// Runs the command. Its status is 1 if something is wrong.
 ///
 /// # Errors
 /// No nameserver answers, or the archive cannot be written.
 pub(crate) fn run(mut args: Args) -> Result<ExitCode> {
-    args.cluster.timeout = args.cluster.timeout.min(PATIENCE);
+    args.cluster.timeout = args.cluster.timeout.min(REQUEST_SECONDS);
     block_on(async {
         if args.watch || args.wait.is_some() {
             return watch::run(&args.cluster, args.wait).await;

@@ -1,19 +1,26 @@
 //! Finds the columns of the file that a table needs.
 
 use anyhow::{Result, bail, ensure};
-use stela_common::schema::{ColumnType, Index, Table};
+use stela_types::schema::{Column, ColumnType, Index, Table};
 
 use super::super::columns::Columns;
-use super::{From, Key, Moment, Parts, Wanted};
+use super::super::time;
+use super::{ColumnSource, Key, Moment, Parts, Wanted};
 
-type Found = (Parts, Vec<Moment>);
+/// What a table needs, and where it is.
+pub(super) struct Located {
+    pub(super) parts: Parts,
+    pub(super) moments: Vec<Moment>,
+    /// The moment that is the time of the row; the number of all of them if there is none.
+    pub(super) own: usize,
+}
 
-fn moment(fields: Vec<usize>) -> Moment {
-    Moment { fields, ..Moment::default() }
+fn moment(fields: Vec<usize>, is_day: bool) -> Moment {
+    Moment { fields, is_day, ..Moment::default() }
 }
 
 /// For a table without a schema: key, time and value.
-pub(super) fn plain(table: &Table, columns: &Columns, wanted: &Wanted) -> Result<Found> {
+pub(super) fn plain(table: &Table, columns: &Columns, wanted: &Wanted) -> Result<Located> {
     let find = |flag: &str, wanted: Option<&str>| match (wanted, columns.by_name(flag)) {
         (Some(wanted), _) => columns.find_all(flag, wanted),
         (None, Some(at)) => Ok(vec![at]),
@@ -28,16 +35,16 @@ pub(super) fn plain(table: &Table, columns: &Columns, wanted: &Wanted) -> Result
         Some(key) => Key::All(key.clone().into()),
         None => Key::Fields(find("key", wanted.key.as_deref())?),
     };
-    let time = moment(find("time", wanted.time.as_deref())?);
+    let time = moment(find("time", wanted.time.as_deref())?, false);
     let value = match find("value", wanted.value.as_deref())?[..] {
         [value] => value,
         _ => bail!("--value: a table without a schema takes one column as the value"),
     };
-    Ok((Parts::Plain { key, value }, vec![time]))
+    Ok(Located { parts: Parts::Plain { key, value }, moments: vec![time], own: 0 })
 }
 
 /// For a table with a schema: each of its columns.
-pub(super) fn schema(table: &Table, columns: &Columns, wanted: &Wanted) -> Result<Found> {
+pub(super) fn schema(table: &Table, columns: &Columns, wanted: &Wanted) -> Result<Located> {
     let live = || table.live_indexes().map(|(_, index)| index);
     let Some(first) = live().next() else { bail!("table {} has no index", table.name) };
     let is_key = |name: &String| live().any(|index| index.columns.contains(name));
@@ -59,21 +66,25 @@ pub(super) fn schema(table: &Table, columns: &Columns, wanted: &Wanted) -> Resul
         );
         first.columns.iter().zip(fields).for_each(|(column, field)| put(column, vec![field]));
     }
-    let mut of_row = None;
-    match (&wanted.time, &first.ts) {
+    let of_row = match (&wanted.time, &first.ts) {
         (Some(wanted), Some(ts)) => {
             let fields = columns.find_all("time", wanted)?;
             put(ts, fields.clone());
-            of_row = (!live().all(|i| i.ts.is_some())).then_some(fields);
+            (!live().all(|i| i.ts.is_some())).then_some(fields)
         }
-        (Some(wanted), None) => of_row = Some(columns.find_all("time", wanted)?),
-        (None, _) if live().all(|i| i.ts.is_some()) => {}
-        (None, _) => bail!(
-            "table {} has an index without a time column: name the file's column for the time with --time (it has {})",
-            table.name,
-            columns.list()
-        ),
-    }
+        (Some(wanted), None) => Some(columns.find_all("time", wanted)?),
+        (None, _) => {
+            let timed = live().all(|i| i.ts.is_some());
+            let found = columns.by_name(&time::column_name(table, timed));
+            ensure!(
+                timed || found.is_some(),
+                "table {} has an index without a time column: name the file's column for the time with --time (it has {})",
+                table.name,
+                columns.list()
+            );
+            found.map(|at| vec![at])
+        }
+    };
     if let Some(value) = &wanted.value {
         let mut others =
             table.columns.iter().map(|c| &c.name).filter(|n| !is_key(n) && !is_time(n));
@@ -111,24 +122,33 @@ pub(super) fn schema(table: &Table, columns: &Columns, wanted: &Wanted) -> Resul
         let is_moment = matches!(column.kind, ColumnType::Timestamp | ColumnType::Date)
             || is_time(&column.name);
         match (fields[..].first(), is_moment) {
-            (Some(field), false) => From::Field { at: *field, is_key: is_key(&column.name) },
+            (Some(field), false) => {
+                ColumnSource::Field { at: *field, is_key: is_key(&column.name) }
+            }
             _ => {
-                moments.push(moment(fields));
-                From::Moment(moments.len() - 1)
+                let is_number = column.kind == ColumnType::BigInt;
+                let moment = moment(fields, column.kind == ColumnType::Date);
+                moments.push(Moment { is_number, ..moment });
+                ColumnSource::Moment(moments.len() - 1)
             }
         }
     };
     let found = (0..).zip(table.columns.iter().cloned().zip(sources));
     let found = found.map(|(at, (column, fields))| match &wanted.key_value {
-        Some(key) if constant == Some(at) => (column, From::All(key.clone())),
+        Some(key) if constant == Some(at) => (column, ColumnSource::All(key.clone())),
         _ => (column, source(at, fields.unwrap_or_default())),
     });
-    let columns = found.collect();
+    let columns: Vec<(Column, ColumnSource)> = found.collect();
     let time = of_row.map(|fields| {
-        moments.push(moment(fields));
+        moments.push(moment(fields, false));
         moments.len() - 1
     });
-    Ok((Parts::Schema { columns, time }, moments))
+    let of_first = first.ts.as_ref().and_then(|ts| match columns.get(table.column(ts)?)?.1 {
+        ColumnSource::Moment(moment) => Some(moment),
+        _ => None,
+    });
+    let own = of_first.or(time).unwrap_or(moments.len());
+    Ok(Located { parts: Parts::Schema { columns, time }, moments, own })
 }
 
 /// The column that `--key-value` fills.

@@ -1,4 +1,4 @@
-use stela_common::schema::{ColumnType, Index};
+use stela_types::schema::{ColumnType, Index};
 
 use super::super::csv::tests::text;
 use super::*;
@@ -49,7 +49,7 @@ fn read(
     let (columns, rows) = table_of(csv, no_header);
     let mut mapping = Mapping::new(table, &columns, &wanted).map_err(|e| e.to_string())?;
     rows.iter().for_each(|row| mapping.look(row));
-    mapping.settle(None, &columns)?;
+    mapping.settle(None, None, &columns)?;
     Ok(rows.iter().map(|row| mapping.content(row)).collect())
 }
 
@@ -83,7 +83,7 @@ fn a_table_with_a_schema_takes_its_columns_by_name() {
     );
     let row = |metric: &str, ts, value| Content::Values {
         values: vec![Value::Varchar(metric.into()), Value::Timestamp(ts), value],
-        time: 0,
+        time: None,
     };
     assert_eq!(
         got.unwrap(),
@@ -95,7 +95,7 @@ fn a_table_with_a_schema_takes_its_columns_by_name() {
 fn key_time_and_value_name_the_columns_where_names_differ() {
     let want = Content::Values {
         values: vec![Value::Varchar("m".into()), Value::Timestamp(5), Value::Double(2.0)],
-        time: 0,
+        time: None,
     };
     for (csv, wanted, no_header) in [
         ("name,when,value\nm,5,2\n", by(Some("name"), Some("when"), None), false),
@@ -115,7 +115,7 @@ fn the_time_of_the_request_comes_from_a_column_of_the_file() {
         got,
         [Ok(Content::Values {
             values: vec![Value::Varchar("c".into()), Value::Double(1.0)],
-            time: 9
+            time: Some(9)
         })]
     );
     let told = read(&cards, "card,amount,when\n", Wanted::default(), false).unwrap_err();
@@ -145,15 +145,10 @@ fn a_bad_row_says_what_is_wrong_with_it() {
     let got = read(&metrics(), csv, Wanted::default(), false).unwrap();
     let wrong: Vec<&str> =
         got.iter().filter_map(|r| r.as_ref().err()).map(String::as_str).collect();
-    assert_eq!(wrong.len(), 3);
-    assert_eq!(wrong[0], "2 fields instead of 3");
-    assert!(
-        wrong[1].contains("'soon' is no time") && wrong[1].contains("column ts"),
-        "{}",
-        wrong[1]
-    );
-    assert!(wrong[2].starts_with("'much' is not a Double (column value)"), "{}", wrong[2]);
-    assert!(got[3].is_ok());
+    let [soon, much] = &wrong[..] else { panic!("{wrong:?}") };
+    assert!(soon.contains("'soon' is not a valid time") && soon.contains("column ts"), "{soon}");
+    assert!(much.starts_with("'much' is not a Double (column value)"), "{much}");
+    assert!(got[0].is_ok() && got[3].is_ok(), "fields that are missing at the end are null");
 }
 
 #[test]
@@ -198,12 +193,12 @@ fn several_columns_or_none_can_be_the_key() {
     assert_eq!(read(&plain, csv, wanted(), false).unwrap(), [Ok(content("berlin"))]);
     let got = read(&metrics(), "ts,value\n5,7\n", wanted(), false).unwrap();
     let values = vec![Value::Varchar("berlin".into()), Value::Timestamp(5), Value::Double(7.0)];
-    assert_eq!(got, [Ok(Content::Values { values, time: 0 })]);
+    assert_eq!(got, [Ok(Content::Values { values, time: None })]);
     use ColumnType::*;
     let pair = table(&[("a", Varchar), ("b", Varchar), ("c", Int)], &["a+b"], None);
     let got = read(&pair, "x,y,c,t\n1,2,3,4\n", by(Some("y,x"), Some("t"), None), false).unwrap();
     let values = vec![Value::Varchar("2".into()), Value::Varchar("1".into()), Value::Int(3)];
-    assert_eq!(got, [Ok(Content::Values { values, time: 4 })]);
+    assert_eq!(got, [Ok(Content::Values { values, time: Some(4) })]);
 }
 
 #[test]
@@ -231,4 +226,28 @@ fn bytes_that_are_no_text_are_a_bad_row_unless_they_are_wanted() {
     let value = Bytes::from_static(b"\xff");
     let binary = Wanted { binary: true, ..Wanted::default() };
     assert_eq!(content(binary), Ok(Content::Plain { key: "k".into(), value, time: 1 }));
+}
+
+#[test]
+fn the_time_flags_are_for_the_time_of_the_row() {
+    use ColumnType::*;
+    let table =
+        table(&[("m", Varchar), ("ts", Timestamp), ("made", Timestamp)], &["m"], Some("ts"));
+    let given = |unit, format| Reading::given(unit, format).unwrap();
+    let day = 86_400_000;
+    for (rows, given) in [
+        ("a,02.01.70,1970-01-03\n", given(None, Some("%d.%m.%y"))),
+        ("a,02.01.70,03.01.70\n", given(None, Some("%d.%m.%y"))),
+        ("a,02/01/1970,03/01/1970\n", given(None, Some("day-first"))),
+        ("a,86400,1970-01-03\n", given(Some(time::Unit::Seconds), None)),
+        ("a,86400,172800\n", given(Some(time::Unit::Seconds), None)),
+    ] {
+        let (columns, rows) = table_of(&format!("m,ts,made\n{rows}"), false);
+        let mut mapping = Mapping::new(&table, &columns, &Wanted::default()).unwrap();
+        rows.iter().for_each(|row| mapping.look(row));
+        mapping.settle(given.as_ref(), None, &columns).unwrap();
+        let values =
+            vec![Value::Varchar("a".into()), Value::Timestamp(day), Value::Timestamp(2 * day)];
+        assert_eq!(mapping.content(&rows[0]), Ok(Content::Values { values, time: None }));
+    }
 }

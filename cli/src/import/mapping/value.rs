@@ -2,10 +2,11 @@
 
 use std::borrow::Cow;
 
-use stela_common::row::{RowError, Value};
-use stela_common::schema::{Column, ColumnType};
+use stela_types::row::{RowError, Value};
+use stela_types::schema::{Column, ColumnType};
 
-use super::super::time::Reading;
+use super::super::record::{Field, Kind};
+use crate::print;
 
 /// The milliseconds of a day.
 const DAY: i64 = 86_400_000;
@@ -21,7 +22,7 @@ pub enum Decimal {
     Point,
 }
 
-/// How numbers are written.
+/// How numbers are written, and what stands for no value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::import) struct Numbers {
     /// `None`: a point, and commas between thousands only where they cannot be anything else.
@@ -30,18 +31,44 @@ pub(in crate::import) struct Numbers {
     pub(in crate::import) nulls: Vec<String>,
 }
 
+/// What a number says about the points in its column.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Point {
+    /// As in `1.000`: it may begin the decimals, or separate thousands.
+    Ambiguous,
+    /// It speaks against the way in which such a number would be read.
+    Contradicts,
+}
+
+/// What databases write where there is no value.
+const NONE: &str = r"\N";
+
 impl Numbers {
-    /// The text of a value without a type. Blanks around a number are removed; other text stays as it is.
-    pub(super) fn text<'a>(&self, text: &'a str) -> Cow<'a, str> {
+    /// The text of a value in a table without columns. Blanks around a number are removed; other text stays as it is.
+    /// `convert`: the values are numbers as `decimal` says.
+    pub(super) fn text<'a>(&self, text: &'a str, is_exact: bool, convert: bool) -> Cow<'a, str> {
         let trimmed = text.trim();
+        if self.is_mark(trimmed) {
+            return "".into();
+        }
         let number = |text: &str| text.parse::<f64>().is_ok();
-        if self.decimal.is_some() && trimmed.contains([',', '.']) {
+        if convert && trimmed.contains([',', '.']) && !is_address(trimmed) {
             let plain = self.plain(trimmed, false);
             if number(&plain) {
                 return plain;
             }
         }
-        if trimmed.len() < text.len() && number(trimmed) { trimmed.into() } else { text.into() }
+        let bare = !is_exact && trimmed.len() < text.len() && number(trimmed);
+        if bare { trimmed.into() } else { text.into() }
+    }
+
+    /// Whether a text of digits and separators is something else than a number as `decimal` says: an address, a version,
+    /// a list.
+    pub(super) fn is_other(&self, text: &str) -> bool {
+        let text = text.trim();
+        let digits = text.bytes().all(|c| c.is_ascii_digit() || matches!(c, b',' | b'.'));
+        let plain = || self.plain(text, false).parse::<f64>().is_ok();
+        digits && !text.is_empty() && (is_address(text) || !plain())
     }
 
     /// The text of a number as programs write it. `whole`: it has no decimals.
@@ -62,7 +89,11 @@ impl Numbers {
         let (whole, decimals) = text.split_once(point).unwrap_or((text, ""));
         let mut groups = whole.split(separates);
         let first = groups.next().unwrap_or_default();
-        if groups.any(|group| group.len() != 3) || first.is_empty() && whole.len() > 3 {
+        let digits = |group: &str| group.bytes().all(|c| c.is_ascii_digit());
+        let is_group = |group: &str| group.len() == 3 && digits(group);
+        let first = first.strip_prefix(['-', '+']).unwrap_or(first);
+        let may_lead = (1..=3).contains(&first.len()) && !first.starts_with('0');
+        if !digits(first) || whole.contains(separates) && !may_lead || !groups.all(is_group) {
             return text.into();
         }
         let whole = whole.replace(separates, "");
@@ -80,35 +111,112 @@ impl Numbers {
         decimal && self.decimal.is_none() && one_comma() == Some(true)
     }
 
-    fn is_null(&self, text: &str) -> bool {
-        text.is_empty() || self.nulls.iter().any(|null| null == text)
+    /// What a number says about the points in its column, if the flags leave a doubt there.
+    pub(super) fn point(&self, column: &Column, text: &str) -> Option<Point> {
+        let is_whole =
+            matches!(column.kind, ColumnType::SmallInt | ColumnType::Int | ColumnType::BigInt);
+        let is_real = matches!(column.kind, ColumnType::Float | ColumnType::Double);
+        let contradicts = match self.decimal {
+            Some(Decimal::Comma) if is_whole || is_real => text.contains('.'),
+            // A program that writes 1 as `1.000` does so with all numbers.
+            None if is_whole => !text.contains('.'),
+            _ => return None,
+        };
+        text.parse::<f64>().ok().filter(|number| number.is_finite())?;
+        let comma = Self { decimal: Some(Decimal::Comma), nulls: Vec::new() };
+        if text.contains('.') && comma.plain(text, is_whole) != text {
+            return Some(Point::Ambiguous);
+        }
+        contradicts.then_some(Point::Contradicts)
+    }
+
+    /// Whether the flags say that this text stands for no value.
+    fn is_mark(&self, text: &str) -> bool {
+        self.nulls.iter().any(|null| null == text)
+    }
+
+    /// Whether there is no value, in a column of anything but text.
+    pub(super) fn is_null(&self, field: Field<'_>, text: &str) -> bool {
+        field.kind == Kind::Null || text.is_empty() || text == NONE || self.is_mark(text)
     }
 }
 
-/// Parses a value. An empty text is null, unless the column has strings. `is_key`: blanks around the text are removed,
-/// as in keys without columns.
+/// Whether a text is an address such as `192.168.100.200`, whose groups may look like thousands.
+fn is_address(text: &str) -> bool {
+    text.split('.').count() == 4 && text.split('.').all(|part| part.parse::<u8>().is_ok())
+}
+
+/// Parses a value. `is_key`: blanks around the text are removed, as in keys without columns, and an empty text is not
+/// null: a file that leaves out a key does not mean that there is none.
 pub(super) fn parse(
     column: &Column,
+    field: Field<'_>,
     text: &str,
     is_key: bool,
     numbers: &Numbers,
 ) -> Result<Value, String> {
-    let parse = |text: &str| Value::parse(text, column);
-    let trimmed = text.trim();
+    let narrow = narrow(text);
+    let trimmed = narrow.trim();
+    let null = || match column.not_null {
+        true => Err(RowError::Null(column.name.clone()).to_string()),
+        false => Ok(Value::Null),
+    };
     if column.kind == ColumnType::Varchar {
-        let text = if is_key { trimmed } else { text };
-        return parse(&if is_key { text.into() } else { numbers.text(text) })
-            .map_err(|e| e.to_string());
+        let is_plain = field.kind == Kind::Plain;
+        let may_be_empty = is_key || column.not_null;
+        if field.kind == Kind::Null
+            || numbers.is_mark(trimmed)
+            || is_plain && (trimmed == NONE || text.is_empty() && !may_be_empty)
+        {
+            return null();
+        }
+        let text = if is_key && is_plain { text.trim() } else { text };
+        return Ok(Value::Varchar(text.to_owned()));
     }
-    if numbers.is_null(trimmed) {
-        return parse("null").map_err(|e| e.to_string());
+    if numbers.is_null(field, trimmed) {
+        return null();
     }
+    if column.kind == ColumnType::Bool {
+        let told =
+            || format!("'{}' is not a Bool (column {})", print::quoted(trimmed, 40), column.name);
+        return truth(trimmed)
+            .map(Value::Bool)
+            .ok_or_else(|| format!("{}: it takes true and false", told()));
+    }
+    let parse = |text: &str| Value::parse(text, column);
     let whole_number =
         matches!(column.kind, ColumnType::SmallInt | ColumnType::Int | ColumnType::BigInt);
     let signed = signed(trimmed);
-    let plain = numbers.plain(&signed, whole_number);
+    let plain = match field.kind {
+        Kind::Number => signed,
+        _ => numbers.plain(&signed, whole_number),
+    };
     parse(&plain)
         .or_else(|error| whole(column, &plain).ok_or_else(|| explain(error, trimmed, numbers)))
+}
+
+/// The text with digits and signs as in ASCII, if it has those of East Asian keyboards.
+pub(in crate::import) fn narrow(text: &str) -> Cow<'_, str> {
+    let wide = |c: char| ('\u{ff01}'..='\u{ff5e}').contains(&c) || c == '\u{3000}';
+    if text.is_ascii() || !text.contains(wide) {
+        return text.into();
+    }
+    let narrow = |c: char| match c {
+        '\u{3000}' => ' ',
+        c if wide(c) => char::from_u32(u32::from(c) - 0xfee0).unwrap_or(c),
+        c => c,
+    };
+    text.chars().map(narrow).collect::<String>().into()
+}
+
+/// Yes and no as programs and spreadsheets write them.
+fn truth(text: &str) -> Option<bool> {
+    const YES: [&str; 11] =
+        ["true", "t", "yes", "y", "on", "1", "1.0", "wahr", "vrai", "verdadero", "vero"];
+    const NO: [&str; 11] =
+        ["false", "f", "no", "n", "off", "0", "0.0", "falsch", "faux", "falso", "falso"];
+    let among = |words: &[&str]| words.iter().any(|word| word.eq_ignore_ascii_case(text));
+    if among(&YES) { Some(true) } else { among(&NO).then_some(false) }
 }
 
 /// The text of a number with its sign in front. Accountants write negative numbers as `(5)`, some programs as `5-`, and
@@ -130,7 +238,7 @@ fn whole(column: &Column, text: &str) -> Option<Value> {
 
 fn explain(error: RowError, text: &str, numbers: &Numbers) -> String {
     let RowError::Text { kind, column, .. } = &error else { return error.to_string() };
-    let told = format!("'{}' is not a {kind} (column {column})", crate::print::quoted(text, 40));
+    let told = format!("'{}' is not a {kind} (column {column})", print::quoted(text, 40));
     let decimal = matches!(kind, ColumnType::Float | ColumnType::Double);
     if decimal && numbers.decimal.is_none() && text.contains(',') {
         return format!("{told}: --decimal comma or --decimal point says what the comma is");
@@ -141,24 +249,18 @@ fn explain(error: RowError, text: &str, numbers: &Numbers) -> String {
     told
 }
 
-/// Parses the time of a column.
-pub(super) fn moment(
-    column: &Column,
-    text: &str,
-    reading: &Reading,
-    numbers: &Numbers,
-) -> Result<Value, String> {
-    if numbers.is_null(text.trim()) {
-        return Value::parse("null", column).map_err(|e| e.to_string());
-    }
-    let ms = reading.parse(text).map_err(|e| format!("{e} (column {})", column.name))?;
+/// The value of a column with this time.
+pub(super) fn moment(column: &Column, ms: i64, text: &str) -> Result<Value, String> {
     match column.kind {
         ColumnType::Date if ms.rem_euclid(DAY) != 0 => Err(format!(
             "'{}' is a day with a time of day, and column {} takes days",
-            text.trim(),
+            print::quoted(text.trim(), 40),
             column.name
         )),
-        ColumnType::Date => Ok(Value::Date(i32::try_from(ms.div_euclid(DAY)).unwrap_or(i32::MAX))),
+        ColumnType::Date => match i32::try_from(ms.div_euclid(DAY)) {
+            Ok(day) => Ok(Value::Date(day)),
+            Err(_) => Err(format!("the day is too far from today (column {})", column.name)),
+        },
         ColumnType::BigInt => Ok(Value::BigInt(ms)),
         _ => Ok(Value::Timestamp(ms)),
     }
@@ -169,7 +271,12 @@ mod tests {
     use super::*;
 
     fn read(kind: ColumnType, text: &str, numbers: &Numbers) -> Result<Value, String> {
-        parse(&Column { name: "v".into(), kind, not_null: false }, text, false, numbers)
+        field(kind, text, Kind::Plain, numbers)
+    }
+
+    fn field(kind: ColumnType, text: &str, is: Kind, numbers: &Numbers) -> Result<Value, String> {
+        let column = Column { name: "v".into(), kind, not_null: false };
+        parse(&column, Field { bytes: text.as_bytes(), kind: is }, text, false, numbers)
     }
 
     #[test]
@@ -178,6 +285,7 @@ mod tests {
             (Numbers::default(), Numbers { decimal: Some(Decimal::Comma), ..Numbers::default() });
         assert_eq!(read(ColumnType::Double, " 21.5 ", &plain), Ok(Value::Double(21.5)));
         assert_eq!(read(ColumnType::Int, "5.0", &plain), Ok(Value::Int(5)));
+        assert_eq!(read(ColumnType::Int, "\u{ff0d}\u{ff15}", &plain), Ok(Value::Int(-5)));
         assert!(read(ColumnType::Int, "5.5", &plain).is_err());
         for minus in ["-5", "\u{2212}5", "(5)", "5-"] {
             assert_eq!(read(ColumnType::Int, minus, &plain), Ok(Value::Int(-5)), "{minus}");
@@ -196,7 +304,15 @@ mod tests {
         assert!(!comma.asks(&column, "7,5"));
         assert_eq!(read(ColumnType::Double, "1,234.5", &plain), Ok(Value::Double(1234.5)));
         assert_eq!(read(ColumnType::Int, "1,234", &plain), Ok(Value::Int(1234)));
-        assert!(read(ColumnType::Int, "12,34", &plain).is_err());
+        for text in ["0,125", "1234,567", "12,34", "1,e10", "1,+23", "1,2e3"] {
+            assert!(read(ColumnType::Int, text, &plain).is_err(), "{text}");
+        }
+        for (text, number) in [("0.125", 0.125), ("1234.567", 1234.567)] {
+            assert_eq!(read(ColumnType::Double, text, &comma), Ok(Value::Double(number)));
+        }
+        let typed = field(ColumnType::Double, "1.234", Kind::Number, &comma);
+        assert_eq!(typed, Ok(Value::Double(1.234)));
+        assert_eq!(read(ColumnType::Double, "1e5", &comma), Ok(Value::Double(1e5)));
         assert!(read(ColumnType::Double, "?", &plain).unwrap_err().contains("--null '?'"));
         let marked = Numbers { nulls: vec!["?".into()], ..Numbers::default() };
         assert_eq!(read(ColumnType::Double, "?", &marked), Ok(Value::Null));
@@ -204,28 +320,58 @@ mod tests {
     }
 
     #[test]
-    fn text_keeps_its_blanks_and_numbers_do_not() {
-        let (plain, comma) =
-            (Numbers::default(), Numbers { decimal: Some(Decimal::Comma), ..Numbers::default() });
-        for (text, kept) in [("   44", "44"), (" a b ", " a b "), ("", ""), ("1,5", "1,5")] {
-            assert_eq!(plain.text(text), kept);
+    fn text_stays_text() {
+        let comma = Numbers { decimal: Some(Decimal::Comma), ..Numbers::default() };
+        for text in [" a ", " 5 ", "null", "-", "1,5", "192.168.100.200", "3.141"] {
+            let kept = Ok(Value::Varchar(text.into()));
+            assert_eq!(read(ColumnType::Varchar, text, &comma), kept);
         }
-        assert_eq!(comma.text(" 1,5"), "1.5");
-        assert_eq!(comma.text("a, b."), "a, b.");
-        assert_eq!(read(ColumnType::Varchar, " a ", &plain), Ok(Value::Varchar(" a ".into())));
+        let exact = |text| field(ColumnType::Varchar, text, Kind::Exact, &comma);
+        assert_eq!(exact(""), Ok(Value::Varchar("".into())));
+        assert_eq!(exact(r"\N"), Ok(Value::Varchar(r"\N".into())));
+        for text in ["", r"\N"] {
+            assert_eq!(read(ColumnType::Varchar, text, &comma), Ok(Value::Null));
+        }
+        let marked = Numbers { nulls: vec!["NA".into()], ..Numbers::default() };
+        assert_eq!(read(ColumnType::Varchar, "NA", &marked), Ok(Value::Null));
+    }
+
+    #[test]
+    fn values_without_a_type() {
+        let plain = Numbers::default();
+        for (text, kept) in [("   44", "44"), (" a b ", " a b "), ("", ""), ("1,5", "1,5")] {
+            assert_eq!(plain.text(text, false, false), kept);
+        }
+        assert_eq!(plain.text(" 5 ", true, false), " 5 ");
+        let comma = Numbers { decimal: Some(Decimal::Comma), ..Numbers::default() };
+        assert_eq!(comma.text(" 1,5", false, true), "1.5");
+        for text in ["a, b.", "192.168.100.200", "10.0.0.1"] {
+            assert_eq!(comma.text(text, false, true), text);
+        }
+        assert!(comma.is_other("10.0.0.1") && comma.is_other("192.168.100.200"));
+        assert!(!comma.is_other("1.234,5") && !comma.is_other("off"));
+    }
+
+    #[test]
+    fn yes_and_no() {
+        let read = |text| read(ColumnType::Bool, text, &Numbers::default());
+        for (yes, no) in
+            [("t", "f"), ("Yes", "No"), ("TRUE", "FALSE"), ("1", "0"), ("WAHR", "FALSCH")]
+        {
+            assert_eq!((read(yes), read(no)), (Ok(Value::Bool(true)), Ok(Value::Bool(false))));
+        }
+        let told = read("perhaps").unwrap_err();
+        assert!(told.contains("true and false") && !told.contains("--null"), "{told}");
     }
 
     #[test]
     fn times_of_every_kind_of_column() {
-        let read = |kind, text| {
-            let column = Column { name: "at".into(), kind, not_null: false };
-            moment(&column, text, &Reading::default(), &Numbers::default())
-        };
-        assert_eq!(read(ColumnType::Timestamp, "1970-01-02"), Ok(Value::Timestamp(DAY)));
-        assert_eq!(read(ColumnType::BigInt, "1970-01-02"), Ok(Value::BigInt(DAY)));
-        assert_eq!(read(ColumnType::Date, "1970/1/2"), Ok(Value::Date(1)));
-        assert!(read(ColumnType::Date, "1970-01-02 10:00").unwrap_err().contains("takes days"));
-        assert_eq!(read(ColumnType::Timestamp, ""), Ok(Value::Null));
-        assert!(read(ColumnType::Timestamp, "soon").unwrap_err().contains("column at"));
+        let read =
+            |kind, ms| moment(&Column { name: "at".into(), kind, not_null: false }, ms, "then");
+        assert_eq!(read(ColumnType::Timestamp, DAY), Ok(Value::Timestamp(DAY)));
+        assert_eq!(read(ColumnType::BigInt, DAY), Ok(Value::BigInt(DAY)));
+        assert_eq!(read(ColumnType::Date, -DAY), Ok(Value::Date(-1)));
+        assert!(read(ColumnType::Date, DAY + 1).unwrap_err().contains("takes days"));
+        assert!(read(ColumnType::Date, i64::MAX / DAY * DAY).unwrap_err().contains("too far"));
     }
 }

@@ -4,7 +4,7 @@
 //! comments, of which one may be the header.
 
 use anyhow::{Result, ensure};
-use stela_common::schema::Table;
+use stela_types::schema::Table;
 
 use super::super::columns::Columns;
 use super::super::mapping::Mapping;
@@ -41,6 +41,7 @@ pub(super) fn find(
     let mut wrong = None;
     for row in rows.iter().take(TITLES).filter(|(_, row)| Some(row.len()) == width) {
         match header(row, table, flags) {
+            Ok(found) if found.is_row => return Ok(with_short_rows(found, rows, flags)),
             Ok(found) => return Ok(found),
             // Nothing below the first row is a header.
             Err(_) if has_time(&row.1) => break,
@@ -66,6 +67,27 @@ pub(super) fn find(
     })
 }
 
+/// Begins earlier if the first rows lack their last fields. Unlike titles, they have a time, and the key of another row.
+fn with_short_rows(mut found: Header, rows: &[Line], flags: &Flags) -> Header {
+    let (above, below) = rows.split_at(rows.partition_point(|(line, _)| *line < found.line));
+    let key = |record| found.mapping.key_number(record);
+    let short = above.iter().rev().take_while(|(_, record)| {
+        record.len() < found.columns.width()
+            && has_time(record)
+            && is_row(&found.mapping, record, flags)
+            && below.iter().any(|(_, other)| key(other) == key(record))
+    });
+    if let Some((line, _)) = short.last() {
+        found.line = *line;
+        found.note = no_header(*line, flags);
+    }
+    found
+}
+
+fn no_header(line: u64, flags: &Flags) -> Option<String> {
+    (!flags.no_header).then(|| format!("line {line} is a row: there is no header"))
+}
+
 /// Takes a record as the header or as the first row.
 fn header((line, top): &Line, table: &Table, flags: &Flags) -> Result<Header> {
     let (line, given) = (*line, &flags.columns);
@@ -85,8 +107,7 @@ fn header((line, top): &Line, table: &Table, flags: &Flags) -> Result<Header> {
     let is_row = |mapping: &Mapping| flags.no_header || is_row(mapping, top, flags);
     match unnamed {
         Ok((columns, mapping)) if is_row(&mapping) => {
-            let note =
-                (!flags.no_header).then(|| format!("line {line} is a row: there is no header"));
+            let note = no_header(line, flags);
             Ok(Header { line, is_row: true, columns, mapping, note })
         }
         Ok((columns, mapping)) if !given.is_empty() => {

@@ -2,37 +2,38 @@
 //! written. A file is read as a whole for that, a stream only as far as it has come.
 
 mod header;
+mod objects;
+mod survey;
 
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use stela_common::schema::Table;
+use chrono_tz::Tz;
+use stela_common::infinite::Infinite;
+use stela_types::schema::Table;
 
 use self::header::Header;
+use super::batch::Rows;
 use super::columns::Columns;
 use super::csv::{Csv, Delimiter};
+use super::document::{Document, Place};
 use super::input::{self, Input, Text};
-use super::json::{self, Json};
+use super::json::Json;
 use super::lines::Lines;
 use super::mapping::{Mapping, Wanted};
 use super::parquet::Parquet;
 use super::record::Record;
+use super::sections::{Sections, Shape};
 use super::source::Source;
 use super::time::Reading;
-use crate::print;
 
 /// The records from which the shape of a text is learned.
 const SAMPLE: usize = 1000;
 /// The separators that are recognized. Where several fit equally well, the first is taken: a comma may also begin the
 /// decimals of a number.
 const DELIMITERS: [u8; 4] = *b"\t;|,";
-/// The most rows below the data that count as its totals.
-const TOTALS: u64 = 10;
-/// The beginnings of a row's time that show a total, in small letters.
-const SUMS: [&str; 9] =
-    ["total", "sum", "average", "mean", "grand total", "gesamt", "mittel", "moyenne", "min"];
 
 /// What the flags say of the files.
 #[derive(Clone, Debug)]
@@ -48,6 +49,8 @@ pub(super) struct Flags {
     pub(super) delimiter: Option<Delimiter>,
     pub(super) text: Text,
     pub(super) times: Option<Reading>,
+    /// The zone of times that do not name one.
+    pub(super) zone: Option<Tz>,
     /// Each record must be a row.
     pub(super) strict: bool,
 }
@@ -60,14 +63,14 @@ pub(super) struct Plan {
     pub(super) mapping: Mapping,
     /// What was recognized and is worth saying.
     pub(super) notes: Vec<String>,
-    /// The line from which there are no more rows, but totals.
-    pub(super) totals: Option<u64>,
+    /// The line from which there are no more rows, but totals and remarks, and the number of totals.
+    pub(super) totals: Option<(u64, u64)>,
     input: Input,
     text: Text,
     format: Format,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 enum Format {
     /// The last byte of a line, the separator, the lines above the header or the first row, and whether there is one.
     Csv {
@@ -76,10 +79,20 @@ enum Format {
         skip: u64,
         header: bool,
     },
+    /// Lines of JSON.
     Json {
         end: u8,
     },
+    Document(Place),
     Parquet,
+}
+
+/// What a format has, before its times are known.
+struct Formatted {
+    format: Format,
+    columns: Columns,
+    mapping: Mapping,
+    notes: Vec<String>,
 }
 
 impl Plan {
@@ -97,80 +110,20 @@ impl Plan {
             flags.wanted.key_value = Some(stem.context("standard input has no name for the key")?);
         }
         let input = Input::open(path, flags.text)?;
-        let mut plan = if let Some(file) = input.parquet()? {
-            let rows = Parquet::open(file).with_context(|| format!("cannot read {name}"))?;
-            let columns = Columns::new(rows.columns().to_vec(), rows.columns().len());
+        let found = if let Some(file) = input.parquet()? {
+            let rows = Parquet::open(file, None).with_context(|| format!("cannot read {name}"))?;
+            let names = rows.columns();
+            let columns = Columns::new(names.clone(), names.len());
             let mapping = Mapping::new(table, &columns, &flags.wanted)?;
-            let (notes, text, format) = (Vec::new(), flags.text, Format::Parquet);
-            Self { name, columns, mapping, notes, totals: None, input, text, format }
+            Formatted { format: Format::Parquet, columns, mapping, notes: Vec::new() }
         } else {
-            Self::of_text(name, input, table, &flags)?
+            of_text(&name, &input, table, &flags)?
         };
+        let Formatted { format, columns, mapping, notes } = found;
+        let text = flags.text;
+        let mut plan = Self { name, columns, mapping, notes, totals: None, input, text, format };
         plan.survey(&flags)?;
         Ok(plan)
-    }
-
-    fn of_text(name: String, input: Input, table: &Table, flags: &Flags) -> Result<Self> {
-        let head = input.head(flags.text)?;
-        ensure!(
-            flags.text == Text::Binary || is_text(&head),
-            "{name} is no text: give CSV, lines of JSON, or Parquet"
-        );
-        let end = if head.contains(&b'\n') || !head.contains(&b'\r') { b'\n' } else { b'\r' };
-        let lines = || Lines::new(Box::new(std::io::Cursor::new(head.clone())), end);
-        let text = flags.text;
-        match head.trim_ascii_start() {
-            [b'{', ..] => {
-                let names = json::columns(lines())?;
-                ensure!(
-                    !names.is_empty(),
-                    "{name} has no whole JSON object on a line: write one on each, as in: jq -c . FILE | stela import ... -"
-                );
-                let columns = Columns::new(names.clone(), names.len());
-                let mapping = Mapping::new(table, &columns, &flags.wanted)?;
-                let (notes, format) = (Vec::new(), Format::Json { end });
-                return Ok(Self {
-                    name,
-                    columns,
-                    mapping,
-                    notes,
-                    totals: None,
-                    input,
-                    text,
-                    format,
-                });
-            }
-            [b'[', rest @ ..] if rest.trim_ascii_start().first() == Some(&b'{') => bail!(
-                "{name} is one JSON array: give an object on each line, as in: jq -c '.[]' FILE | stela import ... -"
-            ),
-            _ => {}
-        }
-        let comments = comments(lines(), flags)?;
-        let sample = |delimiter| sample(lines(), delimiter, comments);
-        let delimiter = match flags.delimiter {
-            Some(delimiter) => delimiter,
-            None => recognize(sample)?,
-        };
-        let rows = sample(delimiter)?;
-        let Some(first) = rows.first().map(|(line, _)| *line) else {
-            bail!("{name} is empty: give a file with rows")
-        };
-        let width = usual(&rows).map(|(width, _)| width).filter(|_| flags.skip.is_none());
-        let mut above = self::sample(lines(), delimiter, 0)?;
-        above.retain(|(line, _)| *line <= comments && flags.skip.is_none());
-        above.iter_mut().for_each(|(_, comment)| *comment = uncommented(comment));
-        let Header { line, is_row, columns, mapping, note } =
-            header::find(&rows, width, &above, table, flags)?;
-        let mut notes = Vec::new();
-        if line != first {
-            notes.push(format!("what is above line {line} is skipped: it is no header and no row"));
-        }
-        if flags.delimiter.is_none() && delimiter != Delimiter::byte(b',') {
-            notes.push(format!("fields are separated by {}", delimiter.name()));
-        }
-        notes.extend(note);
-        let format = Format::Csv { end, delimiter, skip: line - 1, header: !is_row };
-        Ok(Self { name, columns, mapping, notes, totals: None, input, text, format })
     }
 
     /// The columns that are not used.
@@ -179,8 +132,13 @@ impl Plan {
         (0..self.columns.width()).filter(unused).map(|at| self.columns.name(at)).collect()
     }
 
+    /// The columns that are used.
+    fn used(&self) -> Vec<usize> {
+        (0..self.columns.width()).filter(|at| self.mapping.role(*at).is_some()).collect()
+    }
+
     /// The records, from the first row on, to look at them. Of a stream, these are the first ones.
-    pub(super) fn look(&self) -> Result<Source> {
+    fn look(&self) -> Result<Source> {
         match self.format {
             Format::Parquet => self.parquet(),
             _ => self.source(self.input.again(self.text)?),
@@ -198,85 +156,97 @@ impl Plan {
         }
     }
 
+    /// What is imported.
+    pub(super) fn into_rows(mut self) -> Result<Rows> {
+        let encoding = match self.text {
+            Text::Other(encoding) => Some(encoding),
+            _ => None,
+        };
+        let end = self.totals.map(|(line, _)| line);
+        Ok(Rows { source: self.rows()?, mapping: self.mapping, end, encoding })
+    }
+
     fn parquet(&self) -> Result<Source> {
         let file = self.input.parquet()?.with_context(|| format!("{} has changed", self.name))?;
-        Ok(Source::Parquet(Parquet::open(file)?))
+        let used: Vec<String> = self.used().iter().map(|at| self.columns.name(*at)).collect();
+        let rows = Parquet::open(file, Some(&used));
+        Ok(Source::Parquet(rows.with_context(|| format!("cannot read {}", self.name))?))
     }
 
     fn source(&self, text: Box<dyn Read + Send>) -> Result<Source> {
-        Ok(match self.format {
+        Ok(match &self.format {
             Format::Csv { end, delimiter, skip, header } => {
-                let mut lines = Lines::new(text, end);
-                lines.take(skip)?;
-                let mut csv = Csv::new(lines, delimiter);
-                if header {
+                let mut lines = Lines::new(text, *end);
+                lines.take(*skip)?;
+                let mut csv = Csv::new(lines, *delimiter);
+                if *header {
                     csv.next(&mut Record::default())?;
                 }
-                Source::Csv(csv)
+                let shape = Shape {
+                    columns: self.columns.clone(),
+                    times: self.mapping.time_fields().to_vec(),
+                    used: self.used(),
+                };
+                Source::Csv(Sections::new(csv, shape))
             }
             Format::Json { end } => {
-                Source::Json(Json::new(Lines::new(text, end), self.columns.names()))
+                let lines = Lines::new(Box::new(Infinite::new(text)), *end);
+                Source::Json(Json::new(lines, self.columns.names()))
+            }
+            Format::Document(place) => {
+                let text = Box::new(Infinite::new(text));
+                Source::Document(Document::new(text, place.clone(), self.columns.names())?)
             }
             Format::Parquet => bail!("{} has changed", self.name),
         })
     }
+}
 
-    /// Reads all records to learn how times are written, whether the text is UTF-8, and where the rows end.
-    fn survey(&mut self, flags: &Flags) -> Result<()> {
-        let (mut source, mut record) = (self.look()?, Record::default());
-        let (mut rows, mut wide, mut not_utf_8) = (0, false, None);
-        // The first of the rows at the end that have no time, and their number.
-        let mut totals: Option<(u64, u64, String)> = None;
-        while let Some((line, found)) = source.next(&mut record)? {
-            rows += 1;
-            if found.is_err() {
-                totals = None;
-                continue;
-            }
-            match std::str::from_utf8(record.bytes()) {
-                Ok(text) => wide |= !text.is_ascii(),
-                Err(_) => {
-                    wide |= record.bytes().utf8_chunks().any(|part| !part.valid().is_ascii());
-                    let wrong = record.iter().find(|field| std::str::from_utf8(field).is_err());
-                    let wrong = wrong.unwrap_or_default().to_vec();
-                    not_utf_8.get_or_insert((line, wrong));
-                }
-            }
-            if self.mapping.time(&record).is_some_and(|time| is_total(&time)) {
-                let text = || print::quoted(&record.texts().join(" "), 80);
-                totals.get_or_insert_with(|| (line, 0, text())).1 += 1;
-            } else {
-                totals = None;
-                self.mapping.look(&record);
-            }
-        }
-        if let (Some((line, bytes)), false, Text::Unicode) = (not_utf_8, wide, self.text) {
-            let (text, ..) = encoding_rs::WINDOWS_1252.decode(&bytes);
-            bail!(
-                "{}: line {line} is not UTF-8: with --encoding windows-1252 it has '{}'; give that, or another encoding, or binary",
-                self.name,
-                print::quoted(&text, 80)
-            );
-        }
-        if let Some((line, count, text)) = totals
-            && self.input.is_file()
-            && !flags.strict
-            && count <= TOTALS
-            && count < rows
-        {
-            self.totals = Some(line);
-            self.notes.push(format!("from line {line} on there are totals and no rows: {text}"));
-        }
-        if let Some(text) = self.mapping.comma() {
-            bail!(
-                "{}: {text}: --decimal comma or --decimal point says what the comma is",
-                self.name
-            );
-        }
-        let notes = self.mapping.settle(flags.times.as_ref(), &self.columns);
-        self.notes.extend(notes.map_err(|e| anyhow!("{}: {e}", self.name))?);
-        Ok(())
+fn of_text(name: &str, input: &Input, table: &Table, flags: &Flags) -> Result<Formatted> {
+    let head = input.head(flags.text)?;
+    ensure!(
+        flags.text == Text::Binary || is_text(&head),
+        "{name} is not text: give CSV, lines of JSON, or Parquet"
+    );
+    let end = if head.contains(&b'\n') || !head.contains(&b'\r') { b'\n' } else { b'\r' };
+    if objects::are_there(&head, end) {
+        survey::check_lines(name, flags.text, &head)?;
+        return objects::find(name, input, &head, end, table, flags);
     }
+    let lines = || Lines::new(Box::new(std::io::Cursor::new(head.clone())), end);
+    let comments = comments(lines(), flags)?;
+    let sample = |delimiter| sample(lines(), delimiter, comments);
+    let delimiter = match flags.delimiter {
+        Some(delimiter) => delimiter,
+        None => recognize(sample)?,
+    };
+    let rows = sample(delimiter)?;
+    let Some(first) = rows.first().map(|(line, _)| *line) else {
+        bail!("{name} is empty: give a file with rows")
+    };
+    let width = usual(&rows).map(|(width, _)| width).filter(|_| flags.skip.is_none());
+    let mut above = self::sample(lines(), delimiter, 0)?;
+    above.retain(|(line, _)| *line <= comments && flags.skip.is_none());
+    above.iter_mut().for_each(|(_, comment)| *comment = uncommented(comment));
+    let found = header::find(&rows, width, &above, table, flags);
+    let found = found.map_err(|error| {
+        objects::among(&head).map_or(error, |line| {
+            anyhow!("{name} has lines of JSON, and others such as line {line}: remove those")
+        })
+    });
+    let Header { line, is_row, columns, mapping, note } = found?;
+    let mut notes = Vec::new();
+    if line != first {
+        notes.push(format!(
+            "what is above line {line} is skipped: it is neither a header nor a row"
+        ));
+    }
+    if flags.delimiter.is_none() && delimiter != Delimiter::byte(b',') {
+        notes.push(format!("fields are separated by {}", delimiter.name()));
+    }
+    notes.extend(note);
+    let format = Format::Csv { end, delimiter, skip: line - 1, header: !is_row };
+    Ok(Formatted { format, columns, mapping, notes })
 }
 
 /// The lines above the header: those that the flags skip, or the comments.
@@ -304,11 +274,6 @@ fn uncommented(comment: &Record) -> Record {
         *first = first.trim_start_matches('#').trim_start().to_owned();
     }
     fields.iter().skip(usize::from(fields[0].is_empty())).collect()
-}
-
-fn is_total(time: &str) -> bool {
-    let time = time.trim().to_lowercase();
-    time.is_empty() || SUMS.iter().any(|sum| time.starts_with(sum))
 }
 
 /// The first records of a text, each with its line.

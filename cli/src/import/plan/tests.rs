@@ -1,5 +1,5 @@
 use stela_common::fs;
-use stela_common::schema::{Column, ColumnType, Index};
+use stela_types::schema::{Column, ColumnType, Index};
 
 use super::*;
 
@@ -13,6 +13,7 @@ fn flags() -> Flags {
         delimiter: None,
         text: Text::Unicode,
         times: None,
+        zone: None,
         strict: false,
     }
 }
@@ -40,7 +41,7 @@ fn rows(text: impl AsRef<[u8]>, flags: &Flags) -> Vec<String> {
     let mut plan = plan(text, flags).unwrap();
     let (mut source, mut record, mut rows) = (plan.rows().unwrap(), Record::default(), vec![]);
     while let Some((line, found)) = source.next(&mut record).unwrap() {
-        if plan.totals.is_none_or(|end| line < end) {
+        if plan.totals.is_none_or(|(end, _)| line < end) {
             rows.push(format!(
                 "{line} {}",
                 found.map_or_else(|e| e, |()| record.texts().join("|"))
@@ -146,16 +147,24 @@ fn an_unknown_encoding_is_asked_for() {
         "{told}"
     );
     // In a text that has UTF-8 elsewhere, only the row is bad.
-    assert_eq!(rows(b"key,time,value\nZ\xfcrich,1,x\nZ\xc3\xbcrich,1,x\n", &flags()).len(), 2);
+    let more = "Z\u{fc}rich,1,x\n".repeat(10);
+    let text = [b"key,time,value\nZ\xfcrich,1,x\n", more.as_bytes()].concat();
+    assert_eq!(rows(text, &flags()).len(), 11);
+    let told =
+        plan(b"key,time,value\n\xb1\xb1\xbe\xa9\xca\xd0,1,x\n\xc4\xaa\xba\xd3,2,x\n", &flags());
+    let told = told.err().unwrap();
+    assert!(told.contains("--encoding gbk") && told.contains("\u{5317}\u{4eac}"), "{told}");
 }
 
 #[test]
 fn what_is_no_table_is_refused_shortly() {
     for (text, cure) in [
-        (&[0; 200][..], "no text"),
-        (&[7; 200], "no text"),
+        (&[0; 200][..], "not text"),
+        (&[7; 200], "not text"),
         (b"", "empty"),
-        (b"[{\"key\":\"a\"}]", "jq"),
+        (b"[[\"a\",1,2]]", "jq -r '.[] | @csv'"),
+        (b"{\"hourly\":{\"time\":[1],\"t\":[2]}}", "jq -c '.hourly | range"),
+        (b"{\"data\":[{\"key\":", "not valid JSON"),
     ] {
         let told = plan(text, &flags()).err().unwrap();
         assert!(told.contains(cure) && told.len() < 300, "{told}");
@@ -170,10 +179,63 @@ fn lines_of_json() {
 }
 
 #[test]
+fn documents_of_json() {
+    let rows_of = |text: &str| rows(text, &flags());
+    let want = ["1 a|1|x", "2 b|2|"];
+    let (one, two) = (r#"{"key":"a","time":1,"value":"x"}"#, r#"{"key":"b","time":2}"#);
+    assert_eq!(rows_of(&format!("[{one},\n{two}]")), want);
+    assert_eq!(rows_of(&format!("{{\"n\":2,\"data\":[\n{one},\n{two}\n]}}\n")), want);
+    assert_eq!(rows_of(&format!("{{\"data\":[{one},{two}]}}")), want);
+    let wide = |row: &str| row.replace(',', ",\n ");
+    assert_eq!(rows_of(&format!("{}\n{}\n", wide(one), wide(two))), want);
+    let told = plan(format!("{{\"a\":[{one}],\"b\":[{one}]}}"), &flags()).err().unwrap();
+    assert!(told.contains(".a, .b") && told.contains("jq -c '.a[]'"), "{told}");
+}
+
+#[test]
+fn a_field_may_be_null_or_appear_late() {
+    let null = "{\"key\":\"a\",\"time\":1,\"value\":null}\n";
+    assert_eq!(rows(null, &flags()), ["1 a|1|"]);
+    let pad = "x".repeat(100);
+    let more = format!("{{\"key\":\"a\",\"time\":1,\"pad\":\"{pad}\"}}\n").repeat(9000);
+    let late = format!("{more}{{\"key\":\"a\",\"time\":1,\"value\":\"x\"}}\n");
+    assert_eq!(rows(late, &flags()).last().unwrap(), "9001 a|1||x");
+}
+
+#[test]
+fn rows_without_their_own_time_are_no_totals() {
+    let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
+    let table = Table {
+        columns: vec![column("order", ColumnType::Varchar), column("shipped", ColumnType::Date)],
+        indexes: vec![Index::new("order", &["order"])],
+        ..Table::new("t", 1, 1)
+    };
+    let wanted = Wanted { time: Some("placed".into()), ..Wanted::default() };
+    let flags = Flags { wanted, ..flags() };
+    let totals = |rows: &str| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), format!("order,placed,shipped\n{rows}")).unwrap();
+        Plan::new(Some(file.path()), &table, &flags).unwrap().totals
+    };
+    assert_eq!(totals("1,2024-02-27,2024-02-28\n2,2024-02-28,\n"), None);
+    assert_eq!(totals("1,2024-02-27,2024-02-28\n2,,\n"), None, "it has a key, and is a bad row");
+    assert_eq!(totals("1,2024-02-27,2024-02-28\nTotal,,\nSource: us\n"), Some((3, 1)));
+}
+
+#[test]
 fn the_name_of_a_file_can_be_its_key() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("New York.csv");
     fs::write(&path, "time,value\n1,x\n").unwrap();
     let flags = Flags { key_from_name: true, ..flags() };
     assert!(Plan::new(Some(&path), &Table::new("t", 1, 1), &flags).is_ok());
+}
+
+#[test]
+fn a_row_with_a_gap_is_neither_shifted_nor_a_title() {
+    let aligned = "key time value more\na   1    5     6\na   2          7\na   3    8     9\n";
+    assert!(rows(aligned, &flags())[1].starts_with("3 3 fields instead of 4"));
+    let named = Flags { columns: ["key", "time", "value"].map(Into::into).into(), ..flags() };
+    let text = "saved,2025-05-09\na,2025-05-01\na,2025-05-02,2\na,2025-05-03,3\na,2025-05-04,4\n";
+    assert_eq!(rows(text, &named)[0], "2 a|2025-05-01");
 }

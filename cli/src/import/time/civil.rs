@@ -1,9 +1,11 @@
 //! Dates and times of day as text: ISO 8601 and its relatives, names of months, and dates that begin with the day or the
 //! month.
 
-use chrono::{Datelike as _, NaiveDate};
+use chrono::{Datelike as _, NaiveDate, Weekday};
 
-const DAY: i64 = 86_400_000;
+use super::interval;
+use super::number::DAY;
+
 const HOUR: i64 = 3_600_000;
 const MINUTE: i64 = 60_000;
 /// The separators of a date's parts.
@@ -32,6 +34,37 @@ pub(crate) enum Order {
     MonthFirst,
 }
 
+/// How the texts of a column are written, where a text itself does not show it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct Style {
+    pub(super) order: Option<Order>,
+    /// `13:00-14:00` is an interval, and not a time with an offset.
+    pub(super) intervals: bool,
+    /// `13.25` behind a date is a quarter past 13, and not 13:25.
+    pub(super) hours: bool,
+    /// `15` behind a date is a quarter past midnight, as `1215` is one past noon, and not 15:00.
+    pub(super) minutes: bool,
+}
+
+/// A date as it is written.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Civil<'a> {
+    /// Milliseconds since 1970, as if it were in UTC.
+    pub(super) local: i64,
+    /// Whether it has a time of day.
+    pub(super) clock: bool,
+    pub(super) zone: Zone<'a>,
+}
+
+/// What a text says of its time zone.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Zone<'a> {
+    Nothing,
+    /// Milliseconds before UTC.
+    Offset(i64),
+    Named(&'a str),
+}
+
 /// Why a text is no moment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Wrong {
@@ -43,24 +76,107 @@ pub(super) enum Wrong {
     NoDate,
     /// Its year has two digits.
     ShortYear,
-    /// Its time zone has no known offset.
+    /// What stands behind it is not a time zone.
     Zone(String),
 }
 
-/// Parses a date, with or without a time of day and an offset. Returns milliseconds since 1970. `order` decides where
-/// the text itself does not.
-pub(super) fn parse(text: &str, order: Option<Order>) -> Result<i64, Wrong> {
+/// Parses a date, with or without a time of day and a time zone. Of an interval, this is the beginning.
+pub(super) fn parse(text: &str, style: Style) -> Result<Civil<'_>, Wrong> {
+    single(interval::beginning(text, style).unwrap_or(text), style)
+}
+
+/// Parses a date that is not an interval.
+pub(super) fn single(text: &str, style: Style) -> Result<Civil<'_>, Wrong> {
     // `date` and C print the year last: `Thu Feb 29 13:14:15 UTC 2024`.
     let year_last = text.rsplit_once(' ').filter(|(rest, year)| {
         rest.contains(':') && year.len() == 4 && year.bytes().all(|c| c.is_ascii_digit())
     });
     if let Some((rest, year)) = year_last {
         let (date, clock) = split(rest)?;
-        return Ok(moment(&format!("{date} {year}"), order)? + time_of_day(clock)?);
+        let (day, _) = moment(&format!("{date} {year}"), style.order)?;
+        let (ms, zone) = time_of_day(clock, style)?;
+        return Ok(Civil { local: day + ms, clock: true, zone });
+    }
+    let at = |day: i64, ms| Ok(Civil { local: day + ms, clock: true, zone: Zone::Nothing });
+    if let Some((date, digits)) = clock_digits(text).filter(|_| style.minutes) {
+        let (day, _) = moment(date, style.order)?;
+        let number: u32 = digits.parse().map_err(|_| Wrong::Text)?;
+        return at(day, clock(number / 100, number % 100, 0)?);
+    }
+    if let Some((date, hour, decimals)) = decimal_hour(text)
+        && (style.hours || decimals.len() == 1)
+        && let Ok((day, _)) = moment(date, style.order)
+    {
+        let number = |text: &str| text.parse().map_err(|_| Wrong::Text);
+        if !style.hours {
+            // A spreadsheet has removed the last zero of the minutes.
+            return at(day, clock(number(hour)?, number(decimals)? * 10, 0)?);
+        }
+        let hour: f64 = format!("{hour}.{decimals}").parse().map_err(|_| Wrong::Text)?;
+        let ms = (hour * HOUR as f64).round() as i64;
+        return at(day, Some(ms).filter(|ms| *ms <= DAY).ok_or(Wrong::Text)?);
     }
     let (date, clock) = split(text)?;
-    let clock = if clock.is_empty() { 0 } else { time_of_day(clock)? };
-    Ok(moment(date, order)? + clock)
+    let (day, has_clock) = match moment(date, style.order) {
+        Err(Wrong::Text) if clock.is_empty() => (part_of_year(date).ok_or(Wrong::Text)?, false),
+        read => read?,
+    };
+    if clock.is_empty() {
+        return Ok(Civil { local: day, clock: has_clock, zone: Zone::Nothing });
+    }
+    let (ms, zone) = time_of_day(clock, style)?;
+    Ok(Civil { local: day + ms, clock: true, zone })
+}
+
+/// A date, and behind it an hour and its decimals, or its minutes.
+pub(super) fn decimal_hour(text: &str) -> Option<(&str, &str, &str)> {
+    let (date, hour) = text.rsplit_once(' ').filter(|_| !text.contains(':'))?;
+    let date = date.trim_end();
+    let (hour, decimals) = hour.split_once(['.', ',']).unwrap_or((hour, ""));
+    let is_date = date.contains(|c: char| !c.is_ascii_digit()) || date.len() == 8;
+    let digits = |text: &str| text.bytes().all(|c| c.is_ascii_digit());
+    let fits = is_date && matches!(hour.len(), 1 | 2) && digits(hour) && digits(decimals);
+    fits.then_some((date, hour, decimals))
+}
+
+/// A whole date, and behind it up to four digits, which are hour and minute, or the hour.
+pub(super) fn clock_digits(text: &str) -> Option<(&str, &str)> {
+    let digits = |text: &str| text.bytes().all(|c| c.is_ascii_digit());
+    let (date, clock) = text.rsplit_once([' ', 'T'])?;
+    let date = date.trim_end();
+    let words = || date.split(BETWEEN).filter(|word| !word.is_empty());
+    let has_year = || words().any(|word| word.len() == 4 && digits(word));
+    let is_date = date.len() == 8 && digits(date) || words().count() == 3 && has_year();
+    (is_date && matches!(clock.len(), 1..=4) && digits(clock)).then_some((date, clock))
+}
+
+/// The first day of a quarter or a week, or a day by its number: `2024-Q1`, `Q1 2024`, `2024-W09`, `2024-W09-4`,
+/// `2024-060`.
+fn part_of_year(text: &str) -> Option<i64> {
+    let bare = text.replace(['-', ' ', '/'], "").to_ascii_uppercase();
+    let number = |text: Option<&str>| text?.parse::<u32>().ok();
+    let year = |text: Option<&str>| text.filter(|y| y.len() == 4)?.parse::<i32>().ok();
+    let quarter = |year: i32, quarter: u32| {
+        NaiveDate::from_ymd_opt(year, (1..=4).contains(&quarter).then(|| quarter * 3 - 2)?, 1)
+    };
+    let date = if let Some(rest) = bare.strip_prefix('Q') {
+        quarter(year(rest.get(1..))?, number(rest.get(..1))?)
+    } else {
+        let (year, rest) = (year(bare.get(..4))?, bare.get(4..)?);
+        if let Some(rest) = rest.strip_prefix('Q') {
+            quarter(year, number(Some(rest))?)
+        } else if let Some(week) = rest.strip_prefix('W').filter(|w| matches!(w.len(), 2 | 3)) {
+            let day =
+                week.get(2..).filter(|day| !day.is_empty()).map_or(Some(1), |d| number(Some(d)))?;
+            let day = Weekday::try_from(u8::try_from(day.checked_sub(1)?).ok()?).ok()?;
+            NaiveDate::from_isoywd_opt(year, number(week.get(..2))?, day)
+        } else if rest.len() == 3 && text.len() == 8 {
+            NaiveDate::from_yo_opt(year, number(Some(rest))?)
+        } else {
+            None
+        }
+    }?;
+    Some(i64::from(date.num_days_from_ce() - 719_163) * DAY)
 }
 
 /// Splits a text into date and time of day.
@@ -92,8 +208,9 @@ fn named(names: &[&str], word: &str) -> Option<u32> {
     u32::try_from(at).ok()
 }
 
-/// Converts a date to milliseconds since 1970. Numbers behind it are hour, minute and second.
-fn moment(text: &str, order: Option<Order>) -> Result<i64, Wrong> {
+/// Converts a date to milliseconds since 1970. Numbers behind it are hour, minute and second. Returns whether there are
+/// any.
+fn moment(text: &str, order: Option<Order>) -> Result<(i64, bool), Wrong> {
     let mut numbers: Vec<(u32, usize)> = Vec::with_capacity(6);
     let mut month = None;
     for word in text.split(BETWEEN).filter(|word| !word.is_empty()) {
@@ -137,7 +254,7 @@ fn moment(text: &str, order: Option<Order>) -> Result<i64, Wrong> {
     let date = i32::try_from(year).ok().filter(|year| *year > 0);
     let date =
         date.and_then(|year| NaiveDate::from_ymd_opt(year, month, day)).ok_or(Wrong::Text)?;
-    Ok(i64::from(date.num_days_from_ce() - 719_163) * DAY + clock)
+    Ok((i64::from(date.num_days_from_ce() - 719_163) * DAY + clock, !rest.is_empty()))
 }
 
 /// Returns the day and the month of a date with two small numbers before the year.
@@ -175,8 +292,8 @@ fn clock(hour: u32, minute: u32, second: u32) -> Result<i64, Wrong> {
     }
 }
 
-/// `13:14[:15[.678]]` or `1314[15]`, `AM` or `PM`, and an offset.
-fn time_of_day(text: &str) -> Result<i64, Wrong> {
+/// `13:14[:15[.678]]` or `1314[15]`, `AM` or `PM`, and a time zone.
+fn time_of_day(text: &str, style: Style) -> Result<(i64, Zone<'_>), Wrong> {
     let end = text.find(|c: char| !(c.is_ascii_digit() || matches!(c, ':' | '.' | ',')));
     let (numbers, rest) = text.split_at(end.unwrap_or(text.len()));
     let (whole, fraction) = numbers.split_once(['.', ',']).unwrap_or((numbers, "0"));
@@ -192,6 +309,7 @@ fn time_of_day(text: &str) -> Result<i64, Wrong> {
         whole.as_bytes().chunks(2).filter_map(|two| std::str::from_utf8(two).ok()).collect()
     };
     let (mut hour, minute, second) = match parts[..] {
+        [hour] if fraction == "0" => (number(hour)?, 0, 0),
         [hour, minute] if fraction == "0" && minute.len() == 2 => {
             (number(hour)?, number(minute)?, 0)
         }
@@ -214,17 +332,29 @@ fn time_of_day(text: &str) -> Result<i64, Wrong> {
             break;
         }
     }
-    Ok(clock(hour, minute, second)? + ms - offset(rest)?)
+    let is_end = style.intervals && rest.starts_with('-') && rest.contains(':');
+    let zone = if is_end { Zone::Nothing } else { zone(rest)? };
+    Ok((clock(hour, minute, second)? + ms, zone))
 }
 
 fn is_utc(word: &str) -> bool {
     ["z", "utc", "gmt"].iter().any(|utc| word.eq_ignore_ascii_case(utc))
 }
 
-/// `Z`, `UTC`, `+01`, `+0100`, `+01:00` or `UTC+01:00`, in milliseconds.
-fn offset(text: &str) -> Result<i64, Wrong> {
-    if text.is_empty() || is_utc(text) {
-        return Ok(0);
+/// `Z`, `UTC`, `+01`, `+0100`, `+01:00`, `UTC+01:00`, or a name.
+fn zone(text: &str) -> Result<Zone<'_>, Wrong> {
+    if text.is_empty() {
+        return Ok(Zone::Nothing);
+    }
+    if is_utc(text) {
+        return Ok(Zone::Offset(0));
+    }
+    let is_name = |c: char| c.is_ascii_alphabetic() || matches!(c, '/' | '_' | '-');
+    if text.len() > 1
+        && text.starts_with(|c: char| c.is_ascii_alphabetic())
+        && text.chars().all(is_name)
+    {
+        return Ok(Zone::Named(text));
     }
     let unknown = || Wrong::Zone(text.into());
     // Java adds the name of the zone: `+01:00[Europe/Berlin]`.
@@ -241,9 +371,9 @@ fn offset(text: &str) -> Result<i64, Wrong> {
     }
     let value: i64 = digits.parse().map_err(|_| unknown())?;
     match digits.len() {
-        2 if value < 24 => Ok(sign * value * HOUR),
+        2 if value < 24 => Ok(Zone::Offset(sign * value * HOUR)),
         4 if value < 2400 && value % 100 < 60 => {
-            Ok(sign * (value / 100 * HOUR + value % 100 * MINUTE))
+            Ok(Zone::Offset(sign * (value / 100 * HOUR + value % 100 * MINUTE)))
         }
         _ => Err(unknown()),
     }
@@ -255,6 +385,16 @@ mod tests {
 
     /// 2024-02-29 13:14:15 UTC
     const MOMENT: i64 = 1_709_212_455_000;
+
+    /// The moment in UTC, of a text without the name of a zone.
+    fn parse(text: &str, order: Option<Order>) -> Result<i64, Wrong> {
+        let civil = super::parse(text, Style { order, ..Style::default() })?;
+        match civil.zone {
+            Zone::Nothing => Ok(civil.local),
+            Zone::Offset(ms) => Ok(civil.local - ms),
+            Zone::Named(name) => Err(Wrong::Zone(name.into())),
+        }
+    }
 
     #[test]
     fn every_way_to_write_a_moment() {
@@ -306,10 +446,26 @@ mod tests {
             assert_eq!(parse(text, None), Ok(day), "{text}");
         }
         assert_eq!(parse("2024-02-28 24:00", None), Ok(day));
+        assert_eq!(parse("20240228 24", None), Ok(day));
+        assert_eq!(parse("20240229 1", None), Ok(day + HOUR));
         assert_eq!(parse("2024-02-29 00:00 AM", None), Err(Wrong::Text));
         assert_eq!(parse("2024-02-29 12:00 AM", None), Ok(day));
         for text in ["2024-02", "02/2024", "Feb 2024", "2024 February"] {
             assert_eq!(parse(text, None), Ok(day - 28 * DAY), "{text}");
+        }
+        for (text, days) in [
+            ("2024-Q1", 59),
+            ("2024Q1", 59),
+            ("Q1 2024", 59),
+            ("2024-W09", 3),
+            ("2024W09", 3),
+            ("2024-W09-4", 0),
+            ("2024-060", 0),
+        ] {
+            assert_eq!(parse(text, None), Ok(day - days * DAY), "{text}");
+        }
+        for text in ["2024-Q5", "Q0 2024", "2024-W60", "2024-W09-8", "2024-W09-0", "2024-400"] {
+            assert!(parse(text, None).is_err(), "{text}");
         }
     }
 

@@ -1,46 +1,193 @@
 //! Learns from all texts of a column how its times are written.
 
-use super::{Order, Reading, Unit, civil, digits, is_serial, number, short};
+use std::collections::BTreeSet;
+
+use super::interval::Ends;
+use super::number::{Number, Unit};
+use super::{Order, Reading, civil, short};
 
 /// What is known of a column.
 #[derive(Clone, Debug, Default)]
 pub(in crate::import) struct Column {
-    /// Numbers too small to be a time after 1973 in any unit, and no dates either.
-    small: u64,
-    /// All numbers.
-    numbers: u64,
-    /// Numbers in seconds, milliseconds, microseconds and nanoseconds, by their magnitude.
-    units: [u64; 4],
-    /// Numbers that are dates of digits only.
-    dates: u64,
-    /// Those of them that have a day, and so can hardly be anything else.
-    days: u64,
-    /// Numbers that may be dates of a spreadsheet.
-    serials: u64,
+    numbers: Numbers,
     day_first: u64,
     month_first: u64,
     /// The first date that can be read in both orders.
     either: Option<String>,
+    ends: Ends,
+    hours: Hours,
+    /// Whether a time of day has its minutes behind the hour, without a sign between them.
+    minutes: bool,
 }
 
 const UNITS: [Unit; 4] = [Unit::Seconds, Unit::Millis, Unit::Micros, Unit::Nanos];
+
+/// The numbers of a column.
+#[derive(Clone, Debug, Default)]
+struct Numbers {
+    count: u64,
+    /// Too small to be a time after 1973 in any unit, and no dates either.
+    small: u64,
+    /// In seconds, milliseconds, microseconds and nanoseconds, by their magnitude.
+    units: [u64; 4],
+    /// Dates of digits only.
+    dates: u64,
+    /// Those of them that have a day, and so can hardly be anything else.
+    days: u64,
+    /// Possible dates of a spreadsheet.
+    serials: u64,
+    /// Years, with or without decimals.
+    years: u64,
+    /// Those that have a point.
+    decimals: u64,
+    /// Those whose decimals may be a quarter.
+    quarters: u64,
+    /// The decimals that may be months. `None`: some are none.
+    months: Option<BTreeSet<u32>>,
+    /// The last one, while they ascend from 0.
+    ascending: Option<f64>,
+    example: String,
+}
+
+impl Numbers {
+    fn add(&mut self, text: &str, number: &Number<'_>) {
+        let has_decimals = !number.fraction.is_empty();
+        let is_date = !has_decimals && number.date().is_some();
+        let has_day = is_date && number.whole.len() >= 8;
+        if self.count == 0 {
+            self.months = Some(BTreeSet::new());
+        }
+        self.count += 1;
+        self.dates += u64::from(is_date);
+        self.days += u64::from(has_day);
+        self.serials += u64::from(number.is_serial());
+        self.years += u64::from(number.is_year());
+        if has_decimals {
+            self.decimals += 1;
+            self.quarters += u64::from(matches!(&*number.fraction, "1" | "2" | "3" | "4"));
+            match (number.month(), &mut self.months) {
+                (Some(month), Some(months)) => _ = months.insert(month),
+                _ => self.months = None,
+            }
+        }
+        let value: f64 = text.parse().unwrap_or(-1.0);
+        let ascends = match self.ascending {
+            None => self.count == 1 && value == 0.0,
+            Some(last) => value > last,
+        };
+        self.ascending = ascends.then_some(value);
+        if has_decimals && self.decimals == 1 || self.example.is_empty() {
+            text.clone_into(&mut self.example);
+        }
+        let unit = number.whole.parse().map_or(Some(Unit::Nanos), Unit::of);
+        match UNITS.iter().position(|known| Some(*known) == unit) {
+            Some(at) => self.units[at] += 1,
+            None => self.small += u64::from(!has_day),
+        }
+    }
+
+    /// Whether all are too small to be a time, and nothing else that is known.
+    fn are_small(&self) -> bool {
+        self.small > 0
+            && self.units == [0; 4]
+            && self.dates != self.small
+            && self.serials != self.small
+    }
+
+    /// What they are, and whether all must be of the same magnitude.
+    fn unit(&self) -> Result<(Unit, bool), String> {
+        let all = |count: u64| self.count > 0 && count == self.count;
+        if all(self.years) && self.decimals > 0 {
+            if all(self.quarters) && self.count > 2 {
+                return Err(format!(
+                    "'{}' is a year with decimals, or with a quarter: give --time-unit years, or write quarters as 2024-Q1",
+                    short(&self.example)
+                ));
+            }
+            let months = self.months.as_ref().filter(|_| all(self.decimals));
+            return match months.map(BTreeSet::len) {
+                None | Some(0) => Ok((Unit::Years, false)),
+                Some(3..) => Ok((Unit::Date, false)),
+                Some(_) => Err(format!(
+                    "'{}' is a year with decimals, or with a month: give --time-unit years or --time-unit date",
+                    short(&self.example)
+                )),
+            };
+        }
+        // One wrong date must not change what the others are.
+        if all(self.dates) || self.days * 2 > self.count {
+            return Ok((Unit::Date, false));
+        }
+        if all(self.serials) {
+            return Ok((Unit::Days, false));
+        }
+        let from_zero = self.ascending.is_some() && self.count > 2;
+        if self.are_small() && (self.decimals > 0 || from_zero) {
+            return Err(format!(
+                "numbers such as {} count from a moment that the file does not say: give it as in --time-start '2024-02-29 13:00' --time-unit s, or --time-unit ms if it is 1970",
+                short(&self.example)
+            ));
+        }
+        let most = (0..UNITS.len()).rev().max_by_key(|at| self.units[*at]);
+        let most = most.filter(|at| self.units[*at] > 0);
+        // A column that begins in 1970 has numbers of all magnitudes.
+        Ok((most.map_or(Unit::Millis, |at| UNITS[at]), self.small == 0 && most.is_some()))
+    }
+}
+
+/// Hours with a point behind a date: `13.25` is a quarter past 13, or 13:25.
+#[derive(Clone, Debug, Default)]
+struct Hours {
+    seen: BTreeSet<u8>,
+    decimals: bool,
+    example: String,
+}
+
+impl Hours {
+    fn add(&mut self, text: &str) {
+        let Some((.., decimals)) = civil::decimal_hour(text) else { return };
+        // Spreadsheets remove a zero at the end.
+        let minutes = match decimals.len() {
+            1 => decimals.parse().ok().map(|tens: u8| tens * 10),
+            2 => decimals.parse().ok(),
+            _ => None,
+        };
+        match minutes.filter(|minute| *minute < 60) {
+            _ if decimals.is_empty() => {}
+            None => self.decimals = true,
+            Some(minute) => {
+                if minute > 0 && self.example.is_empty() {
+                    text.clone_into(&mut self.example);
+                }
+                self.seen.insert(minute);
+            }
+        }
+    }
+
+    fn settle(&self) -> Result<bool, String> {
+        let quarters = self.seen.iter().all(|minute| [0, 25, 50].contains(minute));
+        if self.decimals || !quarters || self.example.is_empty() {
+            return Ok(self.decimals);
+        }
+        Err(format!(
+            "the hour of '{}' has decimals or minutes: give --time-unit hours, or a pattern as in --time-format '%Y-%m-%d %H.%M'",
+            short(&self.example)
+        ))
+    }
+}
 
 impl Column {
     /// Takes the next text of the column into account.
     pub(in crate::import) fn add(&mut self, text: &str) {
         let text = text.trim();
-        if let Some((_, whole, fraction)) = number(text) {
-            let is_date = fraction.is_empty() && digits(whole).is_some();
-            self.dates += u64::from(is_date);
-            self.days += u64::from(is_date && whole.len() >= 8);
-            self.numbers += 1;
-            self.serials += u64::from(is_serial(whole));
-            let unit = whole.parse().map_or(Some(Unit::Nanos), Unit::of);
-            match UNITS.iter().position(|known| Some(*known) == unit) {
-                Some(at) => self.units[at] += 1,
-                None => self.small += u64::from(!(is_date && whole.len() >= 8)),
-            }
-            return;
+        if let Some(number) = Number::read(text) {
+            return self.numbers.add(text, &number);
+        }
+        if !text.contains(':') {
+            self.hours.add(text);
+            self.minutes |= civil::clock_digits(text).is_some_and(|(_, clock)| clock.len() > 2);
+        } else if text.contains('-') {
+            self.ends.add(text);
         }
         // Most dates begin with the year.
         if text.as_bytes().get(..4).is_some_and(|four| four.iter().all(u8::is_ascii_digit)) {
@@ -50,20 +197,19 @@ impl Column {
             Some(Order::DayFirst) => self.day_first += 1,
             Some(Order::MonthFirst) => self.month_first += 1,
             None if self.either.is_some() => {}
-            None if matches!(civil::parse(text, None), Err(civil::Wrong::Order(..))) => {
-                self.either = Some(text.to_owned());
+            None => {
+                let read = civil::parse(text, civil::Style::default());
+                if matches!(read, Err(civil::Wrong::Order(..))) {
+                    self.either = Some(text.to_owned());
+                }
             }
-            None => {}
         }
     }
 
     /// What is odd about numbers that are no time after 1973 in any unit.
     pub(in crate::import) fn doubtful(&self) -> Option<String> {
-        let doubtful = self.small > 0
-            && self.units == [0; 4]
-            && self.dates != self.small
-            && self.serials != self.small;
-        doubtful.then(|| "small numbers, read as milliseconds since 1970 (--time-unit)".into())
+        let text = "small numbers, read as milliseconds since 1970 (--time-unit)";
+        self.numbers.are_small().then(|| text.into())
     }
 
     /// How the column is read.
@@ -87,19 +233,16 @@ impl Column {
                 ));
             }
         };
-        let numbers = self.numbers;
-        // One wrong date must not change what the others are.
-        if numbers > 0 && (self.dates == numbers || self.days * 2 > numbers) {
-            return Ok(Reading { unit: Unit::Date, order, ..Reading::default() });
-        }
-        if numbers > 0 && self.serials == numbers {
-            return Ok(Reading { unit: Unit::Days, order, ..Reading::default() });
-        }
-        let most = (0..UNITS.len()).rev().max_by_key(|at| self.units[*at]);
-        let unit = most.filter(|at| self.units[*at] > 0).map_or(Unit::Millis, |at| UNITS[at]);
-        // A column that begins in 1970 has numbers of all magnitudes.
-        let alike = self.small == 0 && most.is_some_and(|at| self.units[at] > 0);
-        Ok(Reading { unit, alike, order, pattern: None })
+        let intervals = self.ends.settle().map_err(|text| {
+            format!(
+                "'{}' is an interval, or a time with an offset: give --time-format interval or --time-format offset",
+                short(text)
+            )
+        })?;
+        let hours = self.hours.settle()?;
+        let style = civil::Style { order, intervals, hours, minutes: self.minutes };
+        let (unit, alike) = self.numbers.unit()?;
+        Ok(Reading { unit, alike, style, ..Reading::default() })
     }
 }
 
@@ -128,6 +271,7 @@ mod tests {
         assert_eq!(unit(&["45351", "45351.5"]), Unit::Days);
         assert_eq!(unit(&["45351", "5"]), Unit::Millis);
         assert_eq!(unit(&["1", "2", "3"]), Unit::Millis, "what no unit explains stays as it was");
+        assert!(column(&["2001.3", "2001.4", "2002.1"]).unwrap_err().contains("quarter"));
         assert_eq!(unit(&[]), Unit::Millis);
         assert_eq!(unit(&["2024-02-29"]), Unit::Millis);
     }
@@ -168,5 +312,56 @@ mod tests {
         );
         assert!(column(&["01/02/2024", "13/02/2024", "02/13/2024"]).is_err());
         assert_eq!(column(&["01.02.2024"]).unwrap(), Reading::default());
+    }
+
+    #[test]
+    fn years_with_decimals_or_months() {
+        assert_eq!(unit(&["1990.25", "1990.5"]), Unit::Years);
+        assert_eq!(unit(&["1958.2027", "1958.2877"]), Unit::Years);
+        assert_eq!(unit(&["2023.0", "2024.0"]), Unit::Years);
+        assert_eq!(unit(&["1871.01", "1871.02", "1871.1"]), Unit::Date);
+        assert!(column(&["1990.05"]).unwrap_err().contains("--time-unit years"));
+    }
+
+    #[test]
+    fn what_counts_from_an_unknown_moment_is_asked_for() {
+        for texts in [&["0.5", "1.0"][..], &["0", "10", "20"], &["12.25"]] {
+            let told = column(texts).unwrap_err();
+            assert!(told.contains("--time-start"), "{told}");
+        }
+        assert_eq!(unit(&["0"]), Unit::Millis);
+        assert_eq!(unit(&["20", "10", "0"]), Unit::Millis);
+    }
+
+    #[test]
+    fn hours_with_a_point() {
+        let read = |hours: &[&str], text: &str| {
+            let texts: Vec<String> = hours.iter().map(|h| format!("2024-02-29 {h}")).collect();
+            let reading = column(&texts.iter().map(String::as_str).collect::<Vec<_>>())?;
+            Ok::<_, String>(reading.parse(&format!("2024-02-29 {text}"))? % 86_400_000 / 60_000)
+        };
+        assert_eq!(read(&["13.25", "13.75"], "13.25"), Ok(13 * 60 + 15));
+        assert_eq!(read(&["13.5", "13.7"], "13.5"), Ok(13 * 60 + 30));
+        assert_eq!(read(&["13.15", "13.30"], "13.30"), Ok(13 * 60 + 30));
+        assert_eq!(read(&["9", "9.3", "10.15"], "9.3"), Ok(9 * 60 + 30));
+        for unclear in [&["13.25", "13.50"][..], &["13", "13.5"]] {
+            assert!(read(unclear, "13").unwrap_err().contains("--time-unit hours"));
+        }
+    }
+
+    #[test]
+    fn minutes_behind_the_hour() {
+        for date in ["20240229", "2024-02-29", "29.02.2024", "29 Feb 2024"] {
+            let read = |clocks: &[&str], clock: &str| {
+                let texts: Vec<String> = clocks.iter().map(|c| format!("{date} {c}")).collect();
+                let reading = column(&texts.iter().map(String::as_str).collect::<Vec<_>>());
+                let ms = reading.unwrap().parse(&format!("{date} {clock}"));
+                ms.map(|ms| ms % 86_400_000 / 60_000)
+            };
+            for (clock, minutes) in [("0", 0), ("15", 15), ("930", 570), ("1200", 720)] {
+                assert_eq!(read(&["15", "930", "1200"], clock), Ok(minutes), "{date} {clock}");
+            }
+            assert_eq!(read(&["14", "15"], "15"), Ok(15 * 60), "{date}");
+        }
     }
 }

@@ -4,13 +4,14 @@
 //! name: "t1"  partition_num: 8  replica_num: 3
 //! column_desc { name: "card" data_type: kString }
 //! column_desc { name: "at" data_type: kTimestamp not_null: true }
+//! replace: "time"
 //! column_key { index_name: "card" col_name: "card" ts_name: "at" ttl { ttl_type: kAbsoluteTime abs_ttl: 10 } }
 //! ```
 
 use std::path::Path;
 
 use stela_common::fs;
-use stela_common::schema::{Column, ColumnType, Index, Table, Ttl, TtlKind};
+use stela_types::schema::{Column, ColumnType, Index, Replace, Table, Ttl, TtlKind};
 
 use crate::ns::text::{self, Message, Value};
 
@@ -68,6 +69,10 @@ fn build(message: &Message) -> Result<Table, String> {
             ("ttl" | "ttl_desc", Value::Message(message)) => of_table = Some(ttl(message)?),
             ("ttl", Value::Word(word)) => limit = Some(number(word)?),
             ("ttl_type", Value::Word(word)) => kind = ttl_kind(word)?,
+            // Of Stela alone.
+            ("replace", Value::Word(word)) => {
+                made.options.replace = Replace::parse(word).ok_or_else(malformed)?;
+            }
             // Fields without a meaning here. The database is that of the session.
             ("seg_cnt" | "compress_type" | "storage_mode" | "format_version" | "db", _) => {}
             _ => return Err(malformed()),
@@ -194,6 +199,7 @@ mod tests {
         );
         assert_eq!(table.indexes[0].ttl.to_string(), "10min&&2");
         assert!(!read_text("name: 't'").unwrap().has_schema());
+        assert_eq!(read_text("name: 't' replace: 'time'").unwrap().options.replace, Replace::Time);
     }
 
     #[test]
@@ -215,6 +221,7 @@ mod tests {
     fn what_is_wrong_with_a_file() {
         for (more, text) in [
             ("colour: 3", "table meta file format error"),
+            ("replace: key", "table meta file format error"),
             ("partition_num: x", "table meta file format error"),
             ("column_key { }", "not set index_name in column_key"),
             ("column_key { index_name: 'x' }", "column :x is not member of columns"),

@@ -4,7 +4,7 @@ mod file;
 
 use std::collections::BTreeSet;
 
-use stela_common::schema::{Column, ColumnType, Index, Options, Table, Ttl, TtlKind};
+use stela_types::schema::{Column, ColumnType, Index, Table, Ttl, TtlKind};
 
 use super::Session;
 use crate::options;
@@ -51,7 +51,7 @@ fn from_words(
     let (columns, words) =
         columns.split_at(columns.iter().position(|w| options::is(w)).unwrap_or(columns.len()));
     let (columns, indexes) = read_columns(columns, ttl)?;
-    let options = options::read(words)?.apply(Options::default());
+    let options = options::read_new(words)?;
     Ok(Table { options, columns, indexes, ..Table::new(name, partitions, replicas) })
 }
 
@@ -114,6 +114,8 @@ fn read_columns(words: &[&str], ttl: Ttl) -> Result<(Vec<Column>, Vec<Index>), S
 
 #[cfg(test)]
 mod tests {
+    use stela_types::schema::{Options, Replace};
+
     use super::*;
 
     fn read(line: &str) -> Result<Table, String> {
@@ -148,6 +150,8 @@ mod tests {
         assert_eq!((table.options, table.columns.len()), (wanted, 1));
         let plain = read("t 0 8 3 sync=commit").unwrap();
         assert_eq!((plain.options, plain.has_schema()), (Options::default(), false));
+        let replacing = read("t 0 8 3 a:int:index replace=time").unwrap();
+        assert_eq!(replacing.options, Options { replace: Replace::Time, ..Options::default() });
         // Words after an option must be options too.
         assert!(read("t 0 8 3 ack=all a:int:index").unwrap_err().contains("a:int:index"));
     }

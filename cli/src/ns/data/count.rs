@@ -1,9 +1,9 @@
 //! `count`.
 
-use stela_client::{Filter, ReadFrom};
+use stela_client::{CountRows, Filter, ReadFrom};
 
 use super::super::Session;
-use super::{index_of, nobody_leads, open};
+use super::{index_of, key_of, nobody_leads, open, without_conditions};
 use crate::print::Answer;
 use crate::shell::Pairs;
 
@@ -19,7 +19,8 @@ struct Question<'a> {
 }
 
 pub(crate) async fn count(session: &Session, args: &[&str]) -> Answer {
-    let question = match read(args) {
+    let (args, conditions) = without_conditions(args);
+    let question = match read(&args) {
         Ok(question) => question,
         Err(text) => return Answer::failed(text),
     };
@@ -29,14 +30,17 @@ pub(crate) async fn count(session: &Session, args: &[&str]) -> Answer {
         Err(answer) => return answer,
     };
     let key = question.key.as_bytes();
-    let counted = match index_of(&table, question.index) {
-        Ok(index) => {
-            let filter = question.filter.then(Filter::default);
-            session.client.count(&table, index, key, filter, ReadFrom::Leader).await
+    let count = async {
+        let index = index_of(&table, question.index)?;
+        let key = key_of(session, &table, index, question.key).await?;
+        if !conditions.is_empty() {
+            let count = question.index.into_iter().fold(table.count(key), CountRows::index);
+            return conditions.into_iter().fold(count, CountRows::filter).await;
         }
-        Err(e) => Err(e),
+        let filter = question.filter.then(Filter::default);
+        session.client.count(&table, index, &key, filter, ReadFrom::Leader).await
     };
-    match (counted, nobody_leads(&table, key)) {
+    match (count.await, nobody_leads(&table, key)) {
         (Ok(count), _) => Answer::done(format!("count: {count}")),
         (Err(e), Some(pid)) => {
             Answer::failed(format!("failed to count. cannot not found tablet client, pid is {pid}"))

@@ -1,12 +1,15 @@
 //! `delete`.
 
-use stela_client::Deletion;
+use stela_client::{Deletion, WriteError};
 
 use super::super::Session;
-use super::{index_of, nobody_leads, open};
+use super::{index_of, key_of, nobody_leads, open};
 use crate::print::Answer;
 
 pub(crate) async fn delete(session: &Session, args: &[&str]) -> Answer {
+    if let Some(refusal) = super::refuse_condition("delete", args) {
+        return refusal;
+    }
     let [name, key, rest @ ..] = args else {
         return Answer::failed(
             "delete format error. eg: delete table_name key | deletetable_name key idx_name",
@@ -19,7 +22,11 @@ pub(crate) async fn delete(session: &Session, args: &[&str]) -> Answer {
     let Ok(index) = index_of(&table, rest.first().copied()) else {
         return Answer::failed(format!("idx_name {} does not exist", rest[0]));
     };
-    match session.client.delete(&table, index, key.as_bytes(), Deletion::default()).await {
+    let delete = async {
+        let key = key_of(session, &table, index, key).await.map_err(WriteError::Refused)?;
+        session.client.delete(&table, index, &key, Deletion::default()).await
+    };
+    match delete.await {
         Ok(_) => Answer::done("delete ok"),
         Err(error) => match nobody_leads(&table, key.as_bytes()) {
             Some(pid) => Answer::failed(format!(

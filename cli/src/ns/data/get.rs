@@ -1,10 +1,10 @@
 //! `get`.
 
 use stela_client::{ReadFrom, TableHandle};
-use stela_common::code::{Code, Refusal};
+use stela_types::code::{Code, Refusal};
 
 use super::super::Session;
-use super::{cells, column_names, index_of, open, read_failed, watched};
+use super::{cells, column_names, index_of, key_of, open, read_failed, watched};
 use crate::print::{Answer, Cell, Part, Table};
 use crate::shell::{Pairs, unsigned};
 
@@ -22,6 +22,9 @@ pub(crate) async fn get(session: &Session, args: &[&str]) -> Answer {
     if let Some(answer) = watched(session, args).await {
         return answer;
     }
+    if let Some(refusal) = super::refuse_condition("get", args) {
+        return refusal;
+    }
     let question = match read(args) {
         Ok(question) => question,
         Err(text) => return Answer::failed(text),
@@ -38,13 +41,12 @@ pub(crate) async fn get(session: &Session, args: &[&str]) -> Answer {
     } else {
         "Get failed. error msg: "
     };
-    let found = match index_of(&table, question.index) {
-        Ok(index) => {
-            session.client.get(&table, index, question.key.as_bytes(), ts, ReadFrom::Leader).await
-        }
-        Err(e) => Err(e),
+    let find = async {
+        let index = index_of(&table, question.index)?;
+        let key = key_of(session, &table, index, question.key).await?;
+        session.client.get(&table, index, &key, ts, ReadFrom::Leader).await
     };
-    match found {
+    match find.await {
         Ok(Some((ts, value))) => {
             show(&table, ts, &value).unwrap_or_else(|e| Answer::refused(words, &e))
         }

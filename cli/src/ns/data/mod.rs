@@ -1,6 +1,7 @@
-//! Rows: `put`, `get`, `scan`, `count`, `delete`, `preview`. Requests go directly to the tablet that leads the
+//! Rows: `put`, `get`, `scan`, `count`, `agg`, `delete`, `preview`. Requests go directly to the tablet that leads the
 //! partition.
 
+mod agg;
 mod count;
 mod delete;
 mod get;
@@ -9,6 +10,7 @@ mod put;
 mod scan;
 mod watch;
 
+pub(super) use agg::agg;
 pub(super) use count::count;
 pub(super) use delete::delete;
 pub(super) use get::get;
@@ -20,9 +22,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use stela_client::TableHandle;
-use stela_common::code::{Code, Refusal};
-use stela_common::row::RowError;
+use stela_client::{ReadFrom, TableHandle};
+use stela_types::code::{Code, Refusal};
+use stela_types::row::{RowError, Value};
 
 use super::{NO_DATABASE, Session};
 use crate::print::{Answer, Cell, Table};
@@ -66,9 +68,37 @@ async fn open(
 
 /// `get` and `scan` with `--watch`. `None`: the flag is not there.
 async fn watched(session: &Session, args: &[&str]) -> Option<Answer> {
-    Some(match watch::Asked::read(args)? {
-        Ok(asked) => watch::watch(session, asked).await,
+    let (args, conditions) = without_conditions(args);
+    Some(match watch::Asked::read(&args)? {
+        Ok(asked) => watch::watch(session, asked, conditions).await,
         Err(text) => Answer::failed(text),
+    })
+}
+
+/// The arguments without `--where=..`, and those conditions. Where it cannot be a table or a key, `where=..` is one, too.
+fn without_conditions<'a>(args: &[&'a str]) -> (Vec<&'a str>, Vec<&'a str>) {
+    let by_name = args.first().is_some_and(|word| word.starts_with("table_name="));
+    let (mut others, mut conditions) = (Vec::new(), Vec::new());
+    let mut words = args.iter();
+    while let Some(word) = words.next() {
+        if *word == "--where" && others.len() >= 2 {
+            conditions.push(words.next().copied().unwrap_or_default());
+            continue;
+        }
+        let bare = word.strip_prefix("where=").filter(|_| by_name || others.len() >= 2);
+        match word.strip_prefix("--where=").or(bare) {
+            Some(condition) => conditions.push(condition),
+            None => others.push(*word),
+        }
+    }
+    (others, conditions)
+}
+
+/// The refusal of a command that takes no condition, if it has got one. It ignores other words that it does not know.
+fn refuse_condition(command: &str, args: &[&str]) -> Option<Answer> {
+    let has_one = !without_conditions(args).1.is_empty();
+    has_one.then(|| {
+        Answer::failed(format!("{command} takes no condition: scan, count, agg and --watch do"))
     })
 }
 
@@ -82,6 +112,21 @@ fn index_of(table: &TableHandle, name: Option<&str>) -> Result<u32, Refusal> {
             .and_then(|at| u32::try_from(at).ok())
             .ok_or_else(|| Code::IndexNotFound.into()),
     }
+}
+
+/// The key that a word stands for: the way it is stored. Null is shown as `-`, and so is that text. So a `-` stands for the
+/// text if no row has null there.
+async fn key_of(
+    session: &Session,
+    table: &TableHandle,
+    index: u32,
+    word: &str,
+) -> Result<Bytes, Refusal> {
+    let null = Bytes::copy_from_slice(word.as_bytes());
+    let definition = table.schema().indexes.get(index as usize);
+    let Some(text) = definition.and_then(|index| index.with_dashes(&null)) else { return Ok(null) };
+    let rows = session.client.count(table, index, &null, None, ReadFrom::Leader).await?;
+    Ok(if rows > 0 { null } else { text })
 }
 
 /// The partition of a key, if it has no known leader. Answers to failed requests then name it.
@@ -109,8 +154,11 @@ fn read_failed(
 
 /// The cells of a stored row of a table with a schema.
 fn cells(table: &TableHandle, value: &[u8]) -> Result<Vec<Cell>, RowError> {
-    use stela_common::row::Value;
-    let cell = |value: Value| match &value {
+    Ok(table.decode(value)?.into_iter().map(cell).collect())
+}
+
+fn cell(value: Value) -> Cell {
+    match &value {
         Value::Null => Cell::none(),
         Value::Bool(v) => Cell { text: value.text(), json: (*v).into() },
         Value::SmallInt(v) => Cell { text: value.text(), json: (*v).into() },
@@ -120,8 +168,7 @@ fn cells(table: &TableHandle, value: &[u8]) -> Result<Vec<Cell>, RowError> {
         Value::Double(v) => Cell::decimal(value.text(), *v),
         Value::Varchar(v) => Cell { text: v.clone(), json: v.as_str().into() },
         Value::Date(_) => Cell::text(value.text()),
-    };
-    Ok(table.decode(value)?.into_iter().map(cell).collect())
+    }
 }
 
 /// Rows with their keys and times, as a table. If the table has a schema, the key is among its columns, and so is the

@@ -20,6 +20,9 @@ pub(crate) struct Limits {
 type Rows = Vec<(Bytes, u64, Bytes)>;
 
 pub(crate) async fn preview(session: &Session, args: &[&str]) -> Answer {
+    if let Some(refusal) = super::refuse_condition("preview", args) {
+        return refusal;
+    }
     let [name, rest @ ..] = args else {
         return Answer::failed("preview format error. eg: preview table_name [limit]");
     };

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use stela_client::{Row, TableHandle};
 use stela_common::clock::wall_ms;
-use stela_common::row::{RowError, Value};
+use stela_types::row::{RowError, Value};
 
 use super::super::Session;
 use super::{nobody_leads, open};

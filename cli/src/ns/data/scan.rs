@@ -1,11 +1,11 @@
 //! `scan`.
 
 use bytes::Bytes;
-use stela_client::{Range, ReadFrom, TableHandle};
-use stela_common::code::{Code, Refusal};
+use stela_client::{Range, ReadFrom, ScanRows, TableHandle};
+use stela_types::code::{Code, Refusal};
 
 use super::super::Session;
-use super::{index_of, open, read_failed, shown, watched};
+use super::{index_of, key_of, open, read_failed, shown, watched, without_conditions};
 use crate::print::Answer;
 use crate::shell::{Pairs, unsigned};
 
@@ -27,6 +27,8 @@ pub(crate) async fn scan(session: &Session, args: &[&str]) -> Answer {
     if let Some(answer) = watched(session, args).await {
         return answer;
     }
+    let (args, conditions) = without_conditions(args);
+    let args = &args[..];
     let pairs = match Pairs::read(args, "table_name").transpose() {
         Ok(pairs) => pairs,
         Err(()) => return Answer::failed(USAGE),
@@ -48,12 +50,24 @@ pub(crate) async fn scan(session: &Session, args: &[&str]) -> Answer {
         Err(text) => return Answer::failed(text),
     };
     let words = "Fail to scan table. error msg: ";
-    let rows = match index_of(&table, question.index) {
-        Ok(index) => all(session, &table, index, question.key.as_bytes(), range).await,
-        Err(e) => Err(e),
+    let rows = async {
+        let index = index_of(&table, question.index)?;
+        let key = key_of(session, &table, index, question.key).await?;
+        if conditions.is_empty() {
+            return all(session, &table, index, &key, range).await;
+        }
+        let scan = question.index.into_iter().fold(table.scan::<()>(key), ScanRows::index);
+        let mut scan = conditions.into_iter().fold(scan, ScanRows::filter).after(range.et);
+        if range.st != 0 {
+            scan = scan.until(range.st);
+        }
+        if range.limit != 0 {
+            scan = scan.limit(range.limit as usize);
+        }
+        scan.stored().await
     };
     let of_key = |(ts, value)| (question.key, ts, value);
-    match rows.and_then(|rows| shown(&table, rows.into_iter().map(of_key))) {
+    match rows.await.and_then(|rows| shown(&table, rows.into_iter().map(of_key))) {
         Ok(answer) => answer,
         Err(e) => read_failed(&table, question.key, "scan", words, &e),
     }

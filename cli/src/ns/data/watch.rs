@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde::de::{Deserialize, Deserializer, Visitor};
 use serde_json::Value;
 use stela_client::{WatchRows, WatchToken};
-use stela_common::code::Refusal;
+use stela_types::code::Refusal;
 use tokio::sync::Notify;
 
 use super::super::Session;
-use super::open;
+use super::{index_of, open};
 use crate::print::{Answer, escaped};
 use crate::shell::unsigned;
 use crate::{complain, say};
@@ -93,14 +93,20 @@ impl<'de> Deserialize<'de> for Text {
 }
 
 /// Prints new rows until Ctrl-C, and then how to go on behind them.
-pub(super) async fn watch(session: &Session, asked: Asked<'_>) -> Answer {
+pub(super) async fn watch(session: &Session, asked: Asked<'_>, conditions: Vec<&str>) -> Answer {
     let table = match open(session, "watch", asked.table, asked.table).await {
         Ok(table) => table,
         Err(answer) => return answer,
     };
-    let mut watch = table.watch::<Vec<Text>>();
+    let mut watch = conditions.into_iter().fold(table.watch::<Vec<Text>>(), WatchRows::filter);
     if let Some(key) = asked.key {
-        watch = watch.key(key);
+        // As the other commands take it: the way it is stored. A `-` may be null or that text.
+        let index = index_of(&table, asked.index).ok();
+        let index = index.and_then(|at| table.schema().indexes.get(at as usize));
+        if let Some(text) = index.and_then(|index| index.with_dashes(key.as_bytes())) {
+            watch = watch.key(text);
+        }
+        watch = watch.key(key.as_bytes());
     }
     if let Some(index) = asked.index {
         watch = watch.index(index);

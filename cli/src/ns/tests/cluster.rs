@@ -1,6 +1,6 @@
 //! The cluster as a whole: auto_failover, the servers, refusals, and the session.
 
-use stela_common::code::{Code, Refusal};
+use stela_types::code::{Code, Refusal};
 
 use super::*;
 
@@ -193,7 +193,7 @@ async fn names_are_completed_from_the_cluster() {
         (
             vec!["db1".into()],
             vec!["flow".into()],
-            vec!["auto_failover".into(), "auto_balance".into()]
+            vec!["auto_failover".into(), "auto_balance".into(), "leaders_together".into()]
         )
     );
     assert!(names.after(&[]).contains(&"showtable".to_owned()));

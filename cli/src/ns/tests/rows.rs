@@ -1,6 +1,6 @@
 //! Rows.
 
-use stela_common::code::Code;
+use stela_types::code::Code;
 
 use super::*;
 
@@ -93,6 +93,32 @@ async fn rows_with_a_schema() {
     );
 }
 
+/// Both are shown as `-`, and released scripts read both with it.
+#[tokio::test]
+async fn a_dash_is_null_or_else_that_text() {
+    let mut bench = bench(Layout::Current).await;
+    bench.say("create t 0 4 1 card:string:index mcc:int").await;
+    for table in &mut bench.fake.model.lock().tables {
+        table.table.as_mut().unwrap().indexes.iter_mut().for_each(|index| index.escaped = true);
+    }
+    bench
+        .each(&[
+            ("put t 7 - 1", "Put ok"),
+            ("count t -", "count: 1"),
+            ("put t 8 null 2", "Put ok"),
+            ("put t 9 null 3", "Put ok"),
+            ("count t -", "count: 2"),
+            ("count t \\-", "count: 1"),
+        ])
+        .await;
+    let want = "  #  ts  card  mcc\n--------------------\n  1  9   -     3  \n  2  8   -     2  \n";
+    assert_eq!(bench.say("scan t - card 0 0").await, want);
+    let want = "  #  ts  card  mcc\n--------------------\n  1  7   -     1  \n";
+    assert_eq!(bench.say("get t \\- 0").await, want);
+    bench.each(&[("delete t -", "delete ok"), ("count t -", "count: 1")]).await;
+    assert_eq!(bench.say("get t - 0").await, want);
+}
+
 #[tokio::test]
 async fn a_time_column_takes_the_place_of_the_time() {
     let mut bench = bench(Layout::Current).await;
@@ -158,7 +184,7 @@ async fn a_preview_goes_through_the_partitions_in_order() {
         bench.say(&format!("put t {key} {n} v{n}")).await;
         bench.say(&format!("put t {key} 9 w{n}")).await;
     }
-    let pid = |key: &str| stela_common::route::partition_of(key.as_bytes(), 4);
+    let pid = |key: &str| stela_types::route::partition_of(key.as_bytes(), 4);
     let mut keys = ["a", "b", "c", "d", "e"];
     keys.sort_by_key(|key| (pid(key), *key));
     let want: Vec<String> =

@@ -23,7 +23,7 @@ FLAGS = [
     "--disable-component-update",
     "--disable-sync",
 ]
-PATIENCE = 8.0  # seconds, for each condition
+CONDITION_TIMEOUT_S = 8.0  # seconds, for each condition
 
 
 def missing() -> list[str]:
@@ -51,13 +51,13 @@ class Page:
 
     def wait(self, expression: str) -> Any:
         """Waits until an expression is true, and returns its value."""
-        until = time.monotonic() + PATIENCE
+        until = time.monotonic() + CONDITION_TIMEOUT_S
         while time.monotonic() < until:
             if value := self.run(f"return {expression}"):
                 return value
             time.sleep(0.05)
         said = self.run("return document.body.innerText")
-        raise AssertionError(f"not true within {PATIENCE} s: {expression}\nThe page says:\n{said[:1000]}")
+        raise AssertionError(f"not true within {CONDITION_TIMEOUT_S} s: {expression}\nThe page says:\n{said[:1000]}")
 
     def look(self, width: int, scheme: str) -> None:
         """Sets the width of the window, and whether the reader prefers light or dark."""

@@ -6,7 +6,7 @@ import { drawMap } from "./map.js";
 import { learn } from "./rates.js";
 
 const PERIOD = 2_000; // ms
-const PATIENCE = 5_000; // ms; how long an answer may take
+const ANSWER_TIMEOUT_MS = 5_000; // ms; how long an answer may take
 const OLD = 10_000; // ms; data that has not changed for longer is old
 
 const [pause, fresh, verdict] = ["pause", "fresh", "verdict"].map((id) => document.getElementById(id));
@@ -32,7 +32,7 @@ function refused(status) {
 async function ask() {
   let response;
   try {
-    response = await fetch("/console/data", { cache: "no-store", signal: AbortSignal.timeout(PATIENCE) });
+    response = await fetch("/console/data", { cache: "no-store", signal: AbortSignal.timeout(ANSWER_TIMEOUT_MS) });
     if (!response.ok) return refused(response.status);
     const next = await response.json();
     if (next.at !== data?.at) [changed, heard] = [performance.now(), new Date()];

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use stela_common::fs::{self, Disk};
-use stela_common::ids::Version;
 use stela_meta_state::object::Meta;
+use stela_types::ids::Version;
 
 use super::format::{META, encode_meta, put};
 use super::open::sled_open;

@@ -35,10 +35,10 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use stela_common::failpoint;
 use stela_common::fs::Disk;
-use stela_common::ids::{Epoch, Offset, PartitionKey};
 use stela_common::log::{Kind, Log, NewRecord, Options, Position};
 use stela_meta_state::command::Batch;
 use stela_proto::raft as pb;
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::codec;
 use super::snapshot::Covered;
@@ -48,7 +48,7 @@ use tail::Tail;
 
 /// The only partition of this log.
 const PARTITION: PartitionKey =
-    PartitionKey { tid: stela_common::ids::TableId(0), pid: stela_common::ids::PartitionId(0) };
+    PartitionKey { tid: stela_types::ids::TableId(0), pid: stela_types::ids::PartitionId(0) };
 /// The most bytes of entries that are returned at once, which one message to a follower carries.
 const READ: usize = 512 << 10;
 

@@ -6,9 +6,9 @@ use openraft::EntryPayload;
 use openraft::storage::RaftLogStorageExt as _;
 use openraft::testing::log_id;
 use stela_common::golden;
-use stela_common::level::Level;
 use stela_common::log::parse;
 use stela_meta_state::command::{Command, Proposal};
+use stela_types::level::Level;
 
 use super::super::tests::open_log;
 use super::super::types::{Membership, Payload, Peer};

@@ -3,9 +3,9 @@
 //! Invariants: while everybody has to log in, an admin can. (Before level 3 an ended token counts, too.) Passwords and
 //! tokens are stored as hashes.
 
-use stela_common::code::{Code, Refusal};
 use stela_common::guard::{ALL, Access, Role, User};
-use stela_common::level::Level;
+use stela_types::code::{Code, Refusal};
+use stela_types::level::Level;
 
 use super::{Outcome, Step};
 use crate::command::{AccessChange, Reply};

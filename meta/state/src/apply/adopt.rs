@@ -7,11 +7,11 @@
 
 use std::collections::BTreeSet;
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Epoch, PartitionId, PartitionKey, TableId, TabletId};
-use stela_common::level::Level;
-use stela_common::schema::{Sync, Table};
-use stela_common::wire::Member;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, PartitionId, PartitionKey, TableId, TabletId};
+use stela_types::level::Level;
+use stela_types::schema::{Sync, Table};
+use stela_types::wire::Member;
 
 use super::catalog::first;
 use super::{Outcome, Step};

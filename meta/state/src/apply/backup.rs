@@ -2,8 +2,8 @@
 //!
 //! Invariant: at most one backup is open. It belongs to no partition.
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::PartitionKey;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::PartitionKey;
 
 use super::ops::About;
 use super::{Outcome, Step};

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeSet;
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Epoch, PartitionId, PartitionKey, TableId, TabletId, Version};
-use stela_common::level::Level;
-use stela_common::schema::{Added, Hidden, OptionChanges, Sync, Table, check_name, limits};
-use stela_common::wire::Member;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, PartitionId, PartitionKey, TableId, TabletId, Version};
+use stela_types::level::Level;
+use stela_types::schema::{Added, Hidden, Index, OptionChanges, Sync, Table, check_name, limits};
+use stela_types::wire::Member;
 
 use super::{Outcome, Step, hidden};
 use crate::command::Reply;
@@ -62,8 +62,17 @@ impl Step<'_> {
         if matches!(table.hidden, Some(Hidden::Dropped(_))) {
             return Err(Code::InvalidParameter.into());
         }
-        // A new table has no rows that an index would lack.
-        table.indexes.iter_mut().for_each(|index| index.added = Added::default());
+        // The rows of a table that is being restored keep their keys.
+        if table.hidden.is_none() {
+            table.indexes.iter_mut().for_each(|index| index.escaped = self.escapes(index));
+        }
+        // A new table has no rows that an index would lack. In one that is being restored, those of an index that was added
+        // are still known by their content, and not by their place.
+        let has_rows = table.hidden.is_some() && self.state.level >= Level(3);
+        for index in &mut table.indexes {
+            let version = if has_rows { index.added.version } else { 0 };
+            index.added = Added { version, filling: false };
+        }
         table.check().map_err(|what| {
             Refusal::new(Code::InvalidParameter, format!("check TableMeta failed! {what}"))
         })?;
@@ -114,6 +123,11 @@ impl Step<'_> {
             self.changed.insert(Key::Partition(key));
         }
         Ok(Reply::Created(tid))
+    }
+
+    /// Whether the keys of a new index get escapes. What a client says about that has no effect.
+    pub(super) fn escapes(&self, index: &Index) -> bool {
+        self.state.level >= Level(3) && !index.columns.is_empty()
     }
 
     /// The leader and the members of a new partition, each with the registered run of its tablet.
@@ -249,14 +263,7 @@ pub(super) fn first(
         .iter()
         .map(|m| Replica { tablet: m.tablet, was_leader: false, held: false, doubt: None })
         .collect();
-    let began = Leadership {
-        epoch,
-        leader: leader.tablet,
-        unclean: false,
-        surrendered: None,
-        start: None,
-        spread: false,
-    };
+    let began = Leadership { epoch, leader: leader.tablet, ..Default::default() };
     Partition {
         replicas,
         epoch,
@@ -265,14 +272,7 @@ pub(super) fn first(
         in_sync,
         version,
         history: vec![began],
-        refused_shrink_at: 0,
-        refused_shrink_epoch: Epoch(0),
-        last_unclean: Epoch(0),
-        uncleans: 0,
-        switch: None,
-        queue: Vec::new(),
         may_lose_tail,
-        copies_unknown: false,
-        began_again: None,
+        ..Default::default()
     }
 }

@@ -1,20 +1,20 @@
 //! The cluster as a whole: its name, its settings, and its controller.
 //!
 //! Invariants: the name is set once; the controller epoch grows with each nameserver that takes over; the
-//! settings are `auto_failover` and `auto_balance`, stored as `true` or `false`, and those of [`backup`](super::backup).
+//! settings are `auto_failover`, `auto_balance` and `leaders_together`, stored as `true` or `false`, and those of [`backup`](super::backup).
 
 use std::collections::BTreeSet;
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{NodeId, OpId, PartitionKey};
-use stela_common::level::Level;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{NodeId, OpId, PartitionKey};
+use stela_types::level::Level;
 
 use super::backup::{NEWER_SETTINGS, SETTINGS};
 use super::{Outcome, Step};
 use crate::command::Reply;
 use crate::object::Key;
 use crate::op::{Op, OpKind, OpStatus};
-use crate::state::{AUTO_BALANCE, Setting};
+use crate::state::{AUTO_BALANCE, LEADERS_TOGETHER, Setting};
 
 impl Step<'_> {
     pub(super) fn bootstrap(&mut self, cluster: &str) -> Outcome {
@@ -41,12 +41,14 @@ impl Step<'_> {
             return self.set_backup(key, value, by);
         }
         let value = value.to_ascii_lowercase();
-        if !(key == "auto_failover" || known(&[AUTO_BALANCE], 3))
+        if !(key == "auto_failover" || known(&[AUTO_BALANCE, LEADERS_TOGETHER], 3))
             || (value != "true" && value != "false")
         {
             return Err(Code::InvalidParameter.into());
         }
-        if value == "false" {
+        if key == LEADERS_TOGETHER {
+            // What is under way does no harm.
+        } else if value == "false" {
             self.end_maintaining(key);
         } else if key == "auto_failover" {
             self.end_holding();

@@ -6,10 +6,10 @@
 //! one of the longest log when every member may lack its tail and nothing else (R15; the proposer knows which log is
 //! the longest).
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Epoch, Offset, PartitionKey, TabletId};
-use stela_common::level::Level;
-use stela_common::wire::Member;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, Offset, PartitionKey, TabletId};
+use stela_types::level::Level;
+use stela_types::wire::Member;
 
 use super::{Outcome, Step, same_version, stale};
 use crate::command::{Elect, Reply};

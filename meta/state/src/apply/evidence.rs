@@ -3,8 +3,8 @@
 //! Invariants: what is noted about the log of a run only grows. Neither command changes a leader or removes a member. A
 //! replica that leads is never distrusted here.
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{PartitionKey, TabletId, Version};
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{PartitionKey, TabletId, Version};
 
 use super::{Outcome, Step, same_version};
 use crate::command::{Reply, SyncedLog};
@@ -38,7 +38,7 @@ impl Step<'_> {
             return Err(Code::TableIsLeader.into());
         }
         if partition.member(tablet).is_none_or(|m| m.untrusted) {
-            return Err(Refusal::new(Code::InvalidParameter, "it is no trusted member"));
+            return Err(Refusal::new(Code::InvalidParameter, "it is not a trusted member"));
         }
         let version = self.version();
         if let Some(partition) = self.state.partitions.get_mut(&key) {

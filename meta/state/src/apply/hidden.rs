@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{PartitionKey, TableId, TabletId};
-use stela_common::level::Level;
-use stela_common::schema::{Hidden, Table};
-use stela_common::wire::Member;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{PartitionKey, TableId, TabletId};
+use stela_types::level::Level;
+use stela_types::schema::{Hidden, Table};
+use stela_types::wire::Member;
 
 use super::{Outcome, Step};
 use crate::command::Reply;
@@ -170,10 +170,7 @@ impl Step<'_> {
             partition.history.push(Leadership {
                 epoch: partition.epoch,
                 leader: leader.tablet,
-                unclean: false,
-                surrendered: None,
-                start: None,
-                spread: false,
+                ..Default::default()
             });
             self.changed.insert(Key::Partition(key));
         }

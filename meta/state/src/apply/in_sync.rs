@@ -7,9 +7,9 @@
 
 use std::collections::BTreeSet;
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Epoch, PartitionKey, TabletId};
-use stela_common::wire::Member;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Epoch, PartitionKey, TabletId};
+use stela_types::wire::Member;
 
 use super::{Outcome, Step, same_version, stale};
 use crate::command::{ChangeInSync, Reply};
@@ -90,7 +90,7 @@ impl Step<'_> {
         if proposer.incarnation != change.by_incarnation || partition.replica(change.by).is_none() {
             return Err(Refusal::new(
                 Code::TableIsFollower,
-                "the proposer is no registered replica",
+                "the proposer is not a registered replica",
             ));
         }
         let asked = compare(partition, &change.in_sync)?;

@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{JobId, OpId, TableId, TabletId};
-use stela_common::level::Level;
-use stela_common::schema::Hidden;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{JobId, OpId, TableId, TabletId};
+use stela_types::level::Level;
+use stela_types::schema::Hidden;
 
 use super::{Outcome, Step};
 use crate::command::{Reply, Work};

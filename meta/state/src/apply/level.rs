@@ -2,8 +2,8 @@
 //!
 //! Invariants: it only grows; a command of a higher level changes nothing.
 
-use stela_common::code::{Code, Refusal};
-use stela_common::level::Level;
+use stela_types::code::{Code, Refusal};
+use stela_types::level::Level;
 
 use super::{Outcome, Step};
 use crate::command::Reply;

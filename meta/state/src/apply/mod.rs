@@ -26,8 +26,8 @@ mod session;
 mod switch;
 mod tablet;
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{PartitionKey, TabletId, Version};
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{PartitionKey, TabletId, Version};
 
 pub use self::access::ACCESS;
 pub use self::backup::{

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeSet;
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{JobId, OpId, PartitionKey, TableId, TabletId};
-use stela_common::level::Level;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{JobId, OpId, PartitionKey, TableId, TabletId};
+use stela_types::level::Level;
 
 use super::{Outcome, Step};
 use crate::command::{Reply, Work};

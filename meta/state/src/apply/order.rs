@@ -7,10 +7,10 @@
 
 use std::collections::BTreeSet;
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{OpId, PartitionId, PartitionKey, TableId, TabletId};
-use stela_common::level::Level;
-use stela_common::schema::{Added, Index, Table};
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{OpId, PartitionId, PartitionKey, TableId, TabletId};
+use stela_types::level::Level;
+use stela_types::schema::{Added, Index, Table};
 
 use super::ops::About;
 use super::{Outcome, Step};
@@ -376,16 +376,8 @@ impl Step<'_> {
 
     fn elect_by_hand(&mut self, key: PartitionKey, leader: TabletId) -> Outcome {
         let expected = self.partition(key)?.version;
-        let incarnation = self.tablet_of(leader)?.incarnation;
-        let elect = Elect {
-            key,
-            expected,
-            leader,
-            incarnation,
-            auto: false,
-            surrendered: None,
-            unclean: None,
-        };
+        let chosen = (leader, self.tablet_of(leader)?.incarnation);
+        let elect = Elect { auto: false, ..Elect::automatic(key, expected, chosen) };
         self.elect::<crate::mutations::NoMutations>(&elect)
     }
 
@@ -478,7 +470,7 @@ impl Step<'_> {
                 }
                 // Without a schema the key of a row in the new index is not known.
                 let added = Added { version: table.version() + 1, filling: table.has_schema() };
-                let mut index = Index { added, ..index.clone() };
+                let mut index = Index { added, escaped: self.escapes(index), ..index.clone() };
                 // The new index can have request times only if all others have them.
                 let timed = table.live_indexes().all(|(_, i)| i.ts.is_some());
                 if index.ts.is_none() && timed {

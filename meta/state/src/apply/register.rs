@@ -4,9 +4,9 @@
 //! that cannot prove its copy stays in the set, marked with the worst reason so far (R15), until it is removed. Nothing
 //! is elected here: the planner notices that the leader's run is gone (R1).
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Incarnation, PartitionKey, TableId, TabletId};
-use stela_common::schema::limits;
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Incarnation, PartitionKey, TableId, TabletId};
+use stela_types::schema::limits;
 
 use super::{Outcome, Step, stale};
 use crate::command::{Register, Reply};

@@ -4,8 +4,8 @@
 //! of the removal remains until the tablet has confirmed that the data is deleted, and the tablet gets no new replica
 //! of the partition before. Holding a replica changes no leader.
 
-use stela_common::code::Code;
-use stela_common::ids::{PartitionKey, TabletId};
+use stela_types::code::Code;
+use stela_types::ids::{PartitionKey, TabletId};
 
 use super::{Outcome, Step};
 use crate::command::Reply;

@@ -3,7 +3,7 @@
 //! Invariants: only the last request of each client is remembered. Sessions are evicted in the order of their last use,
 //! counted in requests and not in time, so that every nameserver evicts the same ones.
 
-use stela_common::code::{Code, Refusal};
+use stela_types::code::{Code, Refusal};
 
 use super::Step;
 use crate::command::{Reply, RequestId};

@@ -4,8 +4,8 @@
 //! Invariants: a partition has at most one open switch, exactly as long as its operation is open. Any election ends it.
 //! A switch is an operator's command, so it continues while `auto_failover` is off.
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{OpId, PartitionKey, TabletId};
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{OpId, PartitionKey, TabletId};
 
 use super::ops::About;
 use super::{Outcome, Step, stale};

@@ -4,8 +4,8 @@
 //! no in-sync set and elects no leader. It records a fact and takes no action, so it is accepted with `auto_failover`
 //! off, too.
 
-use stela_common::code::{Code, Refusal};
-use stela_common::ids::{Incarnation, TabletId};
+use stela_types::code::{Code, Refusal};
+use stela_types::ids::{Incarnation, TabletId};
 
 use super::{Outcome, Step, stale};
 use crate::command::Reply;

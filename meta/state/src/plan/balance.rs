@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stela_common::ids::{PartitionKey, TabletId};
+use stela_types::ids::{PartitionKey, TabletId};
 
 use crate::command::Work;
 use crate::op::OpKind;
@@ -242,6 +242,9 @@ impl<'a> Balance<'a> {
     }
 
     fn next_leader(&mut self, touched: &BTreeSet<PartitionKey>) -> Option<Work> {
+        if self.state.leaders_together() {
+            return None;
+        }
         let from = self.most(|t| self.led(t))?;
         let most = self.led(from);
         let led = self.state.partitions.iter();

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use stela_common::ids::{Incarnation, PartitionKey, TabletId, Version};
+use stela_types::ids::{Incarnation, PartitionKey, TabletId, Version};
 
 use super::{Pass, Report};
 use crate::command::{Command, Elect};
@@ -146,13 +146,15 @@ impl Pass<'_> {
 
     /// Selects a candidate: one that need not be replaced, then the one that an operator wants, then the one that was
     /// passed over longest ago (R23), then the one with the longest known log, then the one that leads the fewest
-    /// partitions, then the first in placement order. Any candidate is safe (R13).
+    /// partitions, or the most if leaders are kept together, then the first in placement order. Any candidate is safe
+    /// (R13).
     fn choose<R: Mutations>(
         &self,
         key: PartitionKey,
         partition: &Partition,
         load: &Load,
     ) -> Option<(TabletId, Incarnation)> {
+        let together = self.state.leaders_together();
         let rank = |(at, tablet, incarnation): &(usize, TabletId, Incarnation)| {
             let log =
                 self.report(key, *tablet).map(|r| (r.last_epoch, r.offset)).unwrap_or_default();
@@ -164,6 +166,7 @@ impl Pass<'_> {
             let passed = self.observed.passed_over.get(&(key, *tablet));
             let turn = passed.filter(|p| p.incarnation == *incarnation).map_or(0, |p| p.turn);
             let load = load.get(tablet).copied().unwrap_or(0);
+            let load = if together { usize::MAX - load } else { load };
             let replaced = *tablet == partition.leader && self.is_to_be_replaced(key, partition);
             (replaced, !wanted, turn, Reverse(log), load, *at)
         };

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use stela_common::ids::{TableId, TabletId};
-use stela_common::schema::Hidden;
+use stela_types::ids::{TableId, TabletId};
+use stela_types::schema::Hidden;
 
 use super::Pass;
 use crate::command::Command;
@@ -64,7 +64,7 @@ impl Pass<'_> {
     /// Tables whose rows are being restored: their partitions wait for that, and have no leaders.
     pub(super) fn restoring(&self) -> BTreeSet<TableId> {
         let restoring =
-            |t: &&stela_common::schema::Table| matches!(t.hidden, Some(Hidden::Restoring(_)));
+            |t: &&stela_types::schema::Table| matches!(t.hidden, Some(Hidden::Restoring(_)));
         self.state.tables.values().filter(restoring).map(|t| t.tid).collect()
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use stela_common::ids::{JobId, PartitionKey, TableId, TabletId};
+use stela_types::ids::{JobId, PartitionKey, TableId, TabletId};
 
 use super::Pass;
 use super::balance::Balance;

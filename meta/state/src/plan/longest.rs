@@ -6,7 +6,7 @@
 //! are not known before `stela cluster adopt`. A report counts from the moment at which its tablet knows this version of
 //! the partition: before, the replica may still follow a leader of an earlier epoch, and get more entries.
 
-use stela_common::ids::{Incarnation, PartitionKey, TabletId};
+use stela_types::ids::{Incarnation, PartitionKey, TabletId};
 
 use super::{Pass, Report};
 use crate::state::{Doubt, Partition};

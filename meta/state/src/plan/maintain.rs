@@ -1,7 +1,8 @@
 //! Operations that the cluster starts by itself: the replicas of a tablet that is gone are rebuilt on others, a tablet that
 //! has fewer replicas than others gets its share, and leaders are spread again.
 //!
-//! A tablet with a slow disk leads nothing, as long as others can.
+//! A tablet with a slow disk leads nothing, as long as others can. Leaders are not spread if the cluster keeps them
+//! [together](super::together).
 //!
 //! Invariants: only with `auto_failover` on, and while no job is open. Only a few partitions are worked on at a time,
 //! and none that has other operations. Nothing is spread before no tablet has come or gone, and no operation has failed,
@@ -12,8 +13,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stela_common::ids::{PartitionKey, TabletId};
-use stela_common::level::Level;
+use stela_types::ids::{PartitionKey, TabletId};
+use stela_types::level::Level;
 
 use super::Pass;
 use super::balance::Balance;
@@ -47,6 +48,13 @@ impl Pass<'_> {
         }
         if self.observed.gone.is_empty() && !self.observed.settled {
             return;
+        }
+        if self.observed.settled && self.state.leaders_together() {
+            let work = self.gather_leaders(&spared);
+            if !work.is_empty() {
+                self.commands.push(Command::Maintain { work });
+                return;
+            }
         }
         let uneven = match self.observed.settled {
             true => self.unevenness(),
@@ -132,7 +140,8 @@ impl Pass<'_> {
         let spreads = self.state.auto_balance();
         Unevenness {
             replicas: spreads && is_noticeable(&held),
-            leaders: (failed_over && difference(&led) > 1) || (spreads && is_noticeable(&led)),
+            leaders: !self.state.leaders_together()
+                && ((failed_over && difference(&led) > 1) || (spreads && is_noticeable(&led))),
         }
     }
 }

@@ -20,11 +20,12 @@ mod observed;
 mod older;
 mod ops;
 mod switch;
+mod together;
 mod wait;
 
 use std::collections::BTreeSet;
 
-use stela_common::ids::{PartitionKey, TabletId};
+use stela_types::ids::{PartitionKey, TabletId};
 
 pub use self::hidden::expired;
 pub use self::jobs::{progress, remaining, waits_for};

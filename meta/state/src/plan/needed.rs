@@ -5,7 +5,7 @@
 //! are not replicated. So the leading nameserver asks here right before it proposes, for operators' commands and for its
 //! own. The tablet asks the leader once more before it deletes anything.
 
-use stela_common::ids::{PartitionKey, TabletId};
+use stela_types::ids::{PartitionKey, TabletId};
 
 use super::{Observed, Pass};
 use crate::command::Work;

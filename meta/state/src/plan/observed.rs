@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stela_common::ids::{Epoch, Incarnation, JobId, Offset, OpId, PartitionKey, TableId, TabletId};
+use stela_types::ids::{Epoch, Incarnation, JobId, Offset, OpId, PartitionKey, TableId, TabletId};
 
 use crate::state::{Partition, State};
 
@@ -34,6 +34,8 @@ pub struct Observed {
     pub expired: BTreeSet<TableId>,
     /// Tablets for whose disks the writes of others wait.
     pub slow: BTreeSet<TabletId>,
+    /// The load of each tablet since the last leader moved, in percent of the time of its threads.
+    pub loads: BTreeMap<TabletId, u32>,
     /// An operation has failed recently.
     pub failed: bool,
     /// No tablet has come or gone, and no operation has failed, for some time.

@@ -4,8 +4,8 @@
 //! Invariants: only a replica that has followed no leader since its tablet started is judged. Its log stands still, so a
 //! late report says nothing wrong about it. What an unclean election has made void counts for nothing.
 
-use stela_common::ids::{PartitionKey, TabletId};
-use stela_common::level::Level;
+use stela_types::ids::{PartitionKey, TabletId};
+use stela_types::level::Level;
 
 use super::Pass;
 use crate::command::Command;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use stela_common::ids::{OpId, PartitionKey, TabletId};
+use stela_types::ids::{OpId, PartitionKey, TabletId};
 
 use super::Pass;
 use super::elect::Load;

@@ -1,6 +1,6 @@
 //! R12: planned switches: drains leaders, and cancels switches that take too long.
 
-use stela_common::ids::{Epoch, PartitionKey, TabletId};
+use stela_types::ids::{Epoch, PartitionKey, TabletId};
 
 use super::{Observed, Pass};
 use crate::command::Command;

@@ -3,8 +3,8 @@
 //! Invariant: whenever a partition has no leader and the planner elects none, there is a reason here that names what it
 //! waits for, or what to do.
 
-use stela_common::ids::{PartitionKey, TabletId};
-use stela_common::wire::Member;
+use stela_types::ids::{PartitionKey, TabletId};
+use stela_types::wire::Member;
 
 use super::elect::Load;
 use super::{Observed, Pass};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use stela_common::code::Code;
-use stela_common::ids::{NodeId, TableId};
+use stela_types::code::Code;
+use stela_types::ids::{NodeId, TableId};
 
 use super::{World, set, table, three};
 use crate::command::{Batch, Command, Reply};
@@ -24,7 +24,7 @@ fn a_table_is_made_whole_or_not_at_all() {
     w.refused(create(table("t", 1, 2), vec![vec![t[0], t[0]]]), Code::InvalidParameter);
     w.refused(create(table("t", 1, 2), vec![vec![t[0], 9.into()]]), Code::EndpointNotFound);
     w.refused(create(table("a/b", 1, 1), vec![vec![t[0]]]), Code::InvalidParameter);
-    let stray = stela_common::schema::Table { db: "nowhere".into(), ..table("t", 1, 1) };
+    let stray = stela_types::schema::Table { db: "nowhere".into(), ..table("t", 1, 1) };
     w.refused(create(stray, vec![vec![t[0]]]), Code::DatabaseNotFound);
     let tid = w.create("t", &[&t, &[t[1], t[0]]]);
     assert_eq!(w.state.partitions_of(tid).map(|(_, p)| p.leader).collect::<Vec<_>>(), t);

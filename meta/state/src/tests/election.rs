@@ -1,7 +1,7 @@
 //! R1, R13, R21: which replica is elected, which ones stay in the in-sync set, and what clients are shown.
 
-use stela_common::code::Code;
-use stela_common::ids::{Epoch, Offset, Version};
+use stela_types::code::Code;
+use stela_types::ids::{Epoch, Offset, Version};
 
 use super::{set, three};
 use crate::check;

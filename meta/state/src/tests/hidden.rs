@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use stela_common::code::Code;
-use stela_common::ids::{PartitionKey, TableId, TabletId};
-use stela_common::level::Level;
-use stela_common::schema::{Hidden, Table};
-use stela_common::wire::Member;
+use stela_types::code::Code;
+use stela_types::ids::{PartitionKey, TableId, TabletId};
+use stela_types::level::Level;
+use stela_types::schema::{Hidden, Table};
+use stela_types::wire::Member;
 
 use super::{World, table};
 use crate::command::{Command, Reply};

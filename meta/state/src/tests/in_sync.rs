@@ -1,7 +1,7 @@
 //! R7, R8, R20b: the result of a leader's proposal of a new in-sync set, and what the leader may conclude from it.
 
-use stela_common::code::Code;
-use stela_common::ids::{Incarnation, PartitionKey, TabletId};
+use stela_types::code::Code;
+use stela_types::ids::{Incarnation, PartitionKey, TabletId};
 
 use super::planning::{all_alive, carry_out, elected, report};
 use super::{World, three};

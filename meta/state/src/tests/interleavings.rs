@@ -1,9 +1,9 @@
 //! Interleavings in which other systems lose data or stop, as far as the metadata prevents them. The names are those of
 //! docs/interleavings.md. Those that the tests of a rule cover are not repeated here.
 
-use stela_common::code::Code;
-use stela_common::ids::{PartitionKey, TabletId};
-use stela_common::wire::Member;
+use stela_types::code::Code;
+use stela_types::ids::{PartitionKey, TabletId};
+use stela_types::wire::Member;
 
 use super::planning::{all_alive, carry_out, elected, refused, report};
 use super::{World, three};

@@ -1,8 +1,9 @@
 //! The format level: what belongs to a higher level is refused before that is in force, and leaves no trace in what is
 //! stored.
 
-use stela_common::code::Code;
-use stela_common::level::Level;
+use stela_types::code::Code;
+use stela_types::level::Level;
+use stela_types::schema::{Hidden, Options, Replace, Table};
 
 use super::World;
 use crate::command::{Command, Register, Reply};
@@ -28,6 +29,25 @@ fn a_command_of_a_higher_level_changes_nothing_before_that_is_in_force() {
     w.done(Command::SetLevel { level: Level(2) });
     let Reply::Registered(id) = w.done(command) else { panic!("it is not registered") };
     assert_eq!(w.state.tablets[&id].level, Level(2));
+}
+
+#[test]
+fn a_table_whose_rows_replace_each_other_needs_the_third_level() {
+    let mut w = World::new();
+    let id = w.register("a:1");
+    w.done(Command::SetLevel { level: Level(2) });
+    let options = Options { replace: Replace::Time, ..Options::default() };
+    let placement = vec![vec![id]];
+    for hidden in [None, Some(Hidden::Restoring(7))] {
+        let table = Table { options, hidden, ..Table::new("t", 1, 1) };
+        w.refused(Command::CreateTable { table, placement: placement.clone() }, Code::LevelTooLow);
+    }
+    w.done(Command::SetLevel { level: Level(3) });
+    let table = Table { options, ..Table::new("t", 1, 1) };
+    let Reply::Created(tid) = w.done(Command::CreateTable { table, placement }) else {
+        panic!("it is not created")
+    };
+    assert_eq!(w.state.tables[&tid].options.replace, Replace::Time);
 }
 
 /// The first version reads these bytes, and must write the same ones.

@@ -1,9 +1,9 @@
 //! R15: all replicas lost power, and none is known to have every entry. Why an election then needs all members, and why
 //! damage beyond a lost tail needs the operator (R16).
 
-use stela_common::code::Code;
-use stela_common::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId};
-use stela_common::schema::{Options, Sync, Table};
+use stela_types::code::Code;
+use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId};
+use stela_types::schema::{Options, Sync, Table};
 
 use super::planning::{all_alive, carry_out};
 use super::{World, table};

@@ -1,8 +1,8 @@
 //! What the cluster starts by itself, and how a tablet that is gone is forgotten.
 
-use stela_common::code::Code;
-use stela_common::ids::{PartitionKey, TabletId};
-use stela_common::level::Level;
+use stela_types::code::Code;
+use stela_types::ids::{PartitionKey, TabletId};
+use stela_types::level::Level;
 
 use super::operations::{pass_as, reports};
 use super::planning::all_alive;
@@ -29,7 +29,7 @@ fn spare() -> (World, PartitionKey, [TabletId; 3]) {
     (w, PartitionKey { tid, pid: 0.into() }, t)
 }
 
-fn maintained(w: &World, observed: &Observed) -> Vec<Work> {
+pub(super) fn maintained(w: &World, observed: &Observed) -> Vec<Work> {
     let commands = plan(&w.state, observed).into_iter();
     let work = commands.filter_map(|command| match command {
         Command::Maintain { work } => Some(work),

@@ -5,6 +5,7 @@ mod election;
 mod hidden;
 mod in_sync;
 mod interleavings;
+mod keys;
 mod level;
 mod longest;
 mod maintaining;
@@ -17,11 +18,12 @@ mod recovery;
 mod registration;
 mod released;
 mod switching;
+mod together;
 
-use stela_common::code::Code;
-use stela_common::ids::{Incarnation, PartitionKey, TableId, TabletId, Version};
-use stela_common::schema::Table;
-use stela_common::wire::Member;
+use stela_types::code::Code;
+use stela_types::ids::{Incarnation, PartitionKey, TableId, TabletId, Version};
+use stela_types::schema::Table;
+use stela_types::wire::Member;
 
 use crate::check;
 use crate::command::{Batch, ChangeInSync, Command, Elect, Proposal, Register, Reply, RequestId};
@@ -179,15 +181,7 @@ impl World {
     }
 
     pub(crate) fn elect(&self, key: PartitionKey, leader: TabletId) -> Elect {
-        Elect {
-            key,
-            expected: self.of(key).version,
-            leader,
-            incarnation: self.incarnation(leader),
-            auto: true,
-            surrendered: None,
-            unclean: None,
-        }
+        Elect::automatic(key, self.of(key).version, (leader, self.incarnation(leader)))
     }
 
     /// A proposal of the partition's leader: the present set without `removed` and with `added`.

@@ -1,7 +1,7 @@
 //! R45: a copy is deleted, and a replica held, only while the partition's leader serves.
 
-use stela_common::ids::{PartitionKey, TabletId};
-use stela_common::level::Level;
+use stela_types::ids::{PartitionKey, TabletId};
+use stela_types::level::Level;
 
 use super::operations::{reports, settle, t};
 use super::{World, three};

@@ -1,8 +1,8 @@
 //! Orders, operations and jobs, with tablets that do what they are told: from the order to the end of the last
 //! operation.
 
-use stela_common::code::Code;
-use stela_common::ids::{JobId, Offset, OpId, PartitionKey, TabletId};
+use stela_types::code::Code;
+use stela_types::ids::{JobId, Offset, OpId, PartitionKey, TabletId};
 
 use super::planning::all_alive;
 use super::{World, three};
@@ -502,7 +502,7 @@ fn a_partition_is_set_as_a_file_says() {
 /// Found while the fuzz target `wire` was written: nameservers that check for overflows ended here.
 #[test]
 fn a_column_is_added_to_a_table_with_an_impossible_number_of_added_ones() {
-    use stela_common::schema::{Column, ColumnType, Index, Table};
+    use stela_types::schema::{Column, ColumnType, Index, Table};
     let mut w = World::new();
     let a = w.register("a:1");
     let column = |name: &str| Column { name: name.into(), kind: ColumnType::Int, not_null: false };
@@ -514,12 +514,12 @@ fn a_column_is_added_to_a_table_with_an_impossible_number_of_added_ones() {
 
 #[test]
 fn a_definition_changes() {
-    use stela_common::schema::{Column, ColumnType, Index, Ttl, TtlKind};
+    use stela_types::schema::{Column, ColumnType, Index, Ttl, TtlKind};
     let mut w = World::new();
     let a = w.register("a:1");
     let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
     let index = |name: &str| Index::new(name, &[name]);
-    let table = stela_common::schema::Table {
+    let table = stela_types::schema::Table {
         columns: vec![column("card", ColumnType::Varchar), column("x", ColumnType::Double)],
         indexes: vec![index("card")],
         ..super::table("t", 1, 1)
@@ -550,7 +550,7 @@ fn a_definition_changes() {
     assert_eq!(deleted(&w), [false, true, false]);
     // If all indexes have a ts column, the times of requests are not known any more.
     let at = |name: &str| Index { ts: Some("at".into()), ..index(name) };
-    let timed = stela_common::schema::Table {
+    let timed = stela_types::schema::Table {
         columns: vec![column("card", ColumnType::Varchar), column("at", ColumnType::BigInt)],
         indexes: vec![at("card")],
         ..super::table("timed", 1, 1)
@@ -565,13 +565,13 @@ fn a_definition_changes() {
 /// A new index exists when every partition has filled it, and is deleted if one fails.
 #[test]
 fn an_index_is_filled_by_all_partitions_or_taken_back() {
-    use stela_common::schema::{Added, Column, ColumnType, Index};
+    use stela_types::schema::{Added, Column, ColumnType, Index};
     let mut w = World::new();
     let a = w.register("a:1");
     let index = |name: &str| Index::new(name, &[name]);
     let column =
         |name: &str| Column { name: name.into(), kind: ColumnType::Varchar, not_null: false };
-    let table = stela_common::schema::Table {
+    let table = stela_types::schema::Table {
         columns: vec![column("card"), column("mcc")],
         indexes: vec![index("card")],
         ..super::table("t", 2, 1)

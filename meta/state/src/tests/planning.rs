@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use stela_common::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId};
+use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId};
 
 use super::{World, three};
 use crate::command::Command;

@@ -1,11 +1,11 @@
 //! Random commands keep the invariants, report what they change, and leave nothing that the planner cannot repair.
 
 use proptest::prelude::*;
-use stela_common::ids::{
+use stela_types::ids::{
     Epoch, Incarnation, JobId, Offset, OpId, PartitionKey, TableId, TabletId, Version,
 };
-use stela_common::schema::{Ack, OptionChanges, Read, Sync};
-use stela_common::wire::Member;
+use stela_types::schema::{Ack, OptionChanges, Read, Sync};
+use stela_types::wire::Member;
 
 use super::operations::settle_in_time;
 use super::planning::all_alive;

@@ -1,9 +1,9 @@
 //! One nameserver goes on alone with the state that it has.
 
-use stela_common::code::Code;
-use stela_common::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId};
-use stela_common::level::Level;
-use stela_common::schema::{Hidden, Table};
+use stela_types::code::Code;
+use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId};
+use stela_types::level::Level;
+use stela_types::schema::{Hidden, Table};
 
 use super::planning::all_alive;
 use super::{World, table, three};
@@ -115,7 +115,7 @@ fn open_operations_end_and_numbers_are_not_given_twice() {
     let mut w = World::new();
     let [a, b] = ["a:1", "b:1"].map(|e| w.register(e));
     let tid = w.create("t", &[&[a, b]]);
-    let key = stela_common::ids::PartitionKey { tid, pid: 0.into() };
+    let key = stela_types::ids::PartitionKey { tid, pid: 0.into() };
     w.done(Command::Switch { key, target: Some(b) });
     assert!(!w.of(key).queue.is_empty());
     w.state = w.state.clone().recovered(1 << 30, 5);

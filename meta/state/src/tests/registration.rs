@@ -1,8 +1,8 @@
 //! R14: which run of a tablet is registered, and what its registration proves.
 
-use stela_common::code::Code;
-use stela_common::level::Level;
-use stela_common::schema::{Options, Sync};
+use stela_types::code::Code;
+use stela_types::level::Level;
+use stela_types::schema::{Options, Sync};
 
 use super::{World, table, three};
 use crate::command::{Command, Register};
@@ -86,7 +86,7 @@ fn a_lost_power_costs_trust_only_where_syncs_are_at_intervals() {
     let commit = w.create("commit", &[&t]);
     let options = Options { sync: Sync::Interval(100), ..Options::default() };
     let interval =
-        w.create_as(stela_common::schema::Table { options, ..table("interval", 1, 2) }, &[&t]);
+        w.create_as(stela_types::schema::Table { options, ..table("interval", 1, 2) }, &[&t]);
     let untrusted = |w: &World, tid| {
         let (_, p) = w.state.partitions_of(tid).next().unwrap();
         p.member(t[1]).unwrap().untrusted
@@ -155,7 +155,7 @@ fn a_tablet_whose_address_was_taken_by_a_late_registration_takes_it_back() {
 fn what_is_no_registration_is_refused() {
     let (mut w, _, _) = three();
     let good = w.registration("d:1");
-    let zero = stela_common::ids::Incarnation(0);
+    let zero = stela_types::ids::Incarnation(0);
     for bad in [
         Register { starts: Vec::new(), ..good.clone() },
         Register { starts: vec![zero], ..good.clone() },

@@ -1,8 +1,8 @@
 //! R12: planned switches, from the request to the election that completes them. R16: unclean elections.
 
-use stela_common::code::Code;
-use stela_common::ids::{Epoch, OpId, PartitionKey, TabletId};
-use stela_common::level::Level;
+use stela_types::code::Code;
+use stela_types::ids::{Epoch, OpId, PartitionKey, TabletId};
+use stela_types::level::Level;
 
 use super::planning::{all_alive, carry_out};
 use super::{World, three};

@@ -1,8 +1,8 @@
 //! The state that a replica has in either role.
 
 use stela_common::clock::Millis;
-use stela_common::ids::{Epoch, Offset};
-use stela_common::wire::View;
+use stela_types::ids::{Epoch, Offset};
+use stela_types::wire::View;
 
 use crate::journal::Journal;
 use crate::lease::{Given, Grants, Permits};

@@ -5,7 +5,7 @@
 //! misses its deadline before is cancelled, and the leader continues.
 
 use stela_common::clock::Millis;
-use stela_common::ids::Epoch;
+use stela_types::ids::Epoch;
 
 use super::base::{At, Base};
 use super::leader::Leader;

@@ -19,7 +19,7 @@
 //! A joining moves to another connection when `Lead` arrives there, or when its own connection is closed. A leader that
 //! has reconnected sends `Lead` first, and repeats it to a follower that does not acknowledge.
 
-use stela_common::ids::{Epoch, Incarnation, Offset, TabletId};
+use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
 
 use super::base::{At, Base};
 use crate::message::{Conn, Output, ToFollower, ToLeader};

@@ -4,8 +4,10 @@
 //! connection that was opened last, in this epoch, and names the joining that was answered last (R3). After a follower
 //! has sent `Left`, its later messages on that connection are ignored (R11).
 
+use std::time::Duration;
+
 use stela_common::clock::Millis;
-use stela_common::ids::{Epoch, Incarnation, Offset, TabletId};
+use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
 
 use super::base::{At, Base};
 use super::drain::Drain;
@@ -14,7 +16,7 @@ use crate::commit::CommitSet;
 use crate::epochs::Epochs;
 use crate::message::{Conn, Output, ToFollower, ToLeader};
 use crate::mutations::Mutations;
-use crate::progress::{Joining, Link, Progress};
+use crate::progress::{FollowerProgress, Joining, Link};
 
 /// The state of a leader, from the decision that elected it.
 #[derive(Clone, Debug)]
@@ -28,7 +30,7 @@ pub(super) struct Leader {
     /// It has passed the barrier, and serves.
     pub(super) serving: bool,
     /// The other replicas, by tablet.
-    pub(super) followers: Vec<Progress>,
+    pub(super) followers: Vec<FollowerProgress>,
     /// The replicas whose acknowledgements are needed.
     pub(super) set: CommitSet,
     /// The proposal whose outcome is unknown.
@@ -57,7 +59,8 @@ impl Leader {
         let start = base.log.last();
         let surrendered = base.view.as_ref().and_then(|v| v.surrendered);
         let granted = base.given.last(surrendered).max(at.env.grants.start());
-        let wait = if V::SKIP_GRANT_WAIT { 0 } else { base.me.timing.read_lease_grantor };
+        let wait =
+            if V::SKIP_GRANT_WAIT { Duration::ZERO } else { base.me.timing.read_lease_grantor };
         let mut leader = Self {
             start,
             wait_until: granted.plus(wait),
@@ -86,7 +89,7 @@ impl Leader {
         self.followers.retain(|f| has_copy(f.tablet, view));
         for tablet in view.replicas.iter().copied().chain(view.in_sync.iter().map(|m| m.tablet)) {
             if tablet != me && self.follower(tablet).is_none() {
-                self.followers.push(Progress::new(tablet, base.log.last(), now));
+                self.followers.push(FollowerProgress::new(tablet, base.log.last(), now));
             }
         }
         self.followers.sort_by_key(|f| f.tablet);
@@ -102,7 +105,7 @@ impl Leader {
         }
     }
 
-    pub(super) fn follower(&self, tablet: TabletId) -> Option<&Progress> {
+    pub(super) fn follower(&self, tablet: TabletId) -> Option<&FollowerProgress> {
         self.followers.iter().find(|f| f.tablet == tablet)
     }
 
@@ -335,7 +338,7 @@ impl Leader {
     }
 }
 
-impl Progress {
+impl FollowerProgress {
     /// Lets a follower that has joined, or begun to, join from the start.
     pub(super) fn join_again(&mut self, epoch: Epoch, now: Millis, out: &mut Vec<Output>) {
         if let Some(link) = self.link.as_mut().filter(|link| link.joining.is_some()) {
@@ -347,7 +350,7 @@ impl Progress {
 }
 
 /// Sends "I lead in this epoch".
-fn tell(follower: &mut Progress, epoch: Epoch, now: Millis, out: &mut Vec<Output>) {
+fn tell(follower: &mut FollowerProgress, epoch: Epoch, now: Millis, out: &mut Vec<Output>) {
     if let Some(link) = &mut follower.link {
         link.told = Some(now);
         out.push(Output::SendFollower(link.conn, ToFollower::Lead { epoch }));

@@ -19,16 +19,18 @@
 //! breaks repeatedly costs the meta group two commands in that time, not hundreds. Time in which this process itself
 //! had no ticks does not count.
 
+use std::time::Duration;
+
 use stela_common::clock::Millis;
-use stela_common::ids::{TabletId, Version};
-use stela_common::wire::{Member, View};
+use stela_types::ids::{TabletId, Version};
+use stela_types::wire::{Member, View};
 
 use super::base::{At, Base};
 use super::leader::Leader;
 use crate::commit::Proposed;
 use crate::message::Output;
 use crate::mutations::Mutations;
-use crate::progress::Progress;
+use crate::progress::FollowerProgress;
 
 /// A proposal whose outcome is unknown.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -91,7 +93,7 @@ impl Leader {
             out.extend(gone.map(|link| Output::StopShip(link.conn)));
             // A replica outside the set may have been removed and added again while this leader heard nothing. What its
             // former copy had counts for nothing: it joins again (R8).
-            let outside = |f: &&mut Progress| {
+            let outside = |f: &&mut FollowerProgress| {
                 view.replicas.contains(&f.tablet)
                     && view.in_sync.iter().all(|m| m.tablet != f.tablet)
             };
@@ -177,8 +179,8 @@ impl Leader {
         let me = base.me.tablet;
         let stays =
             |m: &Member, broken_for| m.tablet == me || !self.should_go(m, broken_for, base, at);
-        let others_stay = view.in_sync.iter().any(|m| m.tablet != me && stays(m, 0));
-        let broken_for = if others_stay { 0 } else { base.me.timing.read_lease / 3 };
+        let others_stay = view.in_sync.iter().any(|m| m.tablet != me && stays(m, Duration::ZERO));
+        let broken_for = if others_stay { Duration::ZERO } else { base.me.timing.read_lease / 3 };
         // Nearly always all members stay.
         if view.in_sync.iter().all(|m| stays(m, broken_for)) {
             return None;
@@ -200,7 +202,7 @@ impl Leader {
             .filter(|p| enough && !self.was_rejected(view.version, p, at.now))
     }
 
-    fn should_go(&self, member: &Member, broken_for: u64, base: &Base, at: At<'_>) -> bool {
+    fn should_go(&self, member: &Member, broken_for: Duration, base: &Base, at: At<'_>) -> bool {
         let Some(follower) = self.follower(member.tablet) else { return false };
         let lag = base.me.timing.replica_lag;
         let broken = follower.broken.is_some_and(|since| at.now.since(since) >= broken_for);
@@ -214,14 +216,14 @@ impl Leader {
 
     /// Whether no permit was granted that was requested in that time. (A hung follower stalls reads until it is
     /// removed.)
-    fn is_silent(&self, follower: &Progress, lag: u64, at: At<'_>) -> bool {
+    fn is_silent(&self, follower: &FollowerProgress, lag: Duration, at: At<'_>) -> bool {
         follower.link.is_some_and(|link| {
             let heard = at.env.permits.asked(link.conn).unwrap_or_default();
             self.over(heard.max(link.since), lag, at.now)
         })
     }
 
-    fn over(&self, since: Millis, lag: u64, now: Millis) -> bool {
+    fn over(&self, since: Millis, lag: Duration, now: Millis) -> bool {
         now.since(since.max(self.awake)) >= lag
     }
 
@@ -241,7 +243,7 @@ impl Leader {
 
     fn candidate(
         &self,
-        follower: &Progress,
+        follower: &FollowerProgress,
         view: &View,
         base: &Base,
         at: At<'_>,

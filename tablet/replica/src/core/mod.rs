@@ -27,9 +27,9 @@ use std::marker::PhantomData;
 
 pub use base::Env;
 use stela_common::clock::Millis;
-use stela_common::ids::{Epoch, Incarnation, Offset, TabletId};
-use stela_common::schema::Ack;
-use stela_common::wire::View;
+use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
+use stela_types::schema::Ack;
+use stela_types::wire::View;
 
 use self::base::{At, Base};
 use self::follower::{Follower, Sender};
@@ -248,6 +248,14 @@ impl<V: Mutations> Replica<V> {
             })
     }
 
+    /// Which replicas must have a write before it is acknowledged (R34): those that it asks for, or else those of its
+    /// table.
+    #[must_use]
+    pub fn level(&self, asked: Option<Ack>) -> Ack {
+        let table = self.base.me.options.ack;
+        if V::WEAKER_LEVEL && table == Ack::Leader { table } else { asked.unwrap_or(table) }
+    }
+
     /// Assigns an offset to a client's write. `level` says which replicas must have it before it is acknowledged. A
     /// leader that does not serve yet refuses writes: these are certainly not applied, and the client can repeat them.
     /// The write must be in the log before the next step.
@@ -281,7 +289,7 @@ impl<V: Mutations> Replica<V> {
     }
 
     /// Whether the result of a read that has just been done may be returned (R11: the permit is checked after the
-    /// work). `since` is when the read arrived. A table with [`Read::Confirm`](stela_common::schema::Read::Confirm)
+    /// work). `since` is when the read arrived. A table with [`Read::Confirm`](stela_types::schema::Read::Confirm)
     /// needs permits that were requested later.
     ///
     /// # Errors

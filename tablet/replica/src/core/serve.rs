@@ -9,8 +9,8 @@
 //! these promises: there the leader acknowledges and reads while it has a lease.
 
 use stela_common::clock::Millis;
-use stela_common::ids::Offset;
-use stela_common::schema::{Ack, Read};
+use stela_types::ids::Offset;
+use stela_types::schema::{Ack, Read};
 
 use super::Admitted;
 use super::base::{At, Base};

@@ -3,6 +3,7 @@
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use stela_common::fs::{Op, Recorder, Skip};
+use stela_types::schema::{Options, Replace};
 
 use super::image::{Cut, Image};
 use super::install::{behind, foreign};
@@ -144,7 +145,10 @@ const KEYS: [&str; 3] = ["a", "b", "c"];
 
 impl Busy {
     /// Puts, snapshots of both kinds, deletion of old log segments, replaced files, a clean stop and a start.
-    async fn record(seed: u64, skip: Option<Skip>) -> Self {
+    /// Where rows replace each other, some are put again.
+    async fn record(seed: u64, skip: Option<Skip>, replace: Replace) -> Self {
+        let options = Options { replace, ..Options::default() };
+        let table = || Table { options, ..plain() };
         let mut random = StdRng::seed_from_u64(seed);
         let dir = tempfile::tempdir().unwrap();
         let recorder = Arc::new(Recorder::new().skip(skip).without_physical_sync());
@@ -152,13 +156,19 @@ impl Busy {
         config.log_keep = 128 << 10;
         let start = || Running::new(open_on(Disk::recording(recorder.clone()), config.clone()));
         let mut run = start();
-        run.lead(KEY, 1).await;
+        run.lead_table(KEY, 1, table()).await;
         let mut acknowledged = Vec::new();
         for ts in 1..=150 {
             if ts == 75 {
                 run.stop().await;
                 run = start();
-                run.lead(KEY, 2).await;
+                run.lead_table(KEY, 2, table()).await;
+            }
+            if replace == Replace::Time && ts % 4 == 0 {
+                let at = random.random_range(0..acknowledged.len());
+                let (_, key, ts): (usize, &str, u64) = acknowledged[at];
+                run.put(key, ts, &vec![2; random.random_range(1..6000)]).await;
+                acknowledged.push((recorder.len(), key, ts));
             }
             let key = KEYS[random.random_range(0..KEYS.len())];
             let value = vec![1; random.random_range(1..6000)];
@@ -228,6 +238,9 @@ fn missing<'a>(
     }
     let there: std::collections::BTreeSet<(&str, u64)> =
         found.rows.iter().map(|(key, ts, _)| (key.as_str(), *ts)).collect();
+    if there.len() < found.rows.len() {
+        return Some("a row is there twice".into());
+    }
     due.find(|(_, key, ts)| !there.contains(&(key, *ts)))
         .map(|(_, key, ts)| format!("{key} at {ts} is lost"))
 }
@@ -239,7 +252,7 @@ async fn a_power_cut_at_any_step_of_a_busy_tablet_loses_nothing_that_was_acknowl
     let seed = number("STELA_SEED").unwrap_or_else(rand::random);
     let states = usize::try_from(number("STELA_STATES").unwrap_or(1000)).unwrap();
     println!("seed {seed}, {states} states");
-    let run = Busy::record(seed, None).await;
+    let run = Busy::record(seed, None, Replace::Nothing).await;
     let mut random = StdRng::seed_from_u64(seed);
     let lost = run.lost(states, &mut random);
     println!("{} steps, {} of {states} states lost something", run.ops.len(), lost.len());
@@ -247,7 +260,16 @@ async fn a_power_cut_at_any_step_of_a_busy_tablet_loses_nothing_that_was_acknowl
 
     // The test finds a tablet that leaves a sync out.
     for skip in [Skip::Commit, Skip::Replace] {
-        let run = Busy::record(seed, Some(skip)).await;
+        let run = Busy::record(seed, Some(skip), Replace::Nothing).await;
         assert!(!run.lost(states, &mut random).is_empty(), "{skip:?} is not noticed");
     }
+}
+
+#[tokio::test]
+async fn a_power_cut_neither_loses_nor_doubles_a_row_that_was_replaced() {
+    let seed = rand::random();
+    println!("seed {seed}");
+    let run = Busy::record(seed, None, Replace::Time).await;
+    let lost = run.lost(300, &mut StdRng::seed_from_u64(seed));
+    assert!(lost.is_empty(), "{:#?}", &lost[..lost.len().min(5)]);
 }

@@ -22,10 +22,7 @@ async fn a_copy_that_is_not_saved_is_not_deleted() {
     }
     let before = seen(&run.node, KEY, &["k"]);
     let delete = |upto| {
-        run.node.act(KEY, |shard, work| {
-            let kept = Kept::Upto(Offset(upto));
-            run.node.discard(KEY, Gone::Copy(shard, work, kept)).unwrap();
-        });
+        run.node.act(KEY, |section| super::discard(section, KEY, Kept::Upto(Offset(upto))));
     };
     assert!(catch_unwind(AssertUnwindSafe(|| delete(2))).is_err(), "entry 3 would be lost");
     assert_eq!(seen(&run.node, KEY, &["k"]), before);
@@ -83,7 +80,7 @@ async fn what_the_leader_does_not_have_is_saved_once_however_often_it_is_tried()
 async fn of_a_copy_that_is_not_whole_all_is_saved_that_may_be_nowhere_else() {
     let dir = tempfile::tempdir().unwrap();
     let run = with_short_log(dir.path()).await;
-    run.node.quarantine(&mut run.node.shard(KEY), KEY, "for a test".into());
+    run.node.act(KEY, |section| quarantine(section, KEY, "for a test".into()));
     run.node.set_aside(KEY, &leader(1, 40)).unwrap();
     assert_eq!(saved(dir.path()), ["7_1_1_41-41"]);
     run.node.set_aside(KEY, &leader(1, 39)).unwrap();

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use stela_common::level::Level;
-use stela_common::schema::TtlKind;
+use stela_types::level::Level;
+use stela_types::schema::TtlKind;
 
 use super::*;
 use crate::disk::Identity;
@@ -67,11 +67,11 @@ async fn a_follower_keeps_what_its_leader_has_not_removed() {
     let (running, _) = removed(Level(2), dir.path()).await;
     running.told(KEY, 2, TabletId(2), latest(1));
     until("it follows", || !running.node.shard(KEY).partitions[&KEY].core.leads()).await;
-    let mut work = Work::default();
     for _ in 0..3 {
-        let mut shard = running.node.shard(KEY);
-        assert_eq!(expiry::look(&running.node, &mut shard, &mut work, KEY, (0, 0)), None);
-        expiry::remove_surplus(&running.node, &mut shard, &mut work);
+        running.node.act(KEY, |section| {
+            assert_eq!(expiry::look(section, KEY, (0, 0)), None);
+            expiry::remove_surplus(section);
+        });
     }
     assert_eq!(records(&running.node), 3);
 }

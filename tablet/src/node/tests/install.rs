@@ -1,6 +1,8 @@
 //! A leader's snapshot replaces the local data.
 
-use stela_common::code::Code;
+use stela_types::code::Code;
+
+use stela_replica::message::Input;
 
 use super::*;
 
@@ -83,7 +85,7 @@ async fn a_damaged_copy_is_whole_again_with_a_leader_s_snapshot() {
     let leader = foreign(&file, 20, |_| {}).await;
     let run = Running::on(Disk::real(), dir.path());
     behind(&run, 7).await;
-    run.node.quarantine(&mut run.node.shard(KEY), KEY, "for a test".into());
+    run.node.act(KEY, |section| quarantine(section, KEY, "for a test".into()));
     run.node.install_snapshot(KEY, file, None, |_| true).await.unwrap();
     let expected = Seen { applied: Offset(20), ..leader };
     assert_eq!(seen(&run.node, KEY, &["k"]), expected);
@@ -134,7 +136,7 @@ async fn a_snapshot_waits_until_the_replica_is_told_of_its_indexes() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("incoming");
     let two = |table: &mut Table| {
-        let added = stela_common::schema::Index { name: "b".into(), ..table.indexes[0].clone() };
+        let added = stela_types::schema::Index { name: "b".into(), ..table.indexes[0].clone() };
         table.indexes.push(added);
     };
     foreign(&file, 20, two).await;
@@ -242,7 +244,7 @@ async fn a_copy_that_was_set_apart_is_not_rebuilt() {
     let (conn, peer, incarnation) = (Conn(77), LEADER, Incarnation(9));
     let message = ToFollower::Lead { epoch: Epoch(5) };
     let lead = Input::FromLeader { conn, peer, incarnation, message };
-    run.node.act(KEY, |shard, work| run.node.step(shard, work, KEY, lead, &[]));
+    run.node.act(KEY, |section| step(section, KEY, lead, &[]));
     // It does not even store the epoch to ask for a snapshot.
     assert_eq!(run.node.shard(KEY).partitions[&KEY].core.epoch(), Epoch(1));
 }

@@ -1,9 +1,9 @@
 //! Data found on disk becomes readable while the tablet already takes part in replication.
 
 use futures::FutureExt as _;
-use stela_common::code::Code;
 use stela_proto::common::Status;
 use stela_proto::tablet::tablet_server::Tablet as _;
+use stela_types::code::Code;
 use tonic::Request as Call;
 
 use super::*;
@@ -91,7 +91,7 @@ async fn what_changes_meanwhile_holds_when_it_is_loaded() {
     let (run, pending) = waiting(dir.path()).await;
     let mut changed = plain();
     changed.indexes[0].ttl = Ttl { lat: 3, ..Ttl::default() };
-    changed.indexes[0].ttl.kind = stela_common::schema::TtlKind::Latest;
+    changed.indexes[0].ttl.kind = stela_types::schema::TtlKind::Latest;
     run.told(KEY, 2, ME, changed);
     run.node.load(pending);
     until("it leads", || run.node.shard(KEY).partitions[&KEY].core.serving()).await;
@@ -104,7 +104,7 @@ async fn a_table_that_shows_all_at_once_does_not_so_while_it_is_loaded() {
     let dir = tempfile::tempdir().unwrap();
     let (run, pending) = waiting(dir.path()).await;
     let mut changed = plain();
-    changed.options.ack = stela_common::schema::Ack::Leader;
+    changed.options.ack = stela_types::schema::Ack::Leader;
     run.told(KEY, 2, ME, changed);
     let held = |run: &Running| {
         let shard = run.node.shard(KEY);
@@ -134,5 +134,5 @@ async fn a_tablet_that_stops_does_not_wait_until_all_is_loaded() {
     let (run, pending) = waiting(dir.path()).await;
     run.node.stop.cancel();
     run.node.load(pending);
-    assert!(run.node.shard(KEY).partitions[&KEY].health.loading().is_some(), "it was given up");
+    assert!(run.node.shard(KEY).partitions[&KEY].loading().is_some(), "it was given up");
 }

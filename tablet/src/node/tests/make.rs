@@ -1,13 +1,13 @@
 //! Snapshots of a partition under load, and starts from them.
 
-use stela_common::row::{self, Value};
-use stela_common::schema::TtlKind;
+use stela_types::row::{self, Value};
+use stela_types::schema::TtlKind;
 
 use super::*;
-use crate::dedup::{Dedup, Verdict};
 use crate::store::entry::Writer;
 use crate::store::tests::with_times;
 use crate::write::write_own;
+use stela_shard::dedup::{Dedup, Verdict};
 
 const KEYS: [&str; 4] = ["k0", "k1", "k2", "k3"];
 
@@ -98,7 +98,7 @@ async fn a_partition_with_two_indexes_comes_back_from_its_snapshot() {
     running.lead_table(KEY, 1, table.clone()).await;
     let schema = &table.columns;
     for n in 1..40i64 {
-        use stela_common::row::{Value, encode};
+        use stela_types::row::{Value, encode};
         let key = format!("a{}", n % 3);
         let value =
             encode(schema, &[Value::Varchar(key.clone()), Value::BigInt(n * 7 % 11)]).unwrap();
@@ -133,11 +133,11 @@ async fn what_was_removed_as_expired_is_not_in_a_snapshot_and_a_longer_time_to_l
     for n in 1..=10 {
         running.put("k0", n, &[b'x'; 1000]).await;
     }
-    running.node.act(KEY, |shard, work| {
-        let p = shard.partitions.get_mut(&KEY).unwrap();
+    running.node.act(KEY, |section| {
+        let p = section.shard.partitions.get_mut(&KEY).unwrap();
         let mut writer = Writer::expiry(0);
         writer.expired(&p.store.expired((0, 0), 0).0.unwrap());
-        write_own(p, KEY, work, writer.finish());
+        write_own(p, KEY, &mut section.work, writer.finish());
     });
     until("expired rows are removed", || {
         running.node.shard(KEY).partitions[&KEY].store.records() == 3
@@ -249,13 +249,13 @@ async fn after_a_cut_below_the_commit_offset_a_large_store_is_loaded_again() {
     running.request(KEY, (5, 2), vec![row("kept", 1, b"b")]).await;
     running.request(KEY, (5, 3), vec![row("void", 1, b"c")]).await;
     let node = &running.node;
-    node.act(KEY, |shard, _| {
-        let p = shard.partitions.get_mut(&KEY).unwrap();
+    node.act(KEY, |section| {
+        let p = section.shard.partitions.get_mut(&KEY).unwrap();
         p.truncated(&node.log, KEY, Offset(2), node.log.end());
-        assert!(p.health.loading().is_some(), "it is not done here");
-        shard.void.insert(KEY);
+        assert!(p.loading().is_some(), "it is not done here");
+        section.shard.void.insert(KEY);
     });
-    until("it is loaded", || node.shard(KEY).partitions[&KEY].health.loading().is_none()).await;
+    until("it is loaded", || node.shard(KEY).partitions[&KEY].loading().is_none()).await;
     running.lead(KEY, 2).await;
     let seen = seen(node, KEY, &["many", "kept", "void"]);
     assert_eq!((seen.rows.len(), seen.applied, seen.quarantine), (1001, Offset(2), None));
@@ -302,7 +302,7 @@ async fn an_error_of_the_disk_leaves_everything_as_it_was() {
             break;
         }
         let refused = made.unwrap_err();
-        assert_eq!(refused.code, stela_common::code::Code::DiskFull, "{refused}");
+        assert_eq!(refused.code, stela_types::code::Code::DiskFull, "{refused}");
         assert_eq!(snapshots(dir.path()), files, "{nth}");
         failed += 1;
     }
@@ -349,7 +349,7 @@ async fn damage_before_a_snapshot_s_position_is_no_damage_of_its_partition() {
 async fn what_is_not_committed_is_in_no_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let mut table = plain();
-    table.options.ack = stela_common::schema::Ack::Leader;
+    table.options.ack = stela_types::schema::Ack::Leader;
     let running = Running::on(Disk::real(), dir.path());
     running.lead_table(KEY, 1, table.clone()).await;
     running.request(KEY, (5, 1), vec![row("k0", 1, b"committed")]).await;
@@ -421,7 +421,7 @@ async fn an_index_is_filled_only_while_it_is_being_filled() {
     let dir = tempfile::tempdir().unwrap();
     let run = Running::on(Disk::real(), dir.path());
     let mut table = with_times();
-    table.indexes[1].added = stela_common::schema::Added { version: 1, filling: true };
+    table.indexes[1].added = stela_types::schema::Added { version: 1, filling: true };
     run.lead_table(KEY, 1, table.clone()).await;
     let values = [Value::Varchar("a".into()), Value::BigInt(5)];
     let value = Bytes::from(row::encode(&table.columns, &values).unwrap());
@@ -437,7 +437,7 @@ async fn an_index_is_filled_only_while_it_is_being_filled() {
         };
         run.say(Request::Put(put)).await.status.unwrap().code
     };
-    let refused = stela_common::code::Code::AddIndexFailed as i32;
+    let refused = stela_types::code::Code::AddIndexFailed as i32;
     assert_eq!((put(1).await, put(0).await), (0, refused));
     table.indexes[1].added.filling = false;
     run.told(KEY, 1, ME, table.clone());

@@ -1,8 +1,8 @@
 //! Manual operations on one replica.
 
-use stela_common::schema::TtlKind;
 use stela_proto::common::Status;
 use stela_proto::tablet::tablet_server::Tablet as _;
+use stela_types::schema::TtlKind;
 use tonic::Request as Call;
 
 use super::*;
@@ -91,7 +91,7 @@ async fn a_copy_that_is_here_is_loaded_and_no_other_one() {
     );
     assert_eq!(desk.drop_replica(OTHER).await.0, 0);
 
-    run.node.quarantine(&mut run.node.shard(KEY), KEY, "a test says so".into());
+    run.node.act(KEY, |section| quarantine(section, KEY, "a test says so".into()));
     assert_eq!(
         desk.load_table(load(1, "t")).await,
         is(176, "replica is quarantined: its copy cannot be proven whole: a test says so")

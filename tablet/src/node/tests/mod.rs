@@ -21,17 +21,23 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use stela_common::fs::Disk;
-use stela_common::ids::{Incarnation, PartitionId, TableId, Version};
-use stela_common::schema::{Table, Ttl};
-use stela_common::wire::{Member, View};
+use stela_common::log::Position;
+use stela_common::metrics::Text;
 use stela_proto::tablet as pb;
+use stela_shard::replica::Replica as _;
+use stela_shard::restart::quarantine;
+use stela_shard::step::step;
 use stela_test_support::until_async as until;
+use stela_types::ids::{Incarnation, PartitionId, TableId, Version};
+use stela_types::schema::{Table, Ttl};
+use stela_types::wire::{Member, View};
 use tokio::sync::oneshot;
 
 use super::*;
 use crate::assignments;
 use crate::callers::Caller;
 use crate::maintenance;
+use crate::replica::LocalReplica;
 use crate::report;
 use crate::start;
 use crate::store::query::Range;
@@ -111,7 +117,7 @@ impl Running {
         let table = Table { partition_num: 0, ..table };
         let mine = self.node.incarnation;
         let run = |tablet| if tablet == ME { mine } else { Incarnation(9) };
-        self.node.extend_lease(Millis::now().plus(3_600_000));
+        self.node.extend_lease(Millis::now().plus(Duration::from_secs(3600)));
         let member = |t: &TabletId| Member { tablet: *t, incarnation: run(*t), untrusted: false };
         let mut replicas = in_sync.to_vec();
         replicas.retain(|t| *t != ME);
@@ -208,7 +214,8 @@ fn all_of(node: &Node, keys: &[&str]) -> Seen {
         let last = p.last();
         if p.health.is_whole() {
             let long = Instant::now() + Duration::from_secs(3600);
-            p.apply(&node.log, KEY, last, long).unwrap();
+            p.commits(last);
+            p.apply(&node.log, KEY, long).unwrap();
         }
     }
     seen(node, KEY, keys)
@@ -260,4 +267,15 @@ async fn every_replica_has_its_turn_in_as_many_parts_as_there_are() {
             }
         }
     }
+}
+
+#[tokio::test]
+async fn the_manual_has_every_metric() {
+    let dir = tempfile::tempdir().unwrap();
+    let running = Running::on(Disk::real(), dir.path());
+    let mut text = Text::wanted(&axum::http::HeaderMap::new());
+    running.node.metrics(&mut text);
+    let manual = include_str!("../../../../docs/monitoring.md");
+    assert_eq!(text.missing_in(manual, "stela_"), [""; 0], "in docs/monitoring.md");
+    assert_eq!(text.missing_in("", "stela_tablet_rows"), ["stela_tablet_rows"]);
 }

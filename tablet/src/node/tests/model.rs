@@ -5,27 +5,31 @@
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-use stela_common::row::{Value, encode};
-use stela_common::schema::{Column, ColumnType, Index, TtlKind};
+use stela_types::row::{Value, encode};
+use stela_types::schema::{Column, ColumnType, Index, Options, Replace, TtlKind};
 
 use super::*;
 use crate::store::query::{Filter, Get, Match};
 use crate::store::tests::remove_expired;
 use crate::store::traverse::Pages;
 
-const KEYS: u32 = 12;
+/// Some of them are the same when they are joined without escapes.
+const KEYS: [&str; 12] =
+    ["k1", "k2", "k3", "k4", "k5", "k6", "-", r"\-", "|", "k1|", "|k1", r"k1\"];
 const TIMES: u64 = 40;
 /// The most rows of a key in the third index.
 const LATEST: usize = 5;
 /// How many requests run at once.
 const AT_ONCE: usize = 64;
 
-/// The indexes: `a`, with the time of the request; `b`, with the time in `t`; both, with only the newest few rows.
-fn table() -> Table {
+/// The indexes: `a`, with the time of the request; `b`, with the time in `t`; both, with only the newest few rows. Where
+/// rows replace each other, all have the time of the request.
+fn table(replace: Replace) -> Table {
     let column = |name: &str, kind| Column { name: name.into(), kind, not_null: true };
     let index = |name: &str, columns: &[&str], ts: Option<&str>, lat| Index {
         ts: ts.map(Into::into),
         ttl: Ttl { kind: TtlKind::Latest, abs: 0, lat },
+        escaped: true,
         ..Index::new(name, columns)
     };
     let columns = vec![
@@ -36,10 +40,20 @@ fn table() -> Table {
     ];
     let indexes = vec![
         index("a", &["a"], None, 0),
-        index("b", &["b"], Some("t"), 0),
+        index("b", &["b"], replace.is_nothing().then_some("t"), 0),
         index("ab", &["a", "b"], None, LATEST as u64),
     ];
-    Table { columns, indexes, ..plain() }
+    let options = Options { replace, ..Options::default() };
+    // Rows that replace others have all of their entries here.
+    let partition_num = if replace.is_nothing() { plain().partition_num } else { 1 };
+    Table { columns, indexes, options, partition_num, ..plain() }
+}
+
+/// The keys of a row that begins with these values.
+fn keys(values: &[Value]) -> [String; 3] {
+    let table = table(Replace::Nothing);
+    let key = |index: &Index| String::from_utf8(table.key(index, values).to_vec()).unwrap();
+    [0, 1, 2].map(|at| key(&table.indexes[at]))
 }
 
 #[derive(Clone, Debug)]
@@ -57,6 +71,7 @@ struct Row {
 struct Model {
     rows: Vec<Row>,
     made: usize,
+    replace: Replace,
 }
 
 impl Model {
@@ -70,6 +85,9 @@ impl Model {
 
     fn put(&mut self, keys: [(String, u64); 3], value: Bytes) {
         let key = keys[2].0.clone();
+        if self.replace == Replace::Time {
+            self.rows.retain(|row| !row.there[0] || row.keys[0] != keys[0]);
+        }
         self.made += 1;
         self.rows.push(Row { id: self.made, keys, value, there: [true; 3] });
         let over: Vec<usize> = self.rows(2, &key).iter().skip(LATEST).map(|r| r.id).collect();
@@ -124,7 +142,7 @@ fn target() -> Option<pb::Target> {
 
 impl Scene {
     fn key(&mut self) -> String {
-        format!("k{}", self.rng.random_range(0..KEYS))
+        KEYS[self.rng.random_range(0..KEYS.len())].to_owned()
     }
 
     fn time(&mut self) -> u64 {
@@ -134,17 +152,21 @@ impl Scene {
     fn put(&mut self) -> Request {
         let mut rows = Vec::new();
         for _ in 0..self.rng.random_range(1..4) {
-            let (a, b, t, time) = (self.key(), self.key(), self.time(), self.time());
+            let (a, b, mut t, time) = (self.key(), self.key(), self.time(), self.time());
+            if self.model.replace == Replace::Time {
+                t = time;
+            }
             self.made += 1;
             #[allow(clippy::cast_possible_wrap)]
             let values = [
-                Value::Varchar(a.clone()),
-                Value::Varchar(b.clone()),
+                Value::Varchar(a),
+                Value::Varchar(b),
                 Value::BigInt(t as i64),
                 Value::BigInt(self.made),
             ];
-            let value = Bytes::from(encode(&table().columns, &values).unwrap());
-            let keys = [(a.clone(), time), (b.clone(), t), (format!("{a}|{b}"), time)];
+            let value = Bytes::from(encode(&table(self.model.replace).columns, &values).unwrap());
+            let [a, b, both] = keys(&values);
+            let keys = [(a, time), (b, t), (both, time)];
             let dimension = |(at, (key, _)): (u32, &(String, u64))| pb::Dimension {
                 index: at,
                 key: key.clone().into(),
@@ -174,8 +196,8 @@ impl Scene {
     }
 
     fn index_key(&mut self, index: usize) -> String {
-        let key = self.key();
-        if index == 2 { format!("{key}|{}", self.key()) } else { key }
+        let [a, b] = [self.key(), self.key()].map(Value::Varchar);
+        keys(&[a, b])[index].clone()
     }
 
     fn delete(&mut self) -> Request {
@@ -193,8 +215,12 @@ impl Scene {
             pb::DeleteRequest { target: target(), ts, end_ts, only_there, ..Default::default() };
         if all_keys {
             // An index without a ts column has the time of the request.
-            let indexes: &[usize] = if index == 1 { &[1] } else { &[0, 2] };
-            request.ts_name = if index == 1 { "t".into() } else { String::new() };
+            let (indexes, ts_name): (&[usize], _) = match (self.model.replace, index) {
+                (Replace::Time, _) => (&[0, 1, 2], ""),
+                (Replace::Nothing, 1) => (&[1], "t"),
+                (Replace::Nothing, _) => (&[0, 2], ""),
+            };
+            request.ts_name = ts_name.into();
             for index in indexes {
                 self.model.delete(*index, None, newest, end_ts, !only_there);
             }
@@ -264,6 +290,7 @@ impl Scene {
             skip,
             distinct,
             bytes: usize::MAX / 8,
+            ..Range::default()
         };
         let (mut expected, mut left) = (Vec::new(), skip);
         for (n, row) in rows.iter().enumerate() {
@@ -350,7 +377,7 @@ impl Scene {
             running.kill().await;
         }
         let running = Running::on(Disk::real(), dir.path());
-        running.lead_table(KEY, epoch + 1, table()).await;
+        running.lead_table(KEY, epoch + 1, table(model.replace)).await;
         Self { rng, dir, running, model, epoch: epoch + 1, made, rows_read }
     }
 }
@@ -361,14 +388,23 @@ fn number(name: &str, default: u64) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_thousand_steps_agree_with_a_list_of_rows() {
+    agrees(Replace::Nothing, 100_000).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rows_that_replace_each_other_agree_with_a_list_of_rows() {
+    agrees(Replace::Time, 50_000).await;
+}
+
+async fn agrees(replace: Replace, steps: u64) {
     let seed = number("STELA_SEED", rand::random());
-    let steps = number("STELA_STEPS", 100_000);
+    let steps = number("STELA_STEPS", steps);
     println!("seed {seed}, {steps} steps");
     let dir = tempfile::tempdir().unwrap();
     let running = Running::on(Disk::real(), dir.path());
-    running.lead_table(KEY, 1, table()).await;
+    running.lead_table(KEY, 1, table(replace)).await;
     let rng = StdRng::seed_from_u64(seed);
-    let model = Model::default();
+    let model = Model { replace, ..Model::default() };
     let mut scene = Scene { rng, dir, running, model, epoch: 1, made: 0, rows_read: 0 };
     let (mut done, mut restarts, mut snapshots) = (0, 0, 0);
     while done < steps {

@@ -1,8 +1,8 @@
 //! What a leader refuses: the answer gives the reason, and nothing is stored.
 
-use stela_common::code::Code;
 use stela_common::fs::Recorder;
-use stela_common::schema::{Options, limits};
+use stela_types::code::Code;
+use stela_types::schema::{Options, limits};
 
 use futures::FutureExt as _;
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -90,7 +90,7 @@ async fn a_partition_on_which_too_many_wait_answers_busy_and_goes_on() {
     run.lead(KEY, 1).await;
     recorder.slow(true);
     let mut answers = Vec::new();
-    while run.node.shard(KEY).partitions[&KEY].writes.len() < WAITING {
+    while run.node.shard(KEY).partitions[&KEY].waiting.len() < WAITING {
         assert!(answers.len() < 2 * WAITING, "it does not even admit them");
         answers.extend((0..1000).map(|_| offer(&run.inbox, put("k", Bytes::from_static(b"v")))));
         tokio::task::yield_now().await;
@@ -123,4 +123,24 @@ async fn a_replica_that_waits_for_its_first_copy_is_not_read_as_an_empty_one() {
     // A member of the in-sync set has everything, here nothing.
     running.told_in_sync(KEY, (1, 2), &[TabletId(2), ME], plain());
     assert_eq!(code().await, Some(Code::Ok));
+}
+
+/// What it had before stays readable for whoever looks into the copy, and the reason says that no other copy helps.
+#[tokio::test]
+async fn an_entry_that_every_replica_refuses_is_told_from_a_damaged_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = Running::on(Disk::real(), dir.path());
+    run.lead(KEY, 1).await;
+    run.put("k", 1, b"v").await;
+    run.node.act(KEY, |section| {
+        let p = section.shard.partitions.get_mut(&KEY).unwrap();
+        write::write_own(p, KEY, &mut section.work, Bytes::from_static(b"of a later version"));
+    });
+    until("it is set aside", || run.node.shard(KEY).partitions[&KEY].health.quarantine().is_some())
+        .await;
+    let shard = run.node.shard(KEY);
+    let why = shard.partitions[&KEY].health.quarantine().unwrap();
+    assert!(why.starts_with("committed entry 2 cannot be applied: every replica refuses"), "{why}");
+    drop(shard);
+    assert_eq!(seen(&run.node, KEY, &["k"]).rows.len(), 1);
 }

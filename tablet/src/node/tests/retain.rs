@@ -114,7 +114,7 @@ async fn a_damaged_copy_does_not_pin_the_log_for_ever() {
     for n in 1..=5 {
         run.request(OTHER, (0, 0), vec![row("rare", n, b"one")]).await;
     }
-    run.node.quarantine(&mut run.node.shard(OTHER), OTHER, "for a test".into());
+    run.node.act(OTHER, |section| quarantine(section, OTHER, "for a test".into()));
     for round in 0..4 {
         write(&run, 800, round * 1000).await;
         keep_short(&run).await;
@@ -202,7 +202,7 @@ async fn void_entries_of_which_a_part_is_gone_are_no_damage() {
     run.put("k", 1, b"kept").await;
     run.node.make_snapshot(KEY).await.unwrap();
     write(&run, 300, 10).await;
-    run.node.act(KEY, |shard, work| {
+    run.node.act(KEY, |section| {
         let node = &run.node;
         let append = |kind, offset| {
             let record = stela_common::log::NewRecord {
@@ -216,8 +216,8 @@ async fn void_entries_of_which_a_part_is_gone_are_no_damage() {
             node.log.append(&[record]).unwrap().positions[0]
         };
         let cut = append(stela_common::log::Kind::Truncate, 1);
-        shard.partitions.get_mut(&KEY).unwrap().truncated(&node.log, KEY, Offset(1), cut);
-        let _ = work;
+        let p = section.shard.partitions.get_mut(&KEY).unwrap();
+        p.truncated(&node.log, KEY, Offset(1), cut);
     });
     run.lead(OTHER, 1).await;
     for n in 0..100 {

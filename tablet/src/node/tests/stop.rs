@@ -1,10 +1,10 @@
 //! A clean stop: the next start reads almost nothing, and has the same data as after reading the log.
 
 use super::*;
-use crate::dedup::Dedup;
 use crate::disk::{Fences, Identity};
 use crate::replica::loading::Pending;
 use crate::store::places::Places;
+use stela_shard::dedup::Dedup;
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 

@@ -92,11 +92,37 @@ fn a_key_with_many_rows_is_deleted_from_all_indexes_step_by_step() {
     // A part is applied, and then the entry is begun again.
     assert_eq!(store.apply_step(&scene.log, at, &body), Ok(Applied::Partly));
     assert!(store.is_partly_applied() && by_b(&store) < 2 * ROWS_PER_KEY);
-    store.progress = Progress::default();
+    store.progress = EntryProgress::default();
     assert!(steps(&scene, &mut store, &body, at, all_or_none) > 1);
     assert!(!store.is_partly_applied());
     assert_eq!(store.stored(0, b"even").unwrap_or(0), 0);
     assert_eq!((store.stored(0, b"odd"), by_b(&store)), (Ok(ROWS_PER_KEY), ROWS_PER_KEY));
+}
+
+/// Each of them was looked for among all others.
+#[test]
+fn rows_with_one_time_are_deleted_one_by_one_without_reading_all_for_each() {
+    let (mut scene, table) = (large(), by_two_columns());
+    let mut store = Store::new(Arc::new(table.clone()));
+    const ROWS: u64 = 10_000;
+    let rows: Vec<pb::Row> = (0..ROWS).map(|n| row(&table, "a", &format!("b{n}"), 1)).collect();
+    let named = |row: &pb::Row| pb::DeletedRow {
+        index: 0,
+        key: Bytes::from_static(b"a"),
+        ts: Some(1),
+        value: row.value.clone(),
+    };
+    let named = rows.iter().skip(1).map(named).collect();
+    let request = pb::PutRequest { rows, ..Default::default() };
+    let body = store.put(&request, None, Format::Summed, 0, Level::FIRST).unwrap();
+    let at = scene.entry(1, 0, body.clone());
+    store.apply(&scene.log, at, &body).unwrap();
+    let body = deletion(&store, pb::DeleteRequest { rows: named, ..Default::default() });
+    let at = scene.entry(1, 0, body.clone());
+    let began = std::time::Instant::now();
+    steps(&scene, &mut store, &body, at, |_| ());
+    assert!(began.elapsed() < std::time::Duration::from_secs(5), "{:?}", began.elapsed());
+    assert_eq!((store.stored(0, b"a"), store.stored(1, b"b0")), (Ok(1), Ok(1)));
 }
 
 #[test]

@@ -246,7 +246,7 @@ impl Bench {
     }
 
     /// What an order is refused with; an error if it was not.
-    pub fn refusal<T>(result: Result<T, stela_common::code::Refusal>) -> Result<String> {
+    pub fn refusal<T>(result: Result<T, stela_types::code::Refusal>) -> Result<String> {
         match result {
             Ok(_) => anyhow::bail!("it was not refused"),
             Err(refusal) => Ok(refusal.text),

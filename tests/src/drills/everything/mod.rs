@@ -43,7 +43,7 @@ const ENOUGH: f64 = 10.0;
 /// The pause of a program after each row. The faults are what matters, and not the load.
 const REST: Duration = Duration::from_millis(50);
 /// Clients repeat their requests for longer than any fault lasts.
-const PATIENCE: Duration = Duration::from_secs(180);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
 
 pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     let old = match plan.seed % 2 {
@@ -70,7 +70,7 @@ async fn play(stage: &mut Stage, plan: Plan, old: Option<PathBuf>) -> Result<(Ve
     if is_mixed {
         hold_level(stage, true).await?;
     }
-    let client = stage.cluster.client_of(0, PATIENCE).await?;
+    let client = stage.cluster.client_of(0, REQUEST_TIMEOUT).await?;
     let endpoints = stage.cluster.servers.iter().map(|s| s.endpoint.clone()).collect();
     let programs = Programs::start(&client, endpoints, REST, Some(&stage.history)).await?;
     let work = Work::start(stage, plan.seed).await?;
@@ -144,7 +144,10 @@ async fn exchange_nameserver(stage: &mut Stage) -> Result<()> {
     let down = *others.choose(&mut stage.random).context("no other nameserver")?;
     stage.cluster.kill(down)?;
     membership::remove(stage, leaving).await?;
-    ensure!(stage.cluster.await_end(leaving, PATIENCE).await?, "a removed nameserver does not end");
+    ensure!(
+        stage.cluster.await_end(leaving, REQUEST_TIMEOUT).await?,
+        "a removed nameserver does not end"
+    );
     stage.cluster.retire(leaving);
     stage.cluster.launch(down)?;
     stage.cluster.await_ready(down).await?;

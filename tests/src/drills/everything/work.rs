@@ -12,7 +12,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use stela_client::{Client, ReadFrom};
 use stela_common::fs::{self, Disk};
-use stela_common::schema::Options;
+use stela_types::schema::Options;
 use tokio::process::Command;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::super::programs::TABLE;
 use super::super::promise::Promise;
 use super::super::stage::Stage;
-use super::PATIENCE;
+use super::REQUEST_TIMEOUT;
 use crate::cluster::{Role, stela};
 use crate::workload::{DB, plain};
 
@@ -62,7 +62,7 @@ impl Work {
         let backups = stage.cluster.root().join("backups");
         fs::create_dir_all(&Disk::real(), &backups)?;
         let operator = Operator {
-            client: stage.cluster.client_of(0, PATIENCE).await?,
+            client: stage.cluster.client_of(0, REQUEST_TIMEOUT).await?,
             nameservers: stage.cluster.nameservers().to_owned(),
             tablets: tablets.map(|at| stage.cluster.servers[at].endpoint.clone()).collect(),
             backups,
@@ -229,7 +229,7 @@ impl Operator {
     async fn stela(&self, args: &[&str]) -> Result<()> {
         let mut command = Command::from(stela()?);
         command.args(args).arg(&self.backups).stdin(Stdio::null()).kill_on_drop(true);
-        let said = tokio::time::timeout(PATIENCE, command.output()).await??;
+        let said = tokio::time::timeout(REQUEST_TIMEOUT, command.output()).await??;
         ensure!(said.status.success(), "{args:?}: {}", String::from_utf8_lossy(&said.stderr));
         Ok(())
     }

@@ -183,8 +183,18 @@ async fn tries_everything(cluster: &Cluster, reader: &Security) -> Result<Vec<St
 }
 
 /// What a reader of one database may call. The tablets verify the table.
-const READER: [&str; 9] =
-    ["Changes", "Cluster", "Count", "Get", "Identity", "Scan", "Session", "ShowDb", "Traverse"];
+const READER: [&str; 10] = [
+    "Aggregate",
+    "Changes",
+    "Cluster",
+    "Count",
+    "Get",
+    "Identity",
+    "Scan",
+    "Session",
+    "ShowDb",
+    "Traverse",
+];
 
 pub(super) async fn run(_: Plan) -> Result<Outcome> {
     let home = tempfile::tempdir()?;

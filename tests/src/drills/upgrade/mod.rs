@@ -17,8 +17,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use stela_common::code::Code;
-use stela_common::level::Level;
+use stela_types::code::Code;
+use stela_types::level::Level;
 
 use self::states::States;
 use self::writes::Writes;
@@ -139,9 +139,22 @@ impl Upgrade {
         let database = format!("phase{}", self.exercised);
         let said = exercise::all(&self.stage, &database).await;
         let said = said.with_context(|| format!("while {phase}"))?;
+        self.questions(&database).await.with_context(|| format!("while {phase}"))?;
         self.exercised += 1;
         self.commands += said;
         println!("{phase}: {said} commands in {:.1?}", begun.elapsed());
+        Ok(())
+    }
+
+    /// Aggregates and conditions are refused while an old tablet may belong to the cluster, and answered afterwards.
+    async fn questions(&self, database: &str) -> Result<()> {
+        let table = self.stage.client.table(database, "rows").await?;
+        let counted = table.count("c1").filter("value > 2").await;
+        let scanned = table.scan::<serde_json::Value>("c1").filter("value > 2").await;
+        let expected = if self.level().await? < Level(3) { Err(Code::LevelTooLow) } else { Ok(1) };
+        for found in [counted, scanned.map(|rows| rows.len() as u64)] {
+            ensure!(found.clone().map_err(|e| e.code) == expected, "a condition gives {found:?}");
+        }
         Ok(())
     }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use stela_client::Client;
-use stela_common::code::Refusal;
+use stela_types::code::Refusal;
 use tokio::task::JoinHandle;
 
 /// The pause between two writes. With more writes the log would not have all entries since the last stop.

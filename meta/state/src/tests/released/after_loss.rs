@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use stela_common::guard::{ALL, Role, Token, User};
-use stela_common::ids::{Epoch, PartitionKey, TableId, TabletId};
-use stela_common::level::Level;
-use stela_common::schema::{Hidden, Table};
-use stela_common::wire::Member;
+use stela_types::ids::{Epoch, PartitionKey, TableId, TabletId};
+use stela_types::level::Level;
+use stela_types::schema::{Hidden, Table};
+use stela_types::wire::Member;
 
 use super::super::{World, table};
 use crate::command::{AccessChange, Command, Elect, Register, Work};

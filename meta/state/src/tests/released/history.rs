@@ -11,9 +11,9 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
 use stela_common::golden::{self, RELEASED, Variants};
-use stela_common::ids::PartitionKey;
-use stela_common::level::Level;
-use stela_common::route::murmur64;
+use stela_types::ids::PartitionKey;
+use stela_types::level::Level;
+use stela_types::route::murmur64;
 
 use super::super::World;
 use super::super::random::{all_reported, outline, step, world_after};
@@ -51,7 +51,7 @@ fn definition(turn: usize) -> Command {
             Command::CreateTable { table: definition, placement }
         }
         2 => alter(Alter::AddColumn(column)),
-        3 => alter(Alter::AddIndex(stela_common::schema::Index {
+        3 => alter(Alter::AddIndex(stela_types::schema::Index {
             deleted: false,
             added: Default::default(),
             ..index

@@ -13,9 +13,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stela_common::golden::{Variants, alike, since};
 use stela_common::guard::Role;
-use stela_common::ids::{NodeId, OpId, PartitionId, PartitionKey, TableId, TabletId};
-use stela_common::schema::{Ack, ColumnType, Hidden, Read, Sync, TtlKind};
 use stela_common::variants;
+use stela_types::ids::{NodeId, OpId, PartitionId, PartitionKey, TableId, TabletId};
+use stela_types::schema::{Ack, ColumnType, Hidden, Read, Sync, TtlKind};
 
 use crate::apply::ACCESS;
 use crate::command::{AccessChange, Batch, Command, Proposal, Reply, RequestId};

@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stela_common::history::{Before, IndexBefore};
-use stela_common::ids::{Epoch, Incarnation, JobId, Offset, OpId, TableId, Version};
-use stela_common::level::Level;
 use stela_common::log::Position;
-use stela_common::schema::{
-    Ack, Added, Column, ColumnType, Hidden, Index, Options, Read, Sync, Table, Ttl, TtlKind,
+use stela_types::history::{Before, IndexBefore};
+use stela_types::ids::{Epoch, Incarnation, JobId, Offset, OpId, TableId, Version};
+use stela_types::level::Level;
+use stela_types::schema::{
+    Ack, Added, Column, ColumnType, Hidden, Index, Options, Read, Replace, Sync, Table, Ttl,
+    TtlKind,
 };
-use stela_common::wire::Member;
+use stela_types::wire::Member;
 
 use super::{key, level_2, node, tablet};
 use crate::command::Reply;
@@ -31,6 +32,7 @@ pub(super) fn table(level: u32) -> Table {
         ttl: Ttl { kind: TtlKind::AbsAndLat, abs: 60, lat: 3 },
         deleted: ts.is_none(),
         added: Added { version: 2, filling: ts.is_some() },
+        escaped: level >= 3,
     };
     Table {
         tid: TableId(70_000),
@@ -52,6 +54,7 @@ pub(super) fn table(level: u32) -> Table {
             sync: Sync::Interval(100),
             min_insync: 2,
             read: Read::Confirm,
+            replace: if level >= 3 { Replace::Time } else { Replace::Nothing },
         },
         created_index: 300,
         added_columns: 1,
@@ -177,7 +180,7 @@ fn job(all: bool) -> Job {
 }
 
 pub(super) fn objects(level: u32) -> Vec<(&'static str, Key, Object)> {
-    let other = stela_common::ids::PartitionKey::new(5, 0);
+    let other = stela_types::ids::PartitionKey::new(5, 0);
     let meta = Meta {
         cluster: "openmldb".into(),
         counters: Counters { table: 70_000, tablet: 3, op: 301, job: 2, session: 9, uncleans: 0 },

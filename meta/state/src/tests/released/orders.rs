@@ -1,7 +1,7 @@
 //! A value of each order, and of the types that orders consist of.
 
-use stela_common::ids::{Epoch, JobId, OpId, TableId};
-use stela_common::schema::{Column, ColumnType, Ttl, TtlKind};
+use stela_types::ids::{Epoch, JobId, OpId, TableId};
+use stela_types::schema::{Column, ColumnType, Ttl, TtlKind};
 
 use super::objects;
 use crate::job::JobKind;

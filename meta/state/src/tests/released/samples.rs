@@ -1,10 +1,10 @@
 //! A value of each command and reply. Every field is set, and every optional one is absent once.
 
-use stela_common::ids::{Epoch, Incarnation, JobId, Offset, OpId, TableId, Version};
-use stela_common::level::Level;
 use stela_common::log::Position;
-use stela_common::schema::{Ack, OptionChanges, Read, Sync};
-use stela_common::wire::Member;
+use stela_types::ids::{Epoch, Incarnation, JobId, Offset, OpId, TableId, Version};
+use stela_types::level::Level;
+use stela_types::schema::{Ack, OptionChanges, Read, Sync};
+use stela_types::wire::Member;
 
 use super::{key, level_2, node, objects, orders, tablet};
 use crate::command::{ChangeInSync, Command, Elect, Register, Reply, SyncedLog, Work};

@@ -127,7 +127,7 @@ fn alone_it_acknowledges_and_reads_only_with_a_lease() {
     assert_eq!(b.lease(2000), [Output::Committed(Offset(2)), Output::Acknowledged(Offset(2))]);
     assert_eq!(b.may_read(), Ok(()));
     assert_eq!(acknowledged(&b.write()), Some(3));
-    b.now = b.now.plus(2000);
+    b.now = b.now.plus(ms(2000));
     assert_eq!(b.may_read(), Err(Refusal::LeaseExpired));
     assert_eq!(b.write(), []);
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 fn drain(b: &mut Bench<impl Mutations>, ms: u64) -> Vec<Output> {
-    b.step(Input::Drain { epoch: Epoch(2), deadline: b.now.plus(ms) })
+    b.step(Input::Drain { epoch: Epoch(2), deadline: b.now.plus(Duration::from_millis(ms)) })
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn goes_on_when_the_deadline_passes_before_the_surrender() {
 fn a_drain_of_another_epoch_or_of_the_past_is_none() {
     let mut b = Bench::new(stored(1, &[]));
     b.leading(5, 2, &[1, 2]);
-    assert_eq!(b.step(Input::Drain { epoch: Epoch(1), deadline: b.now.plus(1000) }), []);
+    assert_eq!(b.step(Input::Drain { epoch: Epoch(1), deadline: b.now.plus(ms(1000)) }), []);
     assert_eq!(b.step(Input::Drain { epoch: Epoch(2), deadline: b.now }), []);
     assert!(b.admit().is_ok());
 }

@@ -104,7 +104,7 @@ fn a_member_that_falls_silent_after_a_rest_is_removed_after_the_lag() {
     assert_eq!(b.pass_heard(100, &[2, 3]), []);
     let timing = Timing::default();
     for _ in 0..1000 {
-        b.now = b.now.plus(25);
+        b.now = b.now.plus(ms(25));
         [2, 3].into_iter().for_each(|f| b.permit(f));
         b.permits.tick(b.now, &timing);
         assert!(!b.permits.is_any_old([conn(2), conn(3)].into_iter(), &timing));
@@ -118,7 +118,7 @@ fn a_member_that_falls_silent_after_a_rest_is_removed_after_the_lag() {
 #[test]
 fn a_pause_of_the_leader_itself_removes_nobody() {
     let mut b = leader(&[1, 2, 3]);
-    b.now = b.now.plus(5000);
+    b.now = b.now.plus(ms(5000));
     assert_eq!(b.step(Input::Tick), []);
     assert_eq!(b.pass(900), []);
     assert_eq!(proposed(&b.pass(100)), [vec![1]]);

@@ -12,10 +12,12 @@ mod planted;
 mod rebuild;
 mod roles;
 
-use stela_common::clock::Millis;
-use stela_common::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId, Version};
-use stela_common::schema::{Ack, Options, Sync};
-use stela_common::wire::{Member, View};
+use std::time::Duration;
+
+use stela_common::clock::{Millis, ms};
+use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId, Version};
+use stela_types::schema::{Ack, Options, Sync};
+use stela_types::wire::{Member, View};
 
 use super::{Admitted, Env, Replica};
 use crate::epochs::Epochs;
@@ -130,24 +132,24 @@ impl<V: Mutations> Bench<V> {
     }
 
     /// Lets time pass, with a tick every 50 ms. Returns all outputs.
-    fn pass(&mut self, ms: u64) -> Vec<Output> {
+    fn pass(&mut self, length: u64) -> Vec<Output> {
         let mut out = Vec::new();
-        let until = self.now.plus(ms);
+        let until = self.now.plus(ms(length));
         while self.now < until {
-            self.now = self.now.plus(50).min(until);
+            self.now = self.now.plus(ms(50)).min(until);
             out.extend(self.step(Input::Tick));
         }
         out
     }
 
     /// The same, while these followers grant permits.
-    fn pass_heard(&mut self, ms: u64, followers: &[u32]) -> Vec<Output> {
+    fn pass_heard(&mut self, length: u64, followers: &[u32]) -> Vec<Output> {
         let mut out = Vec::new();
-        let until = self.now.plus(ms);
+        let until = self.now.plus(ms(length));
         while self.now < until {
             followers.iter().for_each(|f| self.permit(*f));
-            let left = until.since(self.now).min(50);
-            out.extend(self.pass(left));
+            let left = until.since(self.now).min(ms(50));
+            out.extend(self.pass(left.as_millis() as u64));
         }
         out
     }
@@ -170,7 +172,7 @@ impl<V: Mutations> Bench<V> {
     }
 
     fn lease(&mut self, ms: u64) -> Vec<Output> {
-        self.step(Input::MetaLease(self.now.plus(ms)))
+        self.step(Input::MetaLease(self.now.plus(Duration::from_millis(ms))))
     }
 
     fn connect(&mut self, peer: u32) -> Vec<Output> {

@@ -1,6 +1,6 @@
 //! R11: when a leader may read.
 
-use stela_common::schema::{Options, Read};
+use stela_types::schema::{Options, Read};
 
 use super::*;
 
@@ -15,10 +15,10 @@ fn leader() -> Bench {
 #[test]
 fn reads_while_every_member_permits() {
     let mut b = leader();
-    b.now = b.now.plus(299);
+    b.now = b.now.plus(ms(299));
     b.permit(2);
     assert_eq!(b.may_read(), Ok(()));
-    b.now = b.now.plus(1);
+    b.now = b.now.plus(ms(1));
     assert_eq!(b.may_read(), Err(Refusal::LeaseExpired), "3 has been silent for 300 ms");
     b.permit(3);
     assert_eq!(b.may_read(), Ok(()));
@@ -33,13 +33,13 @@ fn r38_a_read_that_is_to_be_confirmed_needs_permits_asked_for_after_it_came() {
     b.permit(3);
     let came = b.now;
     assert_eq!(b.may_read_since(came), Err(Refusal::LeaseExpired));
-    b.now = b.now.plus(1);
+    b.now = b.now.plus(ms(1));
     b.permit(2);
     assert_eq!(b.may_read_since(came), Err(Refusal::LeaseExpired), "3 has not been asked");
     b.permit(3);
     assert_eq!(b.may_read_since(came), Ok(()));
     // The permit does not expire: it is no lease.
-    b.now = b.now.plus(10_000);
+    b.now = b.now.plus(ms(10_000));
     assert_eq!(b.may_read_since(came), Ok(()));
     assert_eq!(b.may_read_since(b.now), Err(Refusal::LeaseExpired), "the next read asks again");
 }
@@ -85,7 +85,7 @@ fn who_is_proposed_must_permit_too() {
     b.permit(3);
     b.hello(3, 2, 1, &[1]);
     assert_eq!(proposed(&b.ack(3, 2, 1, 1)), [vec![1, 2, 3]]);
-    b.now = b.now.plus(300);
+    b.now = b.now.plus(ms(300));
     b.permit(2);
     assert_eq!(b.may_read(), Err(Refusal::LeaseExpired));
     b.permit(3);

@@ -30,6 +30,7 @@ planted! {
     B11: ACK_BEFORE_SYNC,
     B12: RESUME_AFTER_SURRENDER,
     B13: READ_WITHOUT_PERMIT,
+    B15: WEAKER_LEVEL,
 }
 
 fn bench<V: Mutations>(stored: Stored) -> Bench<V> {
@@ -169,7 +170,7 @@ shows!(
 fn reads_after_its_surrender<V: Mutations>() -> bool {
     let mut b = bench::<V>(stored(1, &[]));
     b.leading(5, 2, &[1, 2]);
-    b.step(Input::Drain { epoch: Epoch(2), deadline: b.now.plus(1000) });
+    b.step(Input::Drain { epoch: Epoch(2), deadline: b.now.plus(ms(1000)) });
     b.pass_heard(1100, &[2]);
     b.may_read().is_ok()
 }
@@ -178,7 +179,20 @@ shows!(b12_resumes_after_its_surrender, B12, reads_after_its_surrender, false, t
 fn reads_without_permits<V: Mutations>() -> bool {
     let mut b = bench::<V>(stored(1, &[]));
     b.leading(5, 2, &[1, 2]);
-    b.now = b.now.plus(1000);
+    b.now = b.now.plus(ms(1000));
     b.may_read().is_ok()
 }
 shows!(b13_reads_without_permits, B13, reads_without_permits, false, true);
+
+fn levels_where_the_leader_is_enough<V: Mutations>() -> [Ack; 3] {
+    let mut b = bench::<V>(stored(1, &[]));
+    b.step(Input::Options(Options { ack: Ack::Leader, ..Options::default() }));
+    [None, Some(Ack::Leader), Some(Ack::All)].map(|asked| b.replica.level(asked))
+}
+shows!(
+    b15_what_a_write_asks_for_counts_less_than_its_table,
+    B15,
+    levels_where_the_leader_is_enough,
+    [Ack::Leader, Ack::Leader, Ack::All],
+    [Ack::Leader; 3]
+);

@@ -1,0 +1,283 @@
+//! Reads the rows of a JSON document: the objects of a list, wherever it is, as web services answer, or objects that
+//! follow each other over several lines.
+
+use std::fmt;
+use std::io::{self, BufReader, Read};
+use std::sync::mpsc::{Receiver, sync_channel};
+
+use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_json::value::RawValue;
+
+use super::json::Fields;
+use super::record::Record;
+use super::source::NextRecord;
+
+/// How many rows may wait to be taken.
+const WAITING: usize = 64;
+
+/// Where the rows of a document are.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Place {
+    /// The document is a sequence of objects, and each is a row.
+    Top,
+    /// In the list with this path, as `jq` writes it: `.data`. The document itself is `.`.
+    List(String),
+}
+
+/// The rows of a document, which another thread reads.
+pub(super) struct Document {
+    rows: Receiver<io::Result<Box<RawValue>>>,
+    fields: Fields,
+    /// The number of the next row, from 1.
+    number: u64,
+}
+
+impl Document {
+    pub(super) fn new(
+        text: Box<dyn Read + Send>,
+        place: Place,
+        columns: &[String],
+    ) -> io::Result<Self> {
+        let (send, rows) = sync_channel(WAITING);
+        let run = move || {
+            let mut take = |path: &str, row: Box<RawValue>| match &place {
+                Place::List(list) if path != list => true,
+                // If the receiver is gone, nobody needs the rest.
+                _ => send.send(Ok(row)).is_ok(),
+            };
+            if let Err(error) = self::rows(text, &place, &mut take) {
+                let _ = send.send(Err(error));
+            }
+        };
+        std::thread::Builder::new().name("stela-document".into()).spawn(run)?;
+        Ok(Self { rows, fields: Fields::new(columns), number: 1 })
+    }
+
+    /// Reads the next record. Returns its number, and the mistake in it.
+    pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<NextRecord>> {
+        let Ok(row) = self.rows.recv() else { return Ok(None) };
+        let found = self.fields.read(row?.get().as_bytes(), record);
+        self.number += 1;
+        Ok(Some((self.number - 1, found)))
+    }
+}
+
+/// Calls `take` with each row of a document. It returns whether more are wanted.
+pub(super) fn rows(
+    text: Box<dyn Read + Send>,
+    place: &Place,
+    take: &mut dyn FnMut(&str, Box<RawValue>) -> bool,
+) -> io::Result<()> {
+    let text = BufReader::with_capacity(256 << 10, text);
+    if *place == Place::Top {
+        for row in serde_json::Deserializer::from_reader(text).into_iter() {
+            if !take("", row?) {
+                break;
+            }
+        }
+        return Ok(());
+    }
+    let mut from = serde_json::Deserializer::from_reader(text);
+    let mut seen = Lists { take, other: None };
+    Part { path: String::new(), seen: &mut seen }.deserialize(&mut from)?;
+    Ok(from.end()?)
+}
+
+/// What is in a document.
+#[derive(Default, Debug)]
+pub(super) struct Contents {
+    /// The lists that have objects, and how many.
+    pub(super) lists: Vec<(String, u64)>,
+    /// The first list that has something else, and whether that is lists.
+    pub(super) other: Option<(String, bool)>,
+}
+
+/// Finds out which lists a document has. `row` is called with the objects in them.
+///
+/// # Errors
+/// It is not JSON, or ends too early. `contents` has what was read before.
+pub(super) fn look(
+    text: Box<dyn Read + Send>,
+    contents: &mut Contents,
+    row: &mut dyn FnMut(&str, &RawValue),
+) -> io::Result<()> {
+    let (lists, other) = (&mut contents.lists, &mut contents.other);
+    let mut from = serde_json::Deserializer::from_reader(BufReader::new(text));
+    let mut take = |path: &str, object: Box<RawValue>| {
+        row(path, &object);
+        match lists.last_mut().filter(|(last, _)| last == path) {
+            Some((_, count)) => *count += 1,
+            None => lists.push((path.to_owned(), 1)),
+        }
+        true
+    };
+    let mut seen = Lists {
+        take: &mut take,
+        other: Some(&mut |path, is_list| {
+            other.get_or_insert_with(|| (path.to_owned(), is_list));
+        }),
+    };
+    Part { path: String::new(), seen: &mut seen }.deserialize(&mut from)?;
+    Ok(from.end()?)
+}
+
+/// Whether a text, which may be the beginning of a longer one, has several objects that follow each other.
+pub(super) fn is_sequence(head: &[u8]) -> bool {
+    let values = serde_json::Deserializer::from_slice(head).into_iter::<&RawValue>();
+    values.take(2).filter(|value| value.as_ref().is_ok_and(|v| v.get().starts_with('{'))).count()
+        == 2
+}
+
+/// Takes the path of a list that has something else than objects, and whether those are lists.
+type Other<'a> = dyn FnMut(&str, bool) + 'a;
+
+/// What is done with the lists of a document.
+struct Lists<'a> {
+    take: &'a mut dyn FnMut(&str, Box<RawValue>) -> bool,
+    /// Takes what is no object. `None`: it counts as a row, which is a bad one.
+    other: Option<&'a mut Other<'a>>,
+}
+
+/// A part of a document, and its path.
+struct Part<'a, 'b> {
+    path: String,
+    seen: &'a mut Lists<'b>,
+}
+
+impl<'de> DeserializeSeed<'de> for Part<'_, '_> {
+    type Value = ();
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<(), D::Error> {
+        from.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Part<'_, '_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JSON")
+    }
+
+    fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<(), M::Error> {
+        while let Some(name) = map.next_key::<String>()? {
+            let simple = name.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'_')
+                && !name.starts_with(|c: char| c.is_ascii_digit());
+            let path = match simple && !name.is_empty() {
+                true => format!("{}.{name}", self.path),
+                false => {
+                    format!("{}[{name:?}]", if self.path.is_empty() { "." } else { &self.path })
+                }
+            };
+            map.next_value_seed(Part { path, seen: &mut *self.seen })?;
+        }
+        Ok(())
+    }
+
+    fn visit_seq<S: SeqAccess<'de>>(self, mut list: S) -> Result<(), S::Error> {
+        let path = if self.path.is_empty() { "." } else { &self.path };
+        while let Some(element) = list.next_element::<Box<RawValue>>()? {
+            let other = self.seen.other.as_mut().filter(|_| !element.get().starts_with('{'));
+            if let Some(other) = other {
+                other(path, element.get().starts_with('['));
+            } else if !(self.seen.take)(path, element) {
+                return Err(serde::de::Error::custom("the rest is not needed"));
+            }
+        }
+        Ok(())
+    }
+
+    fn visit_bool<E>(self, _: bool) -> Result<(), E> {
+        Ok(())
+    }
+    fn visit_i64<E>(self, _: i64) -> Result<(), E> {
+        Ok(())
+    }
+    fn visit_u64<E>(self, _: u64) -> Result<(), E> {
+        Ok(())
+    }
+    fn visit_f64<E>(self, _: f64) -> Result<(), E> {
+        Ok(())
+    }
+    fn visit_str<E>(self, _: &str) -> Result<(), E> {
+        Ok(())
+    }
+    fn visit_unit<E>(self) -> Result<(), E> {
+        Ok(())
+    }
+}
+
+/// The command that makes rows of a document without a list of objects, if one is known.
+pub(super) fn cure(contents: &Contents, file: &str) -> String {
+    let rest = format!("{file} | stela import ... -");
+    match &contents.other {
+        Some((list, true)) => format!("jq -r '{list}[] | @csv' {rest}"),
+        // `{"hourly": {"time": [...], "celsius": [...]}}`
+        Some((list, false)) if list.len() > 1 && !list.contains('[') => {
+            let (table, column) = list.rsplit_once('.').unwrap_or_default();
+            let table = if table.is_empty() { "." } else { table };
+            format!("jq -c '{table} | range(.{column} | length) as $i | map_values(.[$i])' {rest}")
+        }
+        _ => format!("jq -c . {rest}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(text: &str) -> Box<dyn Read + Send> {
+        Box::new(io::Cursor::new(text.as_bytes().to_vec()))
+    }
+
+    fn contents(text: &str) -> io::Result<Contents> {
+        let mut contents = Contents::default();
+        look(of(text), &mut contents, &mut |_, _| {}).map(|()| contents)
+    }
+
+    fn rows(text: &str, place: Place) -> Vec<String> {
+        let mut document = Document::new(of(text), place, &["t".into(), "v".into()]).unwrap();
+        let (mut record, mut rows) = (Record::default(), vec![]);
+        loop {
+            match document.next(&mut record) {
+                Ok(Some((number, Ok(())))) => {
+                    rows.push(format!("{number} {}", record.texts().join("|")))
+                }
+                Ok(Some((_, Err(error)))) => rows.push(error),
+                Ok(None) => return rows,
+                Err(error) => {
+                    rows.push(format!("cannot read: {error}"));
+                    return rows;
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn rows_are_objects_in_a_list() {
+        let text = "{\"meta\":{\"n\":2,\"x\":null},\"data\":[\n{\"t\":1,\"v\":[{\"a\":1}]},\n{\"v\":\"x\",\"t\":2}],\"ok\":true}";
+        let found = contents(text).unwrap();
+        assert_eq!(found.lists, [(".data".to_owned(), 2)]);
+        assert_eq!(rows(text, Place::List(".data".into())), ["1 1|[{\"a\":1}]", "2 2|x"]);
+        assert_eq!(rows("[{\"t\":1},{\"t\":2}]", Place::List(".".into())), ["1 1|", "2 2|"]);
+        let mixed = rows("[{\"t\":1},7,{\"t\":2}]", Place::List(".".into()));
+        assert!(mixed.len() == 3 && mixed[1].starts_with("not a JSON object"), "{mixed:?}");
+        let broken = rows("[{\"t\":1},{\"t\":", Place::List(".".into()));
+        assert!(broken[0] == "1 1|" && broken[1].starts_with("cannot read"), "{broken:?}");
+    }
+
+    #[test]
+    fn objects_may_follow_each_other() {
+        let text = "{\n \"t\": 1\n}\n{\n \"t\": 2\n}\n";
+        assert!(is_sequence(text.as_bytes()) && !is_sequence(b"{\"data\":[{},{}]}"));
+        assert_eq!(rows(text, Place::Top), ["1 1|", "2 2|"]);
+    }
+
+    #[test]
+    fn what_has_no_rows_is_told_with_the_command_that_makes_them() {
+        let told = |text| cure(&contents(text).unwrap(), "x.json");
+        let columns = told("{\"hourly\":{\"time\":[1,2],\"celsius\":[3,4]}}");
+        assert!(columns.contains("jq -c '.hourly | range(.time | length) as $i"), "{columns}");
+        assert!(told("{\"prices\":[[1,2],[3,4]]}").contains("jq -r '.prices[] | @csv' x.json"));
+        assert!(contents("{\"a\":").is_err());
+    }
+}

@@ -1,0 +1,137 @@
+//! Finds the rows of a text in JSON: an object on each line, or the objects of a document.
+
+use std::collections::BTreeMap;
+use std::io::{Cursor, Read};
+
+use anyhow::{Result, anyhow, bail};
+use serde_json::value::RawValue;
+use stela_common::infinite::Infinite;
+use stela_types::schema::Table;
+
+use super::super::columns::Columns;
+use super::super::document::{self, Contents, Place};
+use super::super::input::Input;
+use super::super::json::Names;
+use super::super::lines::Lines;
+use super::super::mapping::Mapping;
+use super::{Flags, Format, Formatted};
+
+/// The lines at the beginning that show whether each is an object.
+const FIRST: usize = 10;
+
+/// Whether a text begins as JSON with objects or lists does.
+pub(super) fn are_there(head: &[u8], end: u8) -> bool {
+    match head.trim_ascii_start() {
+        [b'{', ..] => true,
+        [b'[', rest @ ..] => matches!(rest.trim_ascii_start().first(), Some(b'{' | b'[')),
+        _ => on_lines(head, end),
+    }
+}
+
+/// Whether most of the first lines are objects. One may be cut off, or be something else.
+fn on_lines(head: &[u8], end: u8) -> bool {
+    let is_object = |line: &&[u8]| {
+        serde_json::from_slice::<&RawValue>(line).is_ok_and(|value| value.get().starts_with('{'))
+    };
+    let first: Vec<&[u8]> = filled(head, end).take(FIRST).collect();
+    let objects = first.iter().copied().filter(is_object).count();
+    first.first().is_some_and(is_object) || objects * 2 > first.len()
+}
+
+fn filled(head: &[u8], end: u8) -> impl Iterator<Item = &[u8]> {
+    head.split(move |byte| *byte == end).filter(|line| !line.trim_ascii().is_empty())
+}
+
+/// The first line that is not JSON, in a text of which some are.
+pub(super) fn among(head: &[u8]) -> Option<u64> {
+    let mut lines = (1..).zip(head.split(|byte| *byte == b'\n'));
+    let is_row = |line: &[u8]| line.trim_ascii_start().starts_with(b"{\"");
+    let other = lines.clone().find(|(_, line)| !line.trim_ascii().is_empty() && !is_row(line));
+    lines.any(|(_, line)| is_row(line)).then_some(other?.0)
+}
+
+/// Finds the rows and their columns.
+pub(super) fn find(
+    name: &str,
+    input: &Input,
+    head: &[u8],
+    end: u8,
+    table: &Table,
+    flags: &Flags,
+) -> Result<Formatted> {
+    let mapped = |names: Names, format: Format| -> Result<Formatted> {
+        let names = names.all();
+        let columns = Columns::new(names.clone(), names.len());
+        let mapping = Mapping::new(table, &columns, &flags.wanted)?;
+        Ok(Formatted { format, columns, mapping, notes: Vec::new() })
+    };
+    let mut first = Vec::new();
+    Infinite::new(head).read_to_end(&mut first)?;
+    let head = &first[..];
+    let whole = || -> Result<Box<dyn Read + Send>> {
+        Ok(match input.is_file() {
+            true => Box::new(Infinite::new(input.again(flags.text)?)),
+            false => Box::new(Cursor::new(head.to_vec())),
+        })
+    };
+    let mut wrong = None;
+    if on_lines(head, end) {
+        let of = |text| Names::of_lines(Lines::new(text, end));
+        let first = mapped(of(Box::new(Cursor::new(head.to_vec())))?, Format::Json { end });
+        // A field may appear later than in the first lines.
+        let found = if first.is_err() && input.is_file() {
+            mapped(of(whole()?)?, Format::Json { end })
+        } else {
+            first
+        };
+        match found {
+            // One line may be a whole document.
+            Err(error) if filled(head, end).nth(1).is_none() => wrong = Some(error),
+            found => return found,
+        }
+    } else if document::is_sequence(head) {
+        let mut names = Names::default();
+        document::rows(whole()?, &Place::Top, &mut |_, row| {
+            names.add(row.get().as_bytes());
+            true
+        })
+        .or_else(|error| if input.is_file() { Err(error) } else { Ok(()) })?;
+        return mapped(names, Format::Document(Place::Top));
+    }
+    let (mut contents, mut names) = (Contents::default(), BTreeMap::<String, Names>::new());
+    let looked = document::look(whole()?, &mut contents, &mut |path, row| {
+        if !names.contains_key(path) {
+            names.insert(path.to_owned(), Names::default());
+        }
+        if let Some(names) = names.get_mut(path) {
+            names.add(row.get().as_bytes());
+        }
+    });
+    if let (Err(error), true) = (looked, input.is_file()) {
+        bail!("{name} is not valid JSON: {error}");
+    }
+    let lists: Vec<String> = names.keys().cloned().collect();
+    let mut fits = Vec::new();
+    for (path, names) in names {
+        match mapped(names, Format::Document(Place::List(path))) {
+            Ok(found) => fits.push(found),
+            Err(error) => wrong = Some(error),
+        }
+    }
+    match (fits.pop(), fits.is_empty(), &lists[..]) {
+        (Some(found), true, _) => Ok(found),
+        (None, _, [_]) => Err(wrong.unwrap_or_else(|| anyhow!("{name} has no rows"))),
+        (None, _, []) => match wrong {
+            Some(error) if contents.other.is_none() => Err(error),
+            _ => bail!(
+                "{name} has no list of objects: write a row as an object on each line, as in: {}",
+                document::cure(&contents, name)
+            ),
+        },
+        _ => bail!(
+            "{name} has several lists of objects: {}: choose one, as in: jq -c '{}[]' {name} | stela import ... -",
+            lists.join(", "),
+            lists[0]
+        ),
+    }
+}

@@ -1,0 +1,161 @@
+//! Intervals such as `13:00 - 14:00`, whose beginning is the time of the row.
+
+use super::civil::{self, Order, Style, Wrong};
+
+/// What stands between the two ends.
+const BETWEEN: [&str; 8] =
+    [" - ", " \u{2013} ", " \u{2014} ", "\u{2013}", " to ", " bis ", "..", "/"];
+
+/// What one end of an interval is.
+#[derive(PartialEq, Eq)]
+enum End {
+    Day,
+    /// With a time of day.
+    Moment,
+    /// A time of day, or an hour, alone.
+    Clock,
+    Length,
+    Other,
+}
+
+fn end(text: &str, style: Style) -> End {
+    let read = |order| civil::single(text, Style { order: Some(order), ..style });
+    match read(Order::DayFirst).or_else(|_| read(Order::MonthFirst)) {
+        Ok(civil) if civil.clock => End::Moment,
+        Ok(_) => End::Day,
+        Err(Wrong::NoDate) => End::Clock,
+        Err(_) if matches!(text.len(), 1 | 2) && text.bytes().all(|c| c.is_ascii_digit()) => {
+            End::Clock
+        }
+        Err(_) if text.starts_with('P') && text.ends_with(|c: char| c.is_ascii_uppercase()) => {
+            End::Length
+        }
+        Err(_) => End::Other,
+    }
+}
+
+/// The first end of an interval. `None`: the text is not an interval.
+pub(super) fn beginning(text: &str, style: Style) -> Option<&str> {
+    BETWEEN.iter().find_map(|between| {
+        let (first, last) = text.split_once(between)?;
+        if last.contains(between) {
+            return None; // a date
+        }
+        let (first, last) = (first.trim(), last.trim());
+        let fits = match end(first, style) {
+            End::Moment => matches!(end(last, style), End::Moment | End::Clock | End::Length),
+            End::Day => matches!(end(last, style), End::Day | End::Length),
+            _ => false,
+        };
+        fits.then_some(first)
+    })
+}
+
+/// Minutes since midnight.
+type Minutes = u32;
+
+fn clock(text: &str) -> Option<Minutes> {
+    let (hour, minute) = text.split_once(':')?;
+    let number = |text: &str| match text.len() {
+        1 | 2 if text.bytes().all(|c| c.is_ascii_digit()) => text.parse::<u32>().ok(),
+        _ => None,
+    };
+    let hour = number(hour).filter(|hour| *hour <= 24)?;
+    Some(hour * 60 + number(minute).filter(|m| minute.len() == 2 && *m < 60)?)
+}
+
+/// Texts such as `2024-02-29 01:00-02:00`, which may have an interval or an offset.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Ends {
+    first: Option<(Minutes, Minutes, String)>,
+    interval: bool,
+    offset: bool,
+}
+
+impl Ends {
+    pub(super) fn add(&mut self, text: &str) {
+        let Some((rest, last)) = text.rsplit_once('-') else { return };
+        let (Some(end), Some((date, first))) = (clock(last), rest.rsplit_once([' ', 'T'])) else {
+            return;
+        };
+        let Some(begin) = clock(first) else { return };
+        // ISO 8601 has offsets behind a `T`, and no zone is more than 12 hours behind UTC.
+        self.offset |= rest.as_bytes().get(date.len()) == Some(&b'T');
+        self.interval |= end > 12 * 60 || !end.is_multiple_of(15);
+        match &self.first {
+            None => self.first = Some((begin, end, text.to_owned())),
+            Some((other, same, _)) => {
+                self.offset |= *other != begin && *same == end;
+                self.interval |= *same != end && end.abs_diff(*same) == begin.abs_diff(*other);
+            }
+        }
+    }
+
+    /// Whether the texts are intervals.
+    ///
+    /// # Errors
+    /// A text that may be either.
+    pub(super) fn settle(&self) -> Result<bool, &str> {
+        match &self.first {
+            Some((begin, end, text)) if !self.interval && !self.offset => {
+                // An interval of a day's part.
+                let length = (end + 48 * 60 - begin) % (24 * 60);
+                if (1..=60).contains(&length) { Err(text) } else { Ok(false) }
+            }
+            _ => Ok(self.interval && !self.offset),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interval_begins_with_its_first_end() {
+        for (text, first) in [
+            ("29.02.2024 23:00 - 01.03.2024 00:00", "29.02.2024 23:00"),
+            ("2024-03-01T12:00:00.0/2024-03-01T12:01:00.0", "2024-03-01T12:00:00.0"),
+            ("2024-03-01T12:00/13:00", "2024-03-01T12:00"),
+            ("2024-03-01T12:00Z/PT1H", "2024-03-01T12:00Z"),
+            ("2024-02-28 13 - 14", "2024-02-28 13"),
+            ("2024-02-28 13:00 \u{2013} 14:00", "2024-02-28 13:00"),
+            ("2024-02-26 - 2024-03-03", "2024-02-26"),
+            ("01/02/2024 00:00 - 01/02/2024 01:00", "01/02/2024 00:00"),
+        ] {
+            assert_eq!(beginning(text, Style::default()), Some(first), "{text}");
+        }
+        for text in [
+            "2024-02-29 - 13:00",
+            "29 - 02 - 2024",
+            "01/02/2024",
+            "2024/02/29 13:00",
+            "29/Feb/2024:13:14:15 +0000",
+            "2024-02-29 13:00 Europe/Berlin",
+            "Thu, 29 Feb 2024 13:14:15 GMT",
+            "a - b",
+        ] {
+            assert_eq!(beginning(text, Style::default()), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_column_shows_whether_it_has_intervals_or_offsets() {
+        let settle = |texts: &[&str]| {
+            let mut ends = Ends::default();
+            texts.iter().for_each(|text| ends.add(text));
+            ends.settle().map_err(str::to_owned)
+        };
+        let day = |clock: &str| format!("2024-02-29 {clock}");
+        assert_eq!(settle(&[&day("13:00-14:00")]), Ok(true), "no zone has that offset");
+        assert_eq!(settle(&[&day("00:00-01:00"), &day("01:00-02:00")]), Ok(true));
+        assert_eq!(settle(&[&day("05:00-03:00"), &day("06:00-03:00")]), Ok(false));
+        assert_eq!(settle(&[&day("01:00-02:00")]), Err(day("01:00-02:00")));
+        assert_eq!(settle(&["2024-02-29T01:00-02:00"]), Ok(false));
+        assert_eq!(settle(&[&day("05:14:15-08:00"), "2024-02-29"]), Ok(false));
+        assert_eq!(settle(&[&day("10:07-10:08")]), Ok(true));
+        for odd in ["25:00-00:00", "99:99-00:00", "24:59-00:00"] {
+            assert_eq!(settle(&[&day(odd)]), Ok(false), "{odd}");
+        }
+    }
+}

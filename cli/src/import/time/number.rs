@@ -1,0 +1,267 @@
+//! Numbers as times: since 1970 or another moment in some unit, dates of digits, years and days with decimals.
+
+use std::borrow::Cow;
+
+use chrono::{DateTime, NaiveDate, NaiveTime, SecondsFormat};
+
+/// What a number is.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, clap::ValueEnum)]
+pub enum Unit {
+    /// Seconds since 1970
+    #[value(name = "s")]
+    Seconds,
+    /// Milliseconds since 1970
+    #[default]
+    #[value(name = "ms")]
+    Millis,
+    /// Microseconds since 1970
+    #[value(name = "us")]
+    Micros,
+    /// Nanoseconds since 1970
+    #[value(name = "ns")]
+    Nanos,
+    /// Days since the end of 1899, as spreadsheets count
+    #[value(name = "days")]
+    Days,
+    /// A date in digits: year, month, day, hour, minute, second, as far as given
+    #[value(name = "date")]
+    Date,
+    /// Years with decimals, such as 1990.25
+    #[value(name = "years")]
+    Years,
+    /// Hours with decimals behind a date, such as 13.25
+    #[value(name = "hours")]
+    Hours,
+}
+
+impl Unit {
+    /// The unit in which a number is a time from 1973 to 2103. `None`: it is too small for that.
+    pub(super) fn of(number: u64) -> Option<Self> {
+        Some(match number {
+            0..100_000_000 => return None,
+            100_000_000..4_200_000_000 => Self::Seconds,
+            4_200_000_000..100_000_000_000_000 => Self::Millis,
+            100_000_000_000_000..100_000_000_000_000_000 => Self::Micros,
+            _ => Self::Nanos,
+        })
+    }
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Seconds => "seconds since 1970",
+            Self::Millis => "milliseconds since 1970",
+            Self::Micros => "microseconds since 1970",
+            Self::Nanos => "nanoseconds since 1970",
+            Self::Days => "days since 1900, as spreadsheets count",
+            Self::Date => "dates of digits only",
+            Self::Years => "years with decimals",
+            Self::Hours => "hours with decimals",
+        }
+    }
+}
+
+/// The milliseconds of a day.
+pub(in crate::import) const DAY: i64 = 86_400_000;
+/// The number of 1970-01-01 in a spreadsheet.
+const SERIAL_1970: i64 = 25_569;
+
+/// A number as its digits. An exponent is taken into account.
+pub(super) struct Number<'a> {
+    pub(super) negative: bool,
+    pub(super) whole: Cow<'a, str>,
+    pub(super) fraction: Cow<'a, str>,
+    /// A spreadsheet wrote it with an exponent, and left out most of its digits.
+    pub(super) rounded: bool,
+}
+
+impl<'a> Number<'a> {
+    /// `None`: the text is not a number.
+    pub(super) fn read(text: &'a str) -> Option<Self> {
+        let (negative, value) = text.strip_prefix('-').map_or((false, text), |value| (true, value));
+        if !value.starts_with(|c: char| c.is_ascii_digit()) {
+            return None;
+        }
+        let (digits, exponent) = value.split_once(['e', 'E']).unwrap_or((value, ""));
+        let (whole, fraction) = match digits.split_once('.') {
+            Some(parts) => parts,
+            // With fewer digits, the comma may separate anything.
+            None => digits.split_once(',').filter(|(w, _)| w.len() > 3).unwrap_or((digits, "")),
+        };
+        let all_digits = |text: &str| text.bytes().all(|c| c.is_ascii_digit());
+        if !all_digits(whole) || !all_digits(fraction) {
+            return None;
+        }
+        if digits.len() == value.len() {
+            let (whole, fraction) = (whole.into(), fraction.into());
+            return Some(Self { negative, whole, fraction, rounded: false });
+        }
+        let shift: usize = exponent.parse().ok().filter(|shift| *shift < 30)?;
+        let mut all = format!("{whole}{fraction}");
+        let (known, point) = (all.trim_end_matches('0').len(), whole.len() + shift);
+        let rounded = exponent.starts_with('+') && known <= 6 && point > all.len();
+        all.extend(std::iter::repeat_n('0', point.saturating_sub(all.len())));
+        let fraction = all.split_off(point);
+        Some(Self { negative, whole: all.into(), fraction: fraction.into(), rounded })
+    }
+
+    /// Whether it may be a date of a spreadsheet, from 1970 to 2100.
+    pub(super) fn is_serial(&self) -> bool {
+        self.whole.parse::<i64>().is_ok_and(|days| (SERIAL_1970..73_051).contains(&days))
+    }
+
+    /// Whether it may be a year.
+    pub(super) fn is_year(&self) -> bool {
+        let year = self.whole.parse::<u32>().is_ok_and(|year| (1600..=2200).contains(&year));
+        year && !self.negative && self.whole.len() == 4
+    }
+
+    /// The month, if the decimals of a year can be one: `01` to `12`, and `1`, which is `10` without its zero.
+    pub(super) fn month(&self) -> Option<u32> {
+        match &*self.fraction {
+            "1" => Some(10),
+            two if two.len() == 2 => two.parse().ok().filter(|month| (1..=12).contains(month)),
+            _ => None,
+        }
+    }
+
+    /// The milliseconds since 1970, or since `start`. `None`: it is too large, or not of this unit.
+    pub(super) fn ms(&self, unit: Unit, start: Option<i64>) -> Option<i64> {
+        if unit == Unit::Date {
+            return self.date().filter(|_| !self.negative);
+        }
+        let value: i64 = self.whole.parse().ok()?;
+        let part = || format!("0.{}", self.fraction).parse::<f64>().unwrap_or(0.0);
+        let of_seconds = |scale: i64| {
+            let ms = self.fraction.bytes().chain(*b"000").take(3);
+            let ms = ms.fold(0, |ms, digit| ms * 10 + i64::from(digit - b'0'));
+            value.checked_mul(scale)?.checked_add(ms * scale / 1000)
+        };
+        let ms = match unit {
+            Unit::Seconds => of_seconds(1000),
+            Unit::Hours => value.checked_mul(3_600_000)?.checked_add((part() * 3_600_000.0) as i64),
+            // Spreadsheets round to about a millisecond.
+            Unit::Days => {
+                let first = if start.is_some() { 0 } else { SERIAL_1970 };
+                let ms = (part() * DAY as f64).round() as i64;
+                value.checked_sub(first)?.checked_mul(DAY)?.checked_add(ms)
+            }
+            Unit::Years => {
+                let first = |year| Some(NaiveDate::from_yo_opt(year, 1)?.and_time(NaiveTime::MIN));
+                let year = i32::try_from(value).ok().filter(|_| self.is_year())?;
+                let ms = |year| first(year).map(|first| first.and_utc().timestamp_millis());
+                let (begin, end) = (ms(year)?, ms(year + 1)?);
+                return Some(begin + (part() * (end - begin) as f64).round() as i64);
+            }
+            Unit::Millis | Unit::Date => Some(value),
+            Unit::Micros => Some(value / 1000),
+            Unit::Nanos => Some(value / 1_000_000),
+        }?;
+        start.unwrap_or(0).checked_add(if self.negative { -ms } else { ms })
+    }
+
+    /// Reads a date of digits only: `2024`, `202402`, `20240229`, `2024022913`, and so on to `20240229131415678`, and
+    /// `2024.02`.
+    pub(super) fn date(&self) -> Option<i64> {
+        let text = &*self.whole;
+        let part = |at: usize, or: u32| match text.get(at..at + 2) {
+            None => Some(or),
+            Some(two) => two.parse().ok(),
+        };
+        let month = match (self.fraction.is_empty(), text.len()) {
+            (true, 4 | 6 | 8 | 10 | 12 | 14 | 17) => part(4, 1)?,
+            (false, 4) => self.month()?,
+            _ => return None,
+        };
+        let year: i32 = text.get(..4)?.parse().ok()?;
+        let date = NaiveDate::from_ymd_opt(year, month, part(6, 1)?);
+        let ms = text.get(14..17).map_or(Some(0), |ms| ms.parse().ok())?;
+        let time = NaiveTime::from_hms_milli_opt(part(8, 0)?, part(10, 0)?, part(12, 0)?, ms)?;
+        let plausible = (1900..=2100).contains(&year);
+        date.filter(|_| plausible).map(|date| date.and_time(time).and_utc().timestamp_millis())
+    }
+}
+
+/// The text of a time that is read as this time, whatever other times are beside it: milliseconds since 1970, or a date
+/// if their number could be anything else.
+pub(crate) fn exact(ms: i64) -> String {
+    let text = ms.to_string();
+    let is_clear = match Unit::of(ms.unsigned_abs()) {
+        Some(Unit::Millis) | None => Number::read(&text).is_some_and(|number| {
+            ms != 0 && number.date().is_none() && !number.is_serial() && !number.is_year()
+        }),
+        Some(_) => false,
+    };
+    match DateTime::from_timestamp_millis(ms) {
+        _ if is_clear => text,
+        Some(time) => time.to_rfc3339_opts(SecondsFormat::Millis, true),
+        None => format!("{text}ms"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// 2024-02-29 13:14:15 UTC
+    const MOMENT: i64 = 1_709_212_455_000;
+
+    fn ms(text: &str, unit: Unit) -> Option<i64> {
+        Number::read(text)?.ms(unit, None)
+    }
+
+    #[test]
+    fn numbers_are_read_in_their_unit() {
+        for (text, unit, want) in [
+            ("1709212455", Unit::Seconds, MOMENT),
+            ("1709212455.5", Unit::Seconds, MOMENT + 500),
+            ("1709212455,25", Unit::Seconds, MOMENT + 250),
+            ("1709212455000999", Unit::Micros, MOMENT),
+            ("1709212455000999999", Unit::Nanos, MOMENT),
+            ("20240229131415", Unit::Date, MOMENT),
+            ("20240229131415000", Unit::Date, MOMENT),
+            ("2024022913", Unit::Date, MOMENT - (14 * 60 + 15) * 1000),
+            ("1970", Unit::Date, 0),
+            ("1970.02", Unit::Date, 31 * DAY),
+            ("1970.1", Unit::Date, 273 * DAY),
+            ("45351.5515625", Unit::Days, MOMENT),
+            ("25569", Unit::Days, 0),
+            ("1970.5", Unit::Years, 365 * DAY / 2),
+            ("1972.5", Unit::Years, (730 + 183) * DAY),
+            ("13.25", Unit::Hours, 13 * 3_600_000 + 900_000),
+        ] {
+            assert_eq!(ms(text, unit), Some(want), "{text}");
+        }
+        for text in ["20230229", "2024022", "-2024", "2024.5", "202413", "2024.13"] {
+            assert_eq!(ms(text, Unit::Date), None, "{text}");
+        }
+        assert_eq!(ms("9223372036854775807", Unit::Seconds), None);
+        assert_eq!(
+            Number::read("90.5").unwrap().ms(Unit::Seconds, Some(MOMENT)),
+            Some(MOMENT + 90_500)
+        );
+        assert_eq!(Number::read("2").unwrap().ms(Unit::Days, Some(0)), Some(2 * DAY));
+    }
+
+    #[test]
+    fn an_exponent_moves_the_point() {
+        for text in ["1.709212455E12", "1.709212455e+12", "1709212455e3", "17.09212455E11"] {
+            assert_eq!(ms(text, Unit::Millis), Some(MOMENT), "{text}");
+            assert!(!Number::read(text).unwrap().rounded, "{text}");
+        }
+        assert_eq!(ms("1.7092124555E9", Unit::Seconds), Some(MOMENT + 500));
+        assert!(Number::read("1.70921E+12").unwrap().rounded);
+        assert!(!Number::read("1.7E12").unwrap().rounded, "Java leaves out zeros, and has no plus");
+        for text in ["1E999999999", "1E-3", "E5", "1.2.3", "1,2", "", "-", "1e", "٣"] {
+            assert!(Number::read(text).is_none(), "{text}");
+        }
+    }
+
+    #[test]
+    fn what_could_be_another_time_is_written_as_a_date() {
+        assert_eq!(exact(MOMENT), "1709212455000");
+        assert_eq!(exact(5), "5");
+        assert_eq!(exact(1_709_212_455), "1970-01-20T18:46:52.455Z");
+        assert_eq!(exact(2024), "1970-01-01T00:00:02.024Z");
+        assert_eq!(exact(i64::MAX), "9223372036854775807ms");
+    }
+}

@@ -1,0 +1,94 @@
+//! Times of a form that the user gives: the patterns of `strftime`.
+
+use chrono::NaiveTime;
+use chrono::format::{self, Fixed, Item, Parsed, StrftimeItems};
+
+use super::civil::Zone;
+
+/// A valid pattern.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Pattern {
+    text: String,
+    items: Vec<Item<'static>>,
+}
+
+impl Pattern {
+    pub(super) fn new(text: &str) -> Result<Self, String> {
+        let items = StrftimeItems::new(text).parse_to_owned();
+        let items = items.ok().filter(|_| text.contains('%')).ok_or_else(|| {
+            format!(
+                "--time-format {text}: give day-first, month-first, interval, offset, or a pattern such as '%d.%m.%Y %H:%M'"
+            )
+        })?;
+        Ok(Self { text: text.to_owned(), items })
+    }
+
+    pub(super) fn text(&self) -> &str {
+        &self.text
+    }
+
+    /// Reads a time. Returns milliseconds since 1970 as if it were in UTC, and its zone. `None`: it has another form.
+    pub(super) fn read<'a>(&self, text: &'a str) -> Option<(i64, Zone<'a>)> {
+        let (mut parts, mut rest, mut name) = (Parsed::new(), text, None);
+        // `chrono` skips the name of a zone.
+        let is_name = |item: &Item<'_>| matches!(item, Item::Fixed(Fixed::TimezoneName));
+        for (at, items) in self.items.split(is_name).enumerate() {
+            if at > 0 {
+                let end = rest.find(|c: char| !(c.is_alphabetic() || "/_".contains(c)));
+                let (zone, behind) = rest.split_at(end.unwrap_or(rest.len()));
+                (name, rest) = (Some(zone), behind);
+            }
+            rest = format::parse_and_remainder(&mut parts, rest, items.iter()).ok()?;
+        }
+        if !rest.is_empty() {
+            return None;
+        }
+        if let Some(seconds) = parts.timestamp() {
+            let ms = i64::from(parts.nanosecond().unwrap_or(0) / 1_000_000);
+            return Some((seconds.checked_mul(1000)?.checked_add(ms)?, Zone::Offset(0)));
+        }
+        // What the pattern does not have is the first of its kind: the first day of a month, the first minute of an hour.
+        if parts.day().is_none() && parts.month().is_some() {
+            parts.set_day(1).ok()?;
+        }
+        let time = if parts.hour_mod_12().is_some() {
+            if parts.minute().is_none() {
+                parts.set_minute(0).ok()?;
+            }
+            parts.to_naive_time().ok()?
+        } else {
+            NaiveTime::MIN
+        };
+        let local = parts.to_naive_date().ok()?.and_time(time).and_utc().timestamp_millis();
+        let zone = match (parts.offset(), name) {
+            (Some(offset), _) => Zone::Offset(i64::from(offset) * 1000),
+            (None, Some(utc)) if ["UTC", "GMT", "Z"].contains(&utc) => Zone::Offset(0),
+            (None, Some(name)) => Zone::Named(name),
+            (None, None) => Zone::Nothing,
+        };
+        Some((local, zone))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zones_and_parts_of_seconds_count() {
+        let read = |pattern, text| Pattern::new(pattern).unwrap().read(text);
+        let hour = 3_600_000;
+        assert_eq!(read("%s%.f", "1.678"), Some((1678, Zone::Offset(0))));
+        assert_eq!(
+            read("%Y-%m-%d %H:%M %Z", "1970-01-01 01:00 CET"),
+            Some((hour, Zone::Named("CET")))
+        );
+        assert_eq!(read("%Z %Y-%m-%d", "UTC 1970-01-01"), Some((0, Zone::Offset(0))));
+        assert_eq!(
+            read("%d/%m/%Y %H:%M %z", "01/01/1970 01:00 +0100"),
+            Some((hour, Zone::Offset(hour)))
+        );
+        assert_eq!(read("%Y-%m", "1970-01"), Some((0, Zone::Nothing)));
+        assert_eq!(read("%Y-%m-%d", "1970-01-01 10:00"), None);
+    }
+}

@@ -1,0 +1,137 @@
+//! Time zones: clocks on the wall, and the names that texts give to their zones.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, OnceLock, PoisonError};
+
+use chrono::{DateTime, Datelike as _, NaiveDate, NaiveDateTime, Offset as _, TimeZone as _};
+use chrono_tz::{OffsetName as _, TZ_VARIANTS, Tz};
+
+/// What a clock on the wall shows, as milliseconds since 1970 in UTC.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Wall {
+    Once(i64),
+    /// In the hour that comes again when clocks go back.
+    Twice(i64, i64),
+    /// In the hour that is left out when clocks go forward.
+    Never,
+}
+
+/// Parses the name of a time zone.
+pub(crate) fn parse(name: &str) -> Result<Tz, String> {
+    let same = |zone: &&Tz| zone.name().eq_ignore_ascii_case(name);
+    TZ_VARIANTS.iter().find(same).copied().ok_or_else(|| {
+        "it is not known: give a place as in Europe/Vienna or America/New_York, or UTC".into()
+    })
+}
+
+fn civil(local: i64) -> Option<NaiveDateTime> {
+    DateTime::from_timestamp_millis(local).map(|time| time.naive_utc())
+}
+
+/// Reads a clock on the wall. `local` is its time as if it were UTC.
+pub(super) fn wall(zone: Tz, local: i64) -> Wall {
+    // Far from today there are no clocks that go forward.
+    let Some(time) = civil(local) else { return Wall::Once(local) };
+    let utc = |offset: <Tz as chrono::TimeZone>::Offset| {
+        local - i64::from(offset.fix().local_minus_utc()) * 1000
+    };
+    match zone.offset_from_local_datetime(&time) {
+        chrono::MappedLocalTime::Single(offset) => Wall::Once(utc(offset)),
+        chrono::MappedLocalTime::Ambiguous(one, other) => Wall::Twice(utc(one), utc(other)),
+        chrono::MappedLocalTime::None => Wall::Never,
+    }
+}
+
+/// The offsets in milliseconds of each short name.
+type Names = BTreeMap<String, BTreeSet<i64>>;
+/// Those of a year, in one zone or in all.
+type Known = BTreeMap<(i32, Option<&'static str>), Names>;
+
+/// The offsets in milliseconds that a short name such as `CEST` had in a year, in one zone or in all.
+fn offsets(name: &str, year: i32, zone: Option<Tz>) -> BTreeSet<i64> {
+    static KNOWN: OnceLock<Mutex<Known>> = OnceLock::new();
+    let known = KNOWN.get_or_init(Mutex::default);
+    let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
+    let names = known.entry((year, zone.map(Tz::name))).or_insert_with(|| {
+        let mut names = Names::new();
+        let all = zone.as_ref().map_or(&TZ_VARIANTS[..], std::slice::from_ref);
+        for (zone, month) in all.iter().flat_map(|zone| (1..=12).map(move |month| (zone, month))) {
+            let Some(day) = NaiveDate::from_ymd_opt(year, month, 15) else { continue };
+            let offset = zone.offset_from_utc_date(&day);
+            if let Some(name) = offset.abbreviation() {
+                let ms = i64::from(offset.fix().local_minus_utc()) * 1000;
+                names.entry(name.to_owned()).or_default().insert(ms);
+            }
+        }
+        names
+    });
+    names.get(&name.to_ascii_uppercase()).cloned().unwrap_or_default()
+}
+
+/// The American zones that the standard for mail names. Elsewhere some of these names have other meanings, too.
+const OF_MAIL: [(&str, i64); 6] =
+    [("EST", -5), ("EDT", -4), ("MST", -7), ("MDT", -6), ("PST", -8), ("PDT", -7)];
+
+/// Reads a clock on the wall whose zone is named beside it, as a place or in short. `zone` is the one of the file, if it
+/// is known. `None`: the name may have several meanings, or none.
+pub(super) fn named(name: &str, local: i64, zone: Option<Tz>) -> Option<Wall> {
+    if name.contains('/') {
+        return parse(name).ok().map(|zone| wall(zone, local));
+    }
+    let year = civil(local)?.year();
+    let only = |offsets: BTreeSet<i64>| match offsets.len() {
+        1 => offsets.first().copied(),
+        _ => None,
+    };
+    let here = zone.and_then(|zone| only(offsets(name, year, Some(zone))));
+    let of_mail = || OF_MAIL.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
+    let offset = here
+        .or_else(|| of_mail().map(|(_, hours)| hours * 3_600_000))
+        .or_else(|| only(offsets(name, year, None)))?;
+    Some(Wall::Once(local - offset))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: i64 = 3_600_000;
+
+    fn local(day: &str) -> i64 {
+        day.parse::<NaiveDateTime>().unwrap().and_utc().timestamp_millis()
+    }
+
+    #[test]
+    fn clocks_go_forward_and_back() {
+        let vienna = parse("europe/vienna").unwrap();
+        let read = |text: &str| wall(vienna, local(text));
+        let winter = local("2024-02-29T13:00:00");
+        assert_eq!(read("2024-02-29T13:00:00"), Wall::Once(winter - HOUR));
+        assert_eq!(read("2024-07-01T13:00:00"), Wall::Once(local("2024-07-01T11:00:00")));
+        assert_eq!(read("2024-03-31T02:30:00"), Wall::Never);
+        let midnight = local("2024-10-27T00:30:00");
+        assert_eq!(read("2024-10-27T02:30:00"), Wall::Twice(midnight, midnight + HOUR));
+        assert!(parse("Vienna").is_err());
+    }
+
+    #[test]
+    fn names_beside_a_time() {
+        let noon = local("2023-10-29T12:00:00");
+        let read = |name, zone| named(name, noon, zone);
+        for (name, hours) in [
+            ("CEST", 2),
+            ("CET", 1),
+            ("EST", -5),
+            ("pdt", -7),
+            ("JST", 9),
+            ("America/New_York", -4),
+        ] {
+            assert_eq!(read(name, None), Some(Wall::Once(noon - hours * HOUR)), "{name}");
+        }
+        for name in ["CST", "IST", "XYZ", "", "Europe/Atlantis"] {
+            assert_eq!(read(name, None), None, "{name}");
+        }
+        let shanghai = parse("Asia/Shanghai").ok();
+        assert_eq!(read("CST", shanghai), Some(Wall::Once(noon - 8 * HOUR)));
+    }
+}

@@ -1,0 +1,82 @@
+//! `agg`.
+
+use stela_client::{AggregateRows, QuestionText, TableHandle};
+use stela_types::code::{Code, Refusal};
+use stela_types::row;
+
+use super::super::Session;
+use super::{cell, index_of, key_of, open};
+use crate::print::{Answer, Cell, Table};
+use crate::shell::unsigned;
+
+const USAGE: &str =
+    "agg format error. eg: agg table_name key=roof every=1h avg=celsius; see help agg";
+
+/// The arguments behind the name of the table.
+#[derive(Default)]
+struct Arguments<'a> {
+    keys: Vec<&'a str>,
+    index: Option<&'a str>,
+    start: Option<u64>,
+    end: Option<u64>,
+    question: QuestionText,
+}
+
+pub(crate) async fn agg(session: &Session, args: &[&str]) -> Answer {
+    let [name, _, ..] = args else { return Answer::failed(USAGE) };
+    let name = name.strip_prefix("table_name=").unwrap_or(name);
+    let table = match open(session, "agg", name, name).await {
+        Ok(table) => table,
+        Err(answer) => return answer,
+    };
+    match ask(session, &table, &args[1..]).await {
+        Ok(table) => Answer::table(table),
+        Err(e) => Answer::refused("failed to aggregate. error msg: ", &e),
+    }
+}
+
+fn read<'a>(words: &[&'a str]) -> Result<Arguments<'a>, Refusal> {
+    let wrong = |text: String| Refusal::new(Code::InvalidParameter, text);
+    let mut read = Arguments::default();
+    for word in words {
+        let (name, value) = word.split_once('=').ok_or_else(|| {
+            wrong(format!(
+                "'{word}' must be name=value, as in key=roof, count=true or where=\"celsius > 20\""
+            ))
+        })?;
+        let time = || {
+            unsigned(value)
+                .ok_or_else(|| wrong(format!("{word} is not a valid time in ms since 1970")))
+        };
+        match name.trim_start_matches("--") {
+            "key" => read.keys.push(value),
+            "index_name" | "index" => read.index = Some(value),
+            "start" => read.start = Some(time()?),
+            "end" => read.end = Some(time()?),
+            name => read.question.set(name, value)?,
+        }
+    }
+    Ok(read)
+}
+
+async fn ask(session: &Session, table: &TableHandle, words: &[&str]) -> Result<Table, Refusal> {
+    let Arguments { keys, index, start, end, question } = read(words)?;
+    let mut stored = Vec::new();
+    for key in &keys {
+        stored.push(key_of(session, table, index_of(table, index)?, key).await?);
+    }
+    let request =
+        if keys.is_empty() { table.aggregate_all::<()>() } else { table.aggregate_keys(stored) };
+    let request = index.into_iter().fold(request, AggregateRows::index);
+    let request = start.into_iter().fold(request, AggregateRows::start);
+    let request = end.into_iter().fold(request, AggregateRows::end);
+    let (answer, rows) = request.asking(question).stored().await?;
+    let names = answer.columns.iter().map(|column| column.name.as_str());
+    let mut shown = Table::new(&["time"].into_iter().chain(names).collect::<Vec<_>>());
+    for (time, bytes) in rows {
+        let values = row::decode(&answer.columns, &bytes)
+            .map_err(|e| Refusal::new(Code::Malformed, e.to_string()))?;
+        shown.push([Cell::number(time)].into_iter().chain(values.into_iter().map(cell)).collect());
+    }
+    Ok(shown)
+}

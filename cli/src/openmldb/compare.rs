@@ -1,0 +1,57 @@
+//! Whether the rows that were read are the rows that are stored.
+
+use anyhow::{Result, anyhow};
+use bytes::Bytes;
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use stela_client::{Client, TableHandle, Value};
+use stela_types::route::murmur64;
+use stela_types::row;
+
+/// The rows that are read at a time, of each partition.
+const PAGE: u32 = 1000;
+/// The partitions that are read at a time.
+const AT_ONCE: usize = 8;
+
+/// Rows, whatever their order.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct Tally {
+    pub(super) rows: u64,
+    pub(super) sum: u64,
+}
+
+/// What a row adds to a sum: its key and time under the first index, and its value. It is the same whether the row was stored
+/// before a column was added or later.
+pub(super) fn sum(table: &TableHandle, key: &[u8], time: u64, value: &[u8]) -> u64 {
+    let schema = table.schema();
+    let first = schema.first_columns();
+    let shorter = (schema.columns.len() > first).then(|| {
+        let mut values = table.decode(value).ok()?;
+        let last = values.iter().rposition(|value| *value != Value::Null);
+        values.truncate(last.map_or(0, |last| last + 1).max(first));
+        row::encode(&schema.columns[..values.len()], &values).ok()
+    });
+    murmur64(shorter.flatten().as_deref().unwrap_or(value), murmur64(key, time))
+}
+
+/// All rows of a table.
+pub(super) async fn stored(client: &Client, table: &TableHandle) -> Result<Tally> {
+    let partitions = stream::iter(0..table.schema().partition_num).map(|pid| async move {
+        let (mut tally, mut cursor) = (Tally::default(), Bytes::new());
+        loop {
+            let page = client.traverse(table, pid, table.first_index(), PAGE, cursor).await;
+            let page = page.map_err(|e| anyhow!("partition {pid} cannot be read: {}", e.text))?;
+            for (key, time, value) in &page.rows {
+                tally.rows += 1;
+                tally.sum = tally.sum.wrapping_add(sum(table, key, *time, value));
+            }
+            match page.next {
+                Some(next) => cursor = next,
+                None => return Ok::<_, anyhow::Error>(tally),
+            }
+        }
+    });
+    let add = async |all: Tally, one: Tally| {
+        Ok(Tally { rows: all.rows + one.rows, sum: all.sum.wrapping_add(one.sum) })
+    };
+    partitions.buffer_unordered(AT_ONCE).try_fold(Tally::default(), add).await
+}

@@ -1,0 +1,69 @@
+//! A table of OpenMLDB, as Stela has it.
+
+use stela_openmldb::survey::{self, Kind, TtlKind};
+use stela_types::schema::{self, Column, ColumnType, Index};
+
+/// The name of a table with its database, as messages have it.
+pub(super) fn name(table: &survey::Table) -> String {
+    if table.db.is_empty() { table.name.clone() } else { format!("{}/{}", table.db, table.name) }
+}
+
+/// The definition of the table. Indexes that were dropped are left out.
+///
+/// # Errors
+/// Stela has no such table.
+pub(super) fn define(
+    table: &survey::Table,
+    name: &str,
+    replicas: u32,
+) -> Result<schema::Table, String> {
+    let mut defined = schema::Table {
+        db: table.db.clone(),
+        ..schema::Table::new(name, table.partitions, replicas)
+    };
+    let live = || table.indexes.iter().filter(|index| !index.dropped);
+    if table.columns.is_empty() {
+        defined.indexes[0].ttl = live().next().map(|index| ttl(&index.ttl)).unwrap_or_default();
+        return defined.check().map(|()| defined);
+    }
+    let column = |column: &survey::Column| {
+        let kind = kind(&column.kind).ok_or_else(|| {
+            format!("column {} has a type that is not supported: {:?}", column.name, column.kind)
+        })?;
+        Ok::<_, String>(Column { name: column.name.clone(), kind, not_null: column.not_null })
+    };
+    defined.columns = table.columns.iter().map(column).collect::<Result<_, _>>()?;
+    let index = |index: &survey::Index| Index {
+        columns: index.columns.clone(),
+        ts: index.time.clone(),
+        ttl: ttl(&index.ttl),
+        ..Index::new(&index.name, &[])
+    };
+    defined.indexes = live().map(index).collect();
+    defined.check().map(|()| defined)
+}
+
+fn kind(kind: &Kind) -> Option<ColumnType> {
+    Some(match kind {
+        Kind::Bool => ColumnType::Bool,
+        Kind::SmallInt => ColumnType::SmallInt,
+        Kind::Int => ColumnType::Int,
+        Kind::BigInt => ColumnType::BigInt,
+        Kind::Float => ColumnType::Float,
+        Kind::Double => ColumnType::Double,
+        Kind::Date => ColumnType::Date,
+        Kind::Timestamp => ColumnType::Timestamp,
+        Kind::Text => ColumnType::Varchar,
+        Kind::Other(_) => return None,
+    })
+}
+
+fn ttl(ttl: &survey::Ttl) -> schema::Ttl {
+    let kind = match ttl.kind {
+        TtlKind::Absolute => schema::TtlKind::Absolute,
+        TtlKind::Latest => schema::TtlKind::Latest,
+        TtlKind::AbsAndLat => schema::TtlKind::AbsAndLat,
+        TtlKind::AbsOrLat => schema::TtlKind::AbsOrLat,
+    };
+    schema::Ttl { kind, abs: ttl.minutes, lat: ttl.rows }
+}

@@ -1,0 +1,120 @@
+//! The fields of OpenMLDB's rows, for Stela and as JSON.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use chrono::{Days, NaiveDate};
+use serde_json::{Map, json};
+use stela_openmldb::rows::{Row, Value};
+use stela_openmldb::survey::Table;
+use stela_types::row;
+use stela_types::schema;
+
+use super::texts::{self, Other};
+
+/// The values of a row, as Stela stores them.
+///
+/// # Errors
+/// A text cannot be read.
+pub(super) fn values(table: &Table, row: &Row, other: Other) -> Result<Vec<row::Value>, String> {
+    let named = row.values.iter().zip(&table.columns);
+    let value = |(value, column): (&Value, &stela_openmldb::survey::Column)| {
+        Ok(match value {
+            Value::Null => row::Value::Null,
+            Value::Bool(value) => row::Value::Bool(*value),
+            Value::SmallInt(value) => row::Value::SmallInt(*value),
+            Value::Int(value) => row::Value::Int(*value),
+            Value::BigInt(value) => row::Value::BigInt(*value),
+            Value::Float(value) => row::Value::Float(*value),
+            Value::Double(value) => row::Value::Double(*value),
+            Value::Date(days) => row::Value::Date(*days),
+            Value::Timestamp(ms) => row::Value::Timestamp(*ms),
+            Value::Text(text) => match texts::read(text, other) {
+                Some(text) => row::Value::Varchar(text.into_owned()),
+                None => return Err(format!("column {} is {}", column.name, texts::refusal(other))),
+            },
+        })
+    };
+    named.map(value).collect()
+}
+
+/// Refuses a row that has no time in an index. The cluster would refuse it, too, after it had stored others of its batch.
+///
+/// # Errors
+/// The column.
+pub(super) fn check_times(to: &schema::Table, values: &[row::Value]) -> Result<(), String> {
+    let mut columns = to.live_indexes().filter(|(_, index)| to.time(index, values).is_none());
+    match columns.find_map(|(_, index)| index.ts.as_ref()) {
+        Some(column) => {
+            Err(format!("column {column} is null or negative, and is the time of an index"))
+        }
+        None => Ok(()),
+    }
+}
+
+/// A row as a JSON object: when it was inserted, and its columns.
+pub(super) fn json(table: &Table, row: &Row, other: Other) -> serde_json::Value {
+    let mut fields = Map::new();
+    if table.columns.is_empty() {
+        fields.insert("key".into(), text(&row.key, other));
+        fields.insert("value".into(), json!({ "base64": STANDARD.encode(&row.value) }));
+    }
+    for (value, column) in row.values.iter().zip(&table.columns) {
+        fields.insert(column.name.clone(), field(value, other));
+    }
+    json!({ "put": row.put, "row": fields })
+}
+
+fn text(bytes: &[u8], other: Other) -> serde_json::Value {
+    match texts::read(bytes, other) {
+        Some(text) => text.into(),
+        None => json!({ "base64": STANDARD.encode(bytes) }),
+    }
+}
+
+fn field(value: &Value, other: Other) -> serde_json::Value {
+    let number = |value: f64| match serde_json::Number::from_f64(value) {
+        Some(number) => number.into(),
+        None => value.to_string().into(),
+    };
+    match value {
+        Value::Null => serde_json::Value::Null,
+        Value::Bool(value) => (*value).into(),
+        Value::SmallInt(value) => (*value).into(),
+        Value::Int(value) => (*value).into(),
+        Value::BigInt(value) | Value::Timestamp(value) => (*value).into(),
+        Value::Float(value) => number(f64::from(*value)),
+        Value::Double(value) => number(*value),
+        Value::Date(days) => {
+            date(*days).map_or_else(|| (*days).into(), |date| date.to_string().into())
+        }
+        Value::Text(bytes) => text(bytes, other),
+    }
+}
+
+fn date(days: i32) -> Option<NaiveDate> {
+    let (epoch, distance) = (NaiveDate::default(), Days::new(days.unsigned_abs().into()));
+    if days < 0 { epoch.checked_sub_days(distance) } else { epoch.checked_add_days(distance) }
+}
+
+#[cfg(test)]
+mod tests {
+    use stela_types::schema::{Column, ColumnType, Index};
+
+    use super::*;
+
+    #[test]
+    fn a_row_without_a_time_in_some_index_is_refused() {
+        let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
+        let timed = Index { ts: Some("at".into()), ..Index::new("second", &["name"]) };
+        let table = schema::Table {
+            columns: vec![column("name", ColumnType::Varchar), column("at", ColumnType::BigInt)],
+            indexes: vec![Index::new("first", &["name"]), timed],
+            ..schema::Table::new("t", 1, 1)
+        };
+        let check = |at| check_times(&table, &[row::Value::Varchar("a".into()), at]);
+        assert_eq!(check(row::Value::BigInt(0)), Ok(()));
+        for wrong in [row::Value::Null, row::Value::BigInt(-1)] {
+            assert!(check(wrong).unwrap_err().contains("column at"));
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! Deletes of OpenMLDB in a table of Stela.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use chrono::{Datelike as _, NaiveDate, TimeDelta};
+use stela_client::{Client, Deletion, Range as Times, ReadFrom, TableHandle};
+use stela_openmldb::changes::Range;
+use stela_types::route::partition_of;
+use stela_types::row::Value;
+use stela_types::schema::{ColumnType, Table};
+
+use super::super::compare::{Tally, sum};
+use super::super::texts::{self, Other};
+
+/// What OpenMLDB has in a key for null, and for the empty text.
+const NULL: &str = "!N@U#L$L%";
+const EMPTY: &str = "!@#$%";
+/// The most ways to take a key apart.
+const MOST: usize = 1000;
+/// The rows that are read at a time.
+const PAGE: u32 = 1000;
+
+/// The keys in Stela for the key of a delete. OpenMLDB joins columns with `|` without escapes, so one of its keys can be several.
+///
+/// # Errors
+/// Such a delete cannot be repeated in Stela.
+pub(super) fn keys(schema: &Table, range: &Range, other: Other) -> Result<Vec<Bytes>, String> {
+    if range.newest == Some(0) {
+        return Err("it deletes rows with the time 0: delete them in Stela, too".into());
+    }
+    let Some(key) = &range.key else { return Ok(vec![]) };
+    let Some(index) = schema.first_index().map(|at| &schema.indexes[at]) else { return Ok(vec![]) };
+    if index.columns.is_empty() {
+        return Ok(vec![key.clone()]);
+    }
+    let kinds =
+        index.columns.iter().filter_map(|name| Some(schema.columns[schema.column(name)?].kind));
+    let kinds: Vec<ColumnType> = kinds.collect();
+    let mut found = Vec::new();
+    split(&kinds, key, other, &mut Vec::new(), &mut found);
+    if found.is_empty() && texts::read(key, other).is_none() {
+        return Err(format!("its key is {}", texts::refusal(other)));
+    }
+    if found.len() > MOST {
+        return Err("its key can be taken apart in too many ways".into());
+    }
+    Ok(found.iter().map(|texts| schema.key_of(index, texts).0).collect())
+}
+
+/// Takes a key apart into columns of these types, in every way.
+fn split(
+    kinds: &[ColumnType],
+    key: &[u8],
+    other: Other,
+    begin: &mut Vec<Option<String>>,
+    found: &mut Vec<Vec<Option<String>>>,
+) {
+    let Some((kind, rest)) = kinds.split_first() else { return };
+    if found.len() > MOST {
+        return;
+    }
+    if rest.is_empty() {
+        if let Some(value) = texts::read(key, other).and_then(|text| value(*kind, &text)) {
+            found.push(begin.iter().cloned().chain([value]).collect());
+        }
+        return;
+    }
+    for (at, _) in key.iter().enumerate().filter(|(_, byte)| **byte == b'|') {
+        let text = texts::read(&key[..at], other);
+        let Some(value) = text.and_then(|text| value(*kind, &text)) else { continue };
+        begin.push(value);
+        split(rest, &key[at + 1..], other, begin, found);
+        begin.pop();
+    }
+}
+
+/// The text that a column has in a key of Stela; `None`: no value of that type is written so.
+fn value(kind: ColumnType, text: &str) -> Option<Option<String>> {
+    if text == NULL {
+        return Some(None);
+    }
+    let text = match kind {
+        ColumnType::Varchar if text == EMPTY => String::new(),
+        ColumnType::Varchar => text.to_owned(),
+        ColumnType::Date => {
+            let date: u32 = text.parse().ok()?;
+            let year = i32::try_from(date >> 16).ok()? + 1900;
+            let date = NaiveDate::from_ymd_opt(year, (date >> 8 & 0xff) + 1, date & 0xff)?;
+            let days = date.signed_duration_since(NaiveDate::default()).num_days();
+            Value::Date(i32::try_from(days).ok()?).text()
+        }
+        _ if text.contains('|') => return None,
+        _ => text.to_owned(),
+    };
+    Some(Some(text))
+}
+
+/// The keys with rows in a range of times, of those that are in this partition of OpenMLDB.
+pub(super) async fn keys_of_partition(
+    client: &Client,
+    table: &TableHandle,
+    range: &Range,
+    pid: u32,
+) -> Result<Vec<Bytes>> {
+    let (mut keys, partitions) = (BTreeSet::new(), table.schema().partition_num);
+    for part in 0..partitions {
+        let mut cursor = Bytes::new();
+        loop {
+            let page = client.traverse(table, part, table.first_index(), PAGE, cursor).await?;
+            for (key, time, value) in page.rows {
+                if range.newest.is_none_or(|newest| time <= newest)
+                    && range.oldest.is_none_or(|oldest| time > oldest)
+                    && !keys.contains(&key)
+                    && partition_of(&old_key(table.schema(), &table.decode(&value)?), partitions).0
+                        == pid
+                {
+                    keys.insert(key);
+                }
+            }
+            match page.next {
+                Some(next) => cursor = next,
+                None => break,
+            }
+        }
+    }
+    Ok(keys.into_iter().collect())
+}
+
+/// The key that OpenMLDB has for a row under the first index.
+fn old_key(schema: &Table, row: &[Value]) -> Vec<u8> {
+    let index = schema.first_index().map(|at| &schema.indexes[at]);
+    let columns = index.into_iter().flat_map(|index| &index.columns);
+    let values = columns.filter_map(|name| row.get(schema.column(name)?));
+    let text = |value: &Value| match value {
+        Value::Null => NULL.to_owned(),
+        Value::Varchar(text) if text.is_empty() => EMPTY.to_owned(),
+        Value::Date(days) => {
+            let date = NaiveDate::default() + TimeDelta::days((*days).into());
+            let year = u32::try_from(date.year() - 1900).unwrap_or(0);
+            (year << 16 | date.month0() << 8 | date.day()).to_string()
+        }
+        other => other.text(),
+    };
+    values.map(text).collect::<Vec<_>>().join("|").into_bytes()
+}
+
+/// The rows that a delete will remove.
+pub(super) async fn count(
+    client: &Client,
+    table: &TableHandle,
+    keys: &[Bytes],
+    range: &Range,
+) -> Result<Tally> {
+    let mut tally = Tally::default();
+    for key in keys {
+        let (newest, oldest) = (range.newest.unwrap_or(0), range.oldest.unwrap_or(0));
+        let mut times = Times { st: newest, et: oldest, limit: PAGE, ..Times::default() };
+        loop {
+            let page =
+                client.scan(table, table.first_index(), key, times, ReadFrom::Leader).await?;
+            for (time, value) in &page.rows {
+                tally.rows += 1;
+                tally.sum = tally.sum.wrapping_add(sum(table, key, *time, value));
+            }
+            let Some((last, _)) = page.rows.last().filter(|_| !page.finished) else { break };
+            ensure!(*last > 0, "there are too many rows with the time 0");
+            let same = page.rows.iter().rev().take_while(|(time, _)| time == last).count();
+            let before = if times.st == *last { times.skip } else { 0 };
+            times = Times { st: *last, skip: before + u32::try_from(same)?, ..times };
+        }
+    }
+    Ok(tally)
+}
+
+/// Removes them.
+pub(super) async fn delete(
+    client: &Client,
+    table: &TableHandle,
+    keys: &[Bytes],
+    range: &Range,
+) -> Result<()> {
+    let which = Deletion { newest: range.newest, oldest: range.oldest, only_there: false };
+    for key in keys {
+        client.delete(table, table.first_index(), key, which).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use stela_types::schema::{Column, Index};
+
+    use super::*;
+
+    fn schema(kinds: &[ColumnType]) -> Table {
+        let names: Vec<String> = (0..kinds.len()).map(|at| format!("c{at}")).collect();
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        let column = |(name, kind): (&&str, &_)| Column {
+            name: (*name).into(),
+            kind: *kind,
+            not_null: false,
+        };
+        Table {
+            columns: names.iter().zip(kinds).map(column).collect(),
+            indexes: vec![Index { escaped: true, ..Index::new("i", &names) }],
+            ..Table::new("t", 1, 1)
+        }
+    }
+
+    fn found(kinds: &[ColumnType], key: impl Into<Bytes>) -> Vec<String> {
+        let schema = schema(kinds);
+        let range = Range { key: Some(key.into()), newest: None, oldest: None };
+        let keys = keys(&schema, &range, Some(encoding_rs::GBK)).unwrap();
+        keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect()
+    }
+
+    #[test]
+    fn a_key_is_taken_apart_in_every_way() {
+        use ColumnType::{BigInt, Date, Varchar};
+        assert_eq!(found(&[Varchar], "a|b"), ["a|b"]);
+        assert_eq!(found(&[Varchar], "!N@U#L$L%"), ["-"]);
+        assert_eq!(found(&[Varchar], "!@#$%"), [r"\"]);
+        assert_eq!(found(&[Varchar, BigInt], "a|b|7"), [r"a\|b|7"]);
+        assert_eq!(found(&[Varchar, Varchar], "a|b|c"), [r"a|b\|c", r"a\|b|c"]);
+        assert_eq!(found(&[Date], "8126749"), ["2024-02-29"]);
+        assert!(found(&[Date], "2024-2-29").is_empty());
+        // The second byte of some characters is that of `|`.
+        assert_eq!(found(&[Varchar, BigInt], &b"\x81|\xb1\xb1|7"[..]), ["\u{4e85}\u{5317}|7"]);
+    }
+
+    #[test]
+    fn the_key_of_openmldb_is_made_from_a_row() {
+        let kinds =
+            [ColumnType::Varchar, ColumnType::Date, ColumnType::BigInt, ColumnType::Varchar];
+        let row = [
+            Value::Varchar("a|b".into()),
+            Value::Date(19782),
+            Value::Null,
+            Value::Varchar(String::new()),
+        ];
+        assert_eq!(old_key(&schema(&kinds), &row), b"a|b|8126749|!N@U#L$L%|!@#$%");
+    }
+}

@@ -1,0 +1,71 @@
+//! The end of a move: everything is stored, compared, and set free.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+
+use super::super::compare::{self, Tally};
+use super::super::import::One;
+use super::super::marks::State;
+use super::round::Follow;
+use super::target::Target;
+
+impl Follow<'_> {
+    /// Compares every table with what was received. Returns `false` if entries came meanwhile. Otherwise the tables are
+    /// complete, except those that differ.
+    pub(super) async fn finish(&mut self) -> Result<bool> {
+        let mut compared = Vec::new();
+        for (tid, target) in self.store.all() {
+            let Some(to) = target.to.get() else { continue };
+            let stored = compare::stored(self.client, to).await?;
+            compared.push((tid, target.clone(), stored, ends(&target)));
+        }
+        let all_stored = self.look().await?;
+        if !all_stored || compared.iter().any(|(_, target, _, before)| ends(target) != *before) {
+            return Ok(false);
+        }
+        for (tid, target, stored, _) in compared {
+            self.complete(tid, &target, stored).await?;
+        }
+        Ok(true)
+    }
+
+    async fn complete(&mut self, tid: u32, target: &Arc<Target>, stored: Tally) -> Result<()> {
+        let (mut expected, mut refused) = (Tally::default(), 0);
+        for part in &target.parts {
+            let progress = part.seen.lock().progress.clone();
+            expected.rows += progress.rows;
+            expected.sum = expected.sum.wrapping_add(progress.sum);
+            refused += progress.refused;
+        }
+        let to = target.name();
+        if stored != expected {
+            let why = format!(
+                "{} rows should be stored, and {} are, or they differ: drop the table in Stela, and begin again",
+                expected.rows, stored.rows
+            );
+            self.give_up(tid, &to, &why).await;
+            return Ok(());
+        }
+        let table = target.source.lock().table.clone();
+        let (args, client, marks) = (self.args, self.client, self.marks);
+        let one = One { args, client, marks, table, then: State::Complete };
+        // There may be other indexes than at the beginning, and other times to live.
+        one.set_ttls(&one.define().await?).await?;
+        marks.set_state(&to, State::Complete).await?;
+        let state = match refused {
+            0 => "complete".into(),
+            _ => {
+                self.status = self.status.max(super::super::PARTLY);
+                format!("but {refused} changes were left out")
+            }
+        };
+        crate::say(&format!("{to}: {} rows, {state}: counted and compared\n", stored.rows));
+        Ok(())
+    }
+}
+
+/// The last entry of each partition.
+fn ends(target: &Target) -> Vec<u64> {
+    target.parts.iter().map(|part| part.seen.lock().progress.last).collect()
+}

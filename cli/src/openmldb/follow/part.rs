@@ -1,0 +1,387 @@
+//! A partition of OpenMLDB: its entries, stored in their order.
+//!
+//! Invariants:
+//! * What the [`PartProgress`] says is stored, and nothing is acknowledged that it does not say. Its mark may be a batch behind
+//!   while others follow, as long as that batch can be repeated.
+//! * Rows are stored in batches. Each has an id and a mark that says where it ends, so it is the same one when it is
+//!   repeated, and is stored once.
+//! * A delete begins when all rows before it are stored, and a mark follows it before any later row is. So it cannot hit
+//!   a later row when it is repeated.
+
+use std::time::Instant;
+
+use anyhow::{Result, anyhow, bail};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use stela_client::{Client, TableHandle};
+use stela_common::clock::wall_ms;
+use stela_openmldb::changes::{Change, Range};
+use stela_openmldb::entry::Entry;
+use stela_openmldb::push::tables::Term;
+use stela_openmldb::rows::RowError;
+
+use super::super::compare::Tally;
+use super::super::feed::{self, Given};
+use super::super::marks::{Mark, Marks};
+use super::super::put::put_once;
+use super::super::texts::Other;
+use super::delete;
+use super::target::Source;
+
+/// How far a partition is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PartProgress {
+    /// The number of the table in OpenMLDB; 0: nothing was followed yet.
+    pub(super) tid: u32,
+    /// The last entry that is stored.
+    pub(super) last: u64,
+    /// Its term.
+    pub(super) term: u64,
+    /// When the newest row was put, by the clock of the client of OpenMLDB.
+    pub(super) put: u64,
+    /// The rows that should be there, and their [sum](super::super::compare::sum).
+    pub(super) rows: u64,
+    pub(super) sum: u64,
+    /// The changes that the table did not take.
+    pub(super) refused: u64,
+    /// The end of the batch behind `last` that has begun, and may be stored.
+    pub(super) batch: Option<Last>,
+    /// A delete that has begun.
+    pub(super) deleting: Option<Deleting>,
+}
+
+/// An entry, and the term of the leader that wrote it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Last {
+    pub(super) last: u64,
+    pub(super) term: u64,
+}
+
+/// The rows that a delete removes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Deleting {
+    entry: u64,
+    rows: u64,
+    sum: u64,
+}
+
+impl PartProgress {
+    /// Goes on behind the files of a copy that was imported.
+    pub(super) fn after(mark: &Mark) -> Option<Self> {
+        let mut numbers = mark.copy.split(' ').map(str::parse);
+        let (term, last) = (numbers.next()?.ok()?, numbers.next()?.ok()?);
+        let rows = mark.read - mark.refused;
+        Some(Self { last, term, rows, sum: mark.sum, refused: mark.refused, ..Self::default() })
+    }
+
+    /// The first entry that is stored, or may be, but not in the log of the present leader; `None`: all are.
+    pub(super) fn beyond(&self, terms: &[Term]) -> Option<u64> {
+        let Last { last, term } = self.batch.unwrap_or(Last { last: self.last, term: self.term });
+        let later = terms.iter().filter(|other| other.term > term && other.first > 0);
+        later.map(|term| term.first).min().filter(|first| *first <= last)
+    }
+}
+
+/// A partition that is followed.
+#[derive(Default)]
+pub(super) struct Part {
+    pub(super) pid: u32,
+    /// The time of the last mark, and what is stored.
+    marked: tokio::sync::Mutex<(u64, PartProgress)>,
+    pub(super) seen: Mutex<Seen>,
+}
+
+/// What is known about a partition without waiting.
+#[derive(Default)]
+pub(super) struct Seen {
+    pub(super) progress: PartProgress,
+    /// As the nameserver says.
+    pub(super) terms: Vec<Term>,
+    /// The last entry of the leader.
+    pub(super) end: Option<u64>,
+    /// When it began to be behind without hearing anything.
+    pub(super) silent: Option<Instant>,
+    /// Entries have come.
+    pub(super) came: bool,
+    /// Entries are being stored.
+    pub(super) storing: bool,
+    /// The receiver has to be taken out and added again.
+    pub(super) again: bool,
+    /// The table in Stela is gone.
+    pub(super) dropped: bool,
+    /// Why the last entries were not taken.
+    pub(super) refusal: Option<String>,
+}
+
+impl Part {
+    pub(super) fn new(pid: u32) -> Self {
+        Self { pid, ..Self::default() }
+    }
+
+    /// Finds out how far it is. `tid` is the number of the table in OpenMLDB.
+    pub(super) async fn resume(&self, marks: &Marks, to: &TableHandle, tid: u32) -> Result<()> {
+        let found = marks.newest::<PartProgress>(&key(to, self.pid)).await?;
+        let (time, mut progress) = match found {
+            Some(found) => found,
+            None => match marks.mark(to.tid(), self.pid).await? {
+                Some(mark) => {
+                    let after = PartProgress::after(&mark);
+                    (0, after.ok_or_else(|| anyhow!("the mark of its import cannot be read"))?)
+                }
+                None => (0, PartProgress::default()),
+            },
+        };
+        if progress.tid != 0 && progress.tid != tid {
+            bail!("it was dropped in OpenMLDB and created again: drop it in Stela, too");
+        }
+        progress.tid = tid;
+        self.seen.lock().progress = progress.clone();
+        *self.marked.lock().await = (time, progress);
+        Ok(())
+    }
+
+    /// Stores entries that follow the last one. An error means that the leader has to send them again.
+    pub(super) async fn store(
+        &self,
+        to: Put<'_>,
+        source: &Source,
+        term: u64,
+        mut entries: Vec<Entry>,
+    ) -> Result<()> {
+        let mut marked = self.marked.lock().await;
+        let first = entries.first().map_or(0, |entry| entry.log_index);
+        self.check(&marked.1, term, first)?;
+        if let Some(batch) = marked.1.batch {
+            let Some(end) = entries.iter().position(|entry| entry.log_index == batch.last) else {
+                // When it is asked again how far the receiver is, the leader sends as many as it can.
+                self.seen.lock().again = true;
+                bail!("the entries up to {} have to come together, as before", batch.last);
+            };
+            let later = entries.split_off(end + 1);
+            self.take(to, source, &mut marked, entries).await?;
+            entries = later;
+        }
+        self.take(to, source, &mut marked, entries).await
+    }
+
+    async fn take(
+        &self,
+        to: Put<'_>,
+        source: &Source,
+        marked: &mut (u64, PartProgress),
+        entries: Vec<Entry>,
+    ) -> Result<()> {
+        // What is stored, and what will be when the rows are that wait.
+        let mut done = PartProgress { batch: None, ..marked.1.clone() };
+        let (mut next, mut rows) = (done.clone(), Vec::new());
+        for entry in entries {
+            let (index, term) = (entry.log_index, entry.term);
+            let at = Last { last: index, term };
+            match source.changes.of(&entry) {
+                Ok(Change::Nothing) => {}
+                Ok(Change::Put(row)) => {
+                    next.put = next.put.max(row.put);
+                    match feed::give(&source.table, to.table, &row, to.encoding) {
+                        Ok(given) => rows.push((at, given)),
+                        Err(why) => self.refuse(to, &mut next, index, &why),
+                    }
+                }
+                Ok(Change::Delete(range)) => {
+                    self.put(to, marked, (&done, &mut next), std::mem::take(&mut rows)).await?;
+                    self.delete((to, source), marked, &mut next, index, &range).await?;
+                }
+                Err(RowError::Version(version)) => {
+                    self.put(to, marked, (&done, &mut next), rows).await?;
+                    self.mark(to, marked, &next).await?;
+                    bail!("entry {index} has version {version} of the columns, which is new");
+                }
+                Err(why) => self.refuse(to, &mut next, index, &why.to_string()),
+            }
+            (next.last, next.term) = (index, term);
+            if rows.is_empty() {
+                done = next.clone();
+            }
+        }
+        self.put(to, marked, (&done, &mut next), rows).await?;
+        let more_follow = self.seen.lock().end.is_some_and(|end| end > next.last);
+        if more_follow {
+            // The mark of the next batch says it, too.
+            self.is_at(marked, next);
+            return Ok(());
+        }
+        self.mark(to, marked, &next).await
+    }
+
+    /// Marks what is stored, as nothing follows.
+    pub(super) async fn end(&self, to: Put<'_>) -> Result<()> {
+        let mut marked = self.marked.lock().await;
+        let last = marked.1.clone();
+        let known = to.marks.newest::<PartProgress>(&key(to.table, self.pid)).await?;
+        if known.is_some_and(|(_, known)| known != last) {
+            self.mark(to, &mut marked, &last).await?;
+        }
+        Ok(())
+    }
+
+    /// Refuses what the log of the present leader does not have.
+    fn check(&self, marked: &PartProgress, term: u64, first: u64) -> Result<()> {
+        let seen = self.seen.lock();
+        if let Some(first) = marked.beyond(&seen.terms) {
+            bail!("the present leader does not have the entries from {first} on");
+        }
+        let newest = seen.terms.iter().map(|term| term.term).max().unwrap_or(0);
+        if term > newest {
+            bail!("no nameserver has told yet where term {term} begins");
+        }
+        let replaced = |other: &&Term| other.term > term && other.first > 0 && other.first <= first;
+        if let Some(other) = seen.terms.iter().find(replaced) {
+            bail!("the leader of term {term} was replaced in term {}", other.term);
+        }
+        Ok(())
+    }
+
+    /// Stores rows as one batch. `next` is marked afterwards.
+    async fn put(
+        &self,
+        to: Put<'_>,
+        marked: &mut (u64, PartProgress),
+        (done, next): (&PartProgress, &mut PartProgress),
+        rows: Vec<(Last, Given)>,
+    ) -> Result<()> {
+        let Some((end, _)) = rows.last() else { return Ok(()) };
+        let end = match marked.1.batch {
+            Some(begun) if begun.last > done.last => begun,
+            _ => {
+                let begun = PartProgress { batch: Some(*end), ..done.clone() };
+                self.mark(to, marked, &begun).await?;
+                *end
+            }
+        };
+        let id = format!("openmldb {} {} up to {}", to.table.tid(), self.pid, end.last);
+        let (entries, rows): (Vec<_>, Vec<_>) =
+            rows.into_iter().map(|(at, given)| ((at.last, given.sum), given.row)).unzip();
+        let refused = put_once(to.client, to.table, rows, &id).await?;
+        next.rows += (entries.len() - refused.len()) as u64;
+        next.sum = entries.iter().fold(next.sum, |all, (_, sum)| all.wrapping_add(*sum));
+        for (at, why) in refused {
+            let (entry, sum) = entries[at];
+            next.sum = next.sum.wrapping_sub(sum);
+            self.refuse(to, next, entry, &why);
+        }
+        Ok(())
+    }
+
+    /// Deletes rows. All rows before the entry are stored.
+    async fn delete(
+        &self,
+        (to, source): (Put<'_>, &Source),
+        marked: &mut (u64, PartProgress),
+        next: &mut PartProgress,
+        entry: u64,
+        range: &Range,
+    ) -> Result<()> {
+        let keys = match delete::keys(to.table.schema(), range, to.encoding) {
+            Ok(_) if range.key.is_none() => {
+                if source.own_partitions || to.encoding.is_some() {
+                    let why = "it deletes rows of all keys, and their partitions are not known: delete them in Stela, too";
+                    self.refuse(to, next, entry, why);
+                    return Ok(());
+                }
+                delete::keys_of_partition(to.client, to.table, range, self.pid).await?
+            }
+            Ok(keys) => keys,
+            Err(why) => {
+                self.refuse(to, next, entry, &why);
+                return Ok(());
+            }
+        };
+        let begun = next.deleting.take().filter(|deleting| deleting.entry == entry);
+        let deleting = match begun {
+            Some(deleting) => deleting,
+            None => {
+                let Tally { rows, sum } = delete::count(to.client, to.table, &keys, range).await?;
+                if rows == 0 {
+                    return Ok(());
+                }
+                Deleting { entry, rows, sum }
+            }
+        };
+        next.deleting = Some(deleting);
+        self.mark(to, marked, next).await?;
+        delete::delete(to.client, to.table, &keys, range).await?;
+        next.deleting = None;
+        next.rows = next.rows.saturating_sub(deleting.rows);
+        next.sum = next.sum.wrapping_sub(deleting.sum);
+        Ok(())
+    }
+
+    fn refuse(&self, to: Put<'_>, next: &mut PartProgress, entry: u64, why: &str) {
+        next.refused += 1;
+        let table = to.table.schema().full_name();
+        crate::tell(&format!("{table}: partition {}: entry {entry} is left out: {why}", self.pid));
+    }
+
+    async fn mark(
+        &self,
+        to: Put<'_>,
+        marked: &mut (u64, PartProgress),
+        next: &PartProgress,
+    ) -> Result<()> {
+        // The clock may have been set back.
+        let time = wall_ms().max(marked.0 + 1);
+        to.marks.set_at(&key(to.table, self.pid), next, time).await?;
+        marked.0 = time;
+        self.is_at(marked, next.clone());
+        Ok(())
+    }
+
+    fn is_at(&self, marked: &mut (u64, PartProgress), next: PartProgress) {
+        marked.1 = next.clone();
+        self.seen.lock().progress = next;
+    }
+}
+
+/// Where rows go.
+#[derive(Clone, Copy)]
+pub(super) struct Put<'a> {
+    pub(super) client: &'a Client,
+    pub(super) marks: &'a Marks,
+    pub(super) table: &'a TableHandle,
+    pub(super) encoding: Other,
+}
+
+/// The key of a partition's progress in the table of marks.
+fn key(to: &TableHandle, pid: u32) -> String {
+    format!("follow {} {pid}", to.tid())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_that_a_new_leader_lacks_are_noticed() {
+        let term = |term, first| Term { term, first };
+        let terms = [term(3, 0), term(5, 101), term(8, 90)];
+        let at = |last, term| PartProgress { last, term, ..PartProgress::default() }.beyond(&terms);
+        assert_eq!(at(0, 0), None);
+        assert_eq!(at(89, 3), None);
+        assert_eq!(at(90, 3), Some(90));
+        assert_eq!(at(105, 5), Some(90));
+        assert_eq!(at(105, 8), None);
+        let begun = |last, term| PartProgress {
+            batch: Some(Last { last, term }),
+            ..PartProgress { last: 80, term: 3, ..PartProgress::default() }
+        };
+        assert_eq!(begun(89, 3).beyond(&terms), None);
+        assert_eq!(begun(95, 3).beyond(&terms), Some(90));
+        assert_eq!(begun(95, 8).beyond(&terms), None);
+    }
+
+    #[test]
+    fn an_import_is_where_following_begins() {
+        let mark = Mark { copy: "4 120 9000".into(), read: 100, refused: 2, sum: 7 };
+        let after = PartProgress::after(&mark).unwrap();
+        assert_eq!((after.term, after.last, after.rows, after.sum), (4, 120, 98, 7));
+    }
+}

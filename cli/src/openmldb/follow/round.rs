@@ -1,0 +1,319 @@
+//! What has to be looked at again and again: which tables there are, who leads them, and whether it sends its log here.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow, bail};
+use futures::stream::{self, StreamExt as _};
+use parking_lot::Mutex;
+use stela_client::{Client, Refusal};
+use stela_common::clock::wall_ms;
+use stela_openmldb::push::call::{Error, Tablet};
+use stela_openmldb::push::nameserver::Nameservers;
+use stela_openmldb::push::tables::TableInfo;
+
+use super::super::import::{self, One};
+use super::super::marks::{Marks, State};
+use super::super::name;
+use super::part::Part;
+use super::release::release;
+use super::target::{Source, Store, Target};
+
+/// How long a leader that has new entries may send none.
+const SILENT: Duration = Duration::from_secs(15);
+/// The tablets that are asked at a time.
+const AT_ONCE: usize = 16;
+
+/// Everything that following needs.
+pub(super) struct Follow<'a> {
+    pub(super) args: &'a import::Args,
+    pub(super) client: &'a Client,
+    pub(super) marks: &'a Marks,
+    pub(super) from: &'a Nameservers,
+    /// Where the leaders reach the receiver.
+    pub(super) listen: &'a str,
+    /// Where snapshots are kept that leaders send.
+    pub(super) fetch: Option<PathBuf>,
+    pub(super) store: &'a Arc<Store>,
+    /// What was said, and is not said again.
+    pub(super) told: HashSet<String>,
+    /// The tables that are not followed, by their numbers in OpenMLDB.
+    pub(super) left_out: BTreeSet<u32>,
+    /// The status with which the command ends.
+    pub(super) status: u8,
+}
+
+impl Follow<'_> {
+    /// Looks once. Returns whether the last entry of every leader is stored.
+    pub(super) async fn look(&mut self) -> Result<bool> {
+        let infos = match self.from.tables().await {
+            Ok(infos) => infos,
+            Err(why) => {
+                self.tell_once(format!("no nameserver of OpenMLDB answers: {why}"));
+                return Ok(false);
+            }
+        };
+        let infos: Vec<TableInfo> = infos.into_iter().filter(|info| self.wants(info)).collect();
+        for info in &infos {
+            if self.left_out.contains(&info.tid) {
+                continue;
+            }
+            let done = match self.store.target(info.tid) {
+                Some(target) => target.learn(info).await,
+                None => self.begin(info).await,
+            };
+            match done {
+                Ok(()) => {}
+                // The cluster does not answer, or not as it should: it may do so later.
+                Err(error) if error.chain().any(|cause| cause.is::<Refusal>()) => {
+                    self.tell_once(format!("{}: {error:#}", name(&info.table())));
+                }
+                Err(error) => {
+                    self.give_up(info.tid, &name(&info.table()), &format!("{error:#}")).await;
+                }
+            }
+        }
+        if infos.is_empty() {
+            self.tell_once("there are no such tables in OpenMLDB yet".into());
+        }
+        for (tid, target) in self.store.all() {
+            if !infos.iter().any(|info| info.tid == tid) {
+                let gone = format!("{}: it was dropped in OpenMLDB, and stays here", target.name());
+                self.tell_once(gone);
+                self.store.targets.write().remove(&tid);
+            }
+        }
+        self.ask(&infos).await;
+        for (tid, target) in self.store.all() {
+            if !self.left_out.contains(&tid)
+                && let Err(error) = self.check(&target).await
+            {
+                self.give_up(tid, &target.name(), &format!("{error:#}")).await;
+            }
+        }
+        let stored = |info: &TableInfo| {
+            self.left_out.contains(&info.tid)
+                || self.store.target(info.tid).is_some_and(|target| {
+                    target.to.get().is_some()
+                        && target.parts.iter().all(|part| {
+                            let seen = part.seen.lock();
+                            seen.end.is_some_and(|end| end <= seen.progress.last)
+                        })
+                })
+        };
+        Ok(infos.iter().all(stored))
+    }
+
+    /// Adds the receiver before it can take anything, so that the leaders keep their logs.
+    pub(super) async fn hold(&self) {
+        let infos = self.from.tables().await.unwrap_or_default();
+        for info in infos.iter().filter(|info| self.wants(info)) {
+            for partition in &info.partitions {
+                if let Some(leader) = partition.leader() {
+                    let leader = Tablet::new(leader);
+                    // It is tried again when the table is followed.
+                    let _ = leader.add_replica(info.tid, partition.pid, self.listen).await;
+                }
+            }
+        }
+    }
+
+    pub(super) fn wants(&self, info: &TableInfo) -> bool {
+        info.is_of_users() && self.args.source.wanted.has(&info.db, &info.name)
+    }
+
+    fn tell_once(&mut self, text: String) {
+        if !self.told.contains(&text) {
+            crate::tell(&text);
+            self.told.insert(text);
+        }
+    }
+
+    /// Leaves a table as it is. OpenMLDB need not keep its logs.
+    pub(super) async fn give_up(&mut self, tid: u32, name: &str, why: &str) {
+        crate::complain(&format!("{name}: {why}"));
+        self.left_out.insert(tid);
+        self.status = 1;
+        if self.store.targets.write().remove(&tid).is_some() {
+            release(self.from, self.listen, Some(tid)).await;
+        }
+    }
+
+    pub(super) fn one(&self, info: &TableInfo) -> One<'_> {
+        let table = Arc::new(info.table());
+        let (args, client, marks) = (self.args, self.client, self.marks);
+        One { args, client, marks, table, then: State::Follows }
+    }
+
+    /// Begins to follow a table, or goes on.
+    async fn begin(&mut self, info: &TableInfo) -> Result<()> {
+        let table = info.table();
+        if let Some(why) = &table.unsupported {
+            bail!("it is left out: {why}: {}", super::super::by_sql(&table));
+        }
+        let defined = self.one(info).define().await?;
+        let to = match self.one(info).state(&defined).await? {
+            Some(State::Complete) => {
+                crate::tell(&format!("{}: it was moved before", defined.full_name()));
+                self.left_out.insert(info.tid);
+                return Ok(());
+            }
+            Some(State::Begun) => {
+                bail!("its import was interrupted: name the same directories again")
+            }
+            Some(State::Follows) => Some(self.one(info).create(&defined, State::Follows).await?),
+            None if self.client.table(&defined.db, &defined.name).await.is_ok() => {
+                bail!("the table exists already in Stela: drop it there")
+            }
+            None => None,
+        };
+        let parts: Vec<Part> = info.partitions.iter().map(|p| Part::new(p.pid)).collect();
+        if let Some(to) = &to {
+            for part in &parts {
+                part.resume(self.marks, to, info.tid).await?;
+            }
+        }
+        let target = Target {
+            defined,
+            source: Mutex::new(Source::new(info)),
+            to: to.map_or_else(OnceLock::new, OnceLock::from),
+            parts,
+        };
+        target.learn(info).await?;
+        self.store.targets.write().insert(info.tid, Arc::new(target));
+        Ok(())
+    }
+
+    /// Asks all leaders how long their logs are, and for those that they do not send yet.
+    async fn ask(&self, infos: &[TableInfo]) {
+        for (_, target) in self.store.all() {
+            target.parts.iter().for_each(|part| part.seen.lock().end = None);
+        }
+        let mut led: BTreeMap<&str, Vec<(u32, u32)>> = BTreeMap::new();
+        for info in infos.iter().filter(|info| !self.left_out.contains(&info.tid)) {
+            for partition in &info.partitions {
+                if let Some(leader) = partition.leader() {
+                    led.entry(leader).or_default().push((info.tid, partition.pid));
+                }
+            }
+        }
+        let asked = led.iter().map(|(leader, places)| self.ask_one(leader, places));
+        stream::iter(asked).buffer_unordered(AT_ONCE).for_each(async |()| ()).await;
+    }
+
+    async fn ask_one(&self, leader: &str, places: &[(u32, u32)]) {
+        let tablet = Tablet::new(leader);
+        let logs = tablet.logs(places).await.unwrap_or_default();
+        for (&(tid, pid), log) in places.iter().zip(logs) {
+            let target = self.store.target(tid);
+            let part = target.as_ref().and_then(|t| t.parts.iter().find(|part| part.pid == pid));
+            // Another round finds the new leader.
+            let (Some(part), Ok(log)) = (part, log) else { continue };
+            let again = {
+                let mut seen = part.seen.lock();
+                seen.end = Some(log.offset);
+                if log.offset <= seen.progress.last || seen.storing {
+                    seen.silent = None;
+                } else {
+                    seen.silent.get_or_insert_with(Instant::now);
+                }
+                if seen.progress.beyond(&seen.terms).is_some() {
+                    continue;
+                }
+                std::mem::take(&mut seen.again)
+            };
+            let is_added = log.followers.iter().any(|follower| follower.endpoint == self.listen);
+            if again && is_added {
+                let _ = tablet.del_replica(tid, pid, self.listen).await;
+            }
+            if again || !is_added {
+                match tablet.add_replica(tid, pid, self.listen).await {
+                    Ok(()) | Err(Error::AlreadyAdded | Error::NotLeader | Error::NoTable) => {}
+                    Err(error) => part.seen.lock().refusal = Some(error.to_string()),
+                }
+            }
+        }
+    }
+
+    /// Creates a table whose logs come, and finds out why others cannot be followed.
+    async fn check(&self, target: &Target) -> Result<()> {
+        let mut silent = Vec::new();
+        for part in &target.parts {
+            let seen = part.seen.lock();
+            if seen.dropped {
+                bail!("the table was dropped in Stela: the same command begins again");
+            }
+            let last = seen.progress.last;
+            if let Some(first) = seen.progress.beyond(&seen.terms) {
+                bail!(
+                    "partition {}: the entries {first} to {last} were stored, but the present leader of OpenMLDB does not \
+                    have them: drop the table in Stela, and begin again",
+                    part.pid
+                );
+            }
+            if seen.silent.is_some_and(|since| since.elapsed() > SILENT) && seen.refusal.is_none() {
+                silent.push(format!("{} (from entry {} on)", part.pid, last + 1));
+            }
+        }
+        if !silent.is_empty() {
+            let cure = match target.to.get() {
+                Some(_) => "drop the table in Stela, and begin again with --fetch, or with",
+                None => "use --fetch, or name",
+            };
+            bail!(
+                "the leaders do not send the logs of the partitions {}: they probably have only later entries: {cure} copies \
+                of the tablets' data directories",
+                silent.join(", ")
+            );
+        }
+        let comes = |part: &Part| {
+            let seen = part.seen.lock();
+            seen.came || seen.end == Some(0)
+        };
+        if target.to.get().is_none() && target.parts.iter().all(comes) {
+            let source = target.source.lock().clone();
+            let (args, client, marks) = (self.args, self.client, self.marks);
+            let one =
+                One { args, client, marks, table: source.table.clone(), then: State::Follows };
+            let to = one.create(&target.defined, State::Follows).await?;
+            for part in &target.parts {
+                part.resume(self.marks, &to, source.table.tid).await?;
+            }
+            target.to.set(to).map_err(|_| anyhow!("it is created twice"))?;
+            crate::tell(&format!("{}: followed from its first entry on", target.name()));
+        }
+        Ok(())
+    }
+
+    /// A line for each table.
+    pub(super) fn show(&self) {
+        for (tid, target) in self.store.all() {
+            if self.left_out.contains(&tid) {
+                continue;
+            }
+            let (mut behind, mut put, mut why) = (0, u64::MAX, None);
+            for part in &target.parts {
+                let seen = part.seen.lock();
+                let Some(end) = seen.end else {
+                    why = Some("a leader does not answer".to_owned());
+                    continue;
+                };
+                let missing = end.saturating_sub(seen.progress.last);
+                if missing > 0 {
+                    put = put.min(seen.progress.put);
+                    why = why.or_else(|| seen.refusal.clone());
+                }
+                behind += missing;
+            }
+            let seconds = match put {
+                u64::MAX => "0 s".into(),
+                0 => "all of its time".into(),
+                put => format!("{} s", wall_ms().saturating_sub(put) / 1000),
+            };
+            let why = why.map(|why| format!(": {why}")).unwrap_or_default();
+            crate::tell(&format!("{}: {behind} entries and {seconds} behind{why}", target.name()));
+        }
+    }
+}

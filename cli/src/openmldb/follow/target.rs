@@ -1,0 +1,200 @@
+//! The tables that are followed, and where their entries go.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+use anyhow::{Context as _, Result};
+use parking_lot::{Mutex, RwLock};
+use stela_client::{Client, Code, Refusal, TableHandle, WriteError};
+use stela_openmldb::changes::Changes;
+use stela_openmldb::entry::Entry;
+use stela_openmldb::push::fetch::Fetch;
+use stela_openmldb::push::receiver::Sink;
+use stela_openmldb::push::tables::TableInfo;
+use stela_openmldb::survey::Table;
+use stela_types::schema;
+use tokio::sync::Notify;
+
+use super::super::define;
+use super::super::marks::Marks;
+use super::super::texts::Other;
+use super::part::{Part, Put};
+
+/// A table as OpenMLDB has it now.
+pub(super) struct Source {
+    pub(super) table: Arc<Table>,
+    pub(super) changes: Changes,
+    /// The partition of a row does not follow from its key.
+    pub(super) own_partitions: bool,
+}
+
+impl Source {
+    pub(super) fn new(info: &TableInfo) -> Arc<Self> {
+        let table = info.table();
+        let (changes, own_partitions) = (Changes::new(&table), !info.partition_key.is_empty());
+        Arc::new(Self { table: Arc::new(table), changes, own_partitions })
+    }
+}
+
+/// A table that is followed.
+pub(super) struct Target {
+    pub(super) defined: schema::Table,
+    pub(super) source: Mutex<Arc<Source>>,
+    /// The table in Stela. It is created when every leader has shown that it still has the whole log.
+    pub(super) to: OnceLock<Arc<TableHandle>>,
+    pub(super) parts: Vec<Part>,
+}
+
+impl Target {
+    pub(super) fn name(&self) -> String {
+        self.defined.full_name()
+    }
+
+    /// Takes over what a nameserver says. Columns and indexes that are new are added.
+    pub(super) async fn learn(&self, info: &TableInfo) -> Result<()> {
+        for partition in &info.partitions {
+            if let Some(part) = self.parts.iter().find(|part| part.pid == partition.pid) {
+                part.seen.lock().terms.clone_from(&partition.terms);
+            }
+        }
+        let Some(to) = self.to.get() else { return Ok(()) };
+        let (table, known) = (info.table(), self.source.lock().table.clone());
+        if table.columns != known.columns
+            || table.versions != known.versions
+            || table.indexes != known.indexes
+            || lacks(to.schema(), &table)
+        {
+            let wanted = define::define(&table, &self.defined.name, 1);
+            self.complete(to, &wanted.map_err(anyhow::Error::msg)?).await?;
+            *self.source.lock() = Source::new(info);
+        }
+        Ok(())
+    }
+
+    /// Adds the columns and indexes that are new. Some may have been added shortly before an interruption.
+    async fn complete(&self, to: &TableHandle, wanted: &schema::Table) -> Result<()> {
+        to.refresh().await?;
+        for column in &wanted.columns {
+            let name = &column.name;
+            if to.schema().column(name).is_none() {
+                to.add_column(name, column.kind).await.with_context(|| format!("column {name}"))?;
+                crate::tell(&format!("{}: column {name} is added, as in OpenMLDB", self.name()));
+            }
+        }
+        for index in &wanted.indexes {
+            let name = &index.name;
+            if !to.schema().live_indexes().any(|(_, known)| known.name == *name) {
+                let columns: Vec<&str> = index.columns.iter().map(String::as_str).collect();
+                let added = to.add_index(name, &columns, index.ts.as_deref()).await;
+                added.with_context(|| format!("index {name}"))?;
+                crate::tell(&format!("{}: index {name} is added, as in OpenMLDB", self.name()));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What the cluster says.
+fn code(error: &anyhow::Error) -> Option<Code> {
+    error.chain().find_map(|cause| match cause.downcast_ref() {
+        Some(WriteError::Refused(refusal)) => Some(refusal.code),
+        Some(WriteError::Unknown(_)) => None,
+        None => cause.downcast_ref::<Refusal>().map(|refusal| refusal.code),
+    })
+}
+
+/// Whether columns or indexes were added in OpenMLDB while nobody followed.
+fn lacks(here: &schema::Table, there: &Table) -> bool {
+    let has = |name: &String| here.live_indexes().any(|(_, index)| index.name == *name);
+    here.columns.len() < there.columns.len()
+        || there.indexes.iter().any(|index| !index.dropped && !has(&index.name))
+}
+
+/// All tables that are followed, by their numbers in OpenMLDB.
+pub(super) struct Store {
+    pub(super) client: Client,
+    pub(super) marks: Marks,
+    pub(super) encoding: Other,
+    /// Snapshots that leaders send.
+    pub(super) fetch: Arc<Fetch>,
+    pub(super) targets: RwLock<BTreeMap<u32, Arc<Target>>>,
+    /// Something has to be asked before entries can be stored.
+    pub(super) wake: Notify,
+}
+
+impl Store {
+    pub(super) fn target(&self, tid: u32) -> Option<Arc<Target>> {
+        self.targets.read().get(&tid).cloned()
+    }
+
+    /// Marks how far everything is.
+    pub(super) async fn end(&self) -> Result<()> {
+        for (_, target) in self.all() {
+            let Some(table) = target.to.get() else { continue };
+            for part in &target.parts {
+                part.end(self.put(table)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn put<'a>(&'a self, table: &'a TableHandle) -> Put<'a> {
+        Put { client: &self.client, marks: &self.marks, table, encoding: self.encoding }
+    }
+
+    pub(super) fn all(&self) -> Vec<(u32, Arc<Target>)> {
+        self.targets.read().iter().map(|(tid, target)| (*tid, target.clone())).collect()
+    }
+}
+
+impl Sink for Store {
+    async fn last(&self, tid: u32, pid: u32) -> Option<u64> {
+        let target = self.target(tid)?;
+        let part = target.parts.iter().find(|part| part.pid == pid)?;
+        let seen = part.seen.lock();
+        Some(seen.progress.last)
+    }
+
+    async fn store(
+        &self,
+        tid: u32,
+        pid: u32,
+        term: u64,
+        entries: Vec<Entry>,
+    ) -> Result<(), String> {
+        let target = self.target(tid).ok_or("the table is not followed")?;
+        let part = target.parts.iter().find(|part| part.pid == pid).ok_or("no such partition")?;
+        {
+            let mut seen = part.seen.lock();
+            (seen.came, seen.silent) = (true, None);
+        }
+        let Some(table) = target.to.get() else {
+            self.wake.notify_one();
+            return Err("the table is not created yet".into());
+        };
+        let source = target.source.lock().clone();
+        part.seen.lock().storing = true;
+        let stored = Box::pin(part.store(self.put(table), &source, term, entries)).await;
+        {
+            let mut seen = part.seen.lock();
+            (seen.storing, seen.refusal) = (false, None);
+        }
+        stored.map_err(|error| {
+            part.seen.lock().dropped = code(&error) == Some(Code::TableNotFound);
+            self.wake.notify_one();
+            format!("{error:#}")
+        })
+    }
+
+    fn files(&self) -> Option<Arc<Fetch>> {
+        Some(self.fetch.clone())
+    }
+
+    fn refused(&self, tid: u32, pid: u32, why: &str) {
+        let Some(target) = self.target(tid) else { return };
+        let Some(part) = target.parts.iter().find(|part| part.pid == pid) else { return };
+        let mut seen = part.seen.lock();
+        seen.again |= why.contains("does not follow entry");
+        seen.refusal = Some(why.to_owned());
+    }
+}

@@ -1,0 +1,298 @@
+//! `stela openmldb import`: tables from the directories of OpenMLDB's tablets.
+
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use stela_client::{Client, Code, Options, Refusal, TableHandle, WriteError};
+use stela_openmldb::survey::Table;
+use stela_proto::nameserver as pb;
+use stela_types::schema::{self, Ttl};
+use stela_types::wire;
+
+use super::compare::{self, Tally};
+use super::feed::{Fed, Feed};
+use super::marks::{Marks, State};
+use super::{PARTLY, Source, best, by_sql, define, name, problems};
+use crate::of_table::OfCluster;
+
+/// How long a batch is repeated before the import ends: longer than any failover.
+pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The partitions that are read at a time.
+const AT_ONCE: usize = 4;
+/// The time between two lines about the progress.
+const SHOW: Duration = Duration::from_secs(5);
+/// The most problems of a table that are shown one by one.
+const TOLD: usize = 20;
+
+/// The arguments.
+#[derive(clap::Args, Clone, Debug)]
+#[command(after_help = "\
+Databases, columns, indexes, times to live and partitions become as they were. At the end the rows of each table are \
+counted and compared with those in the directories.
+
+After an interruption the same command goes on, and stores nothing twice. Until all tables are complete, table \
+openmldb_import keeps how far it is.
+
+The status is 0 if everything is stored, 3 if something was lost or left out, and 1 if a table could not be imported.
+
+Example: stela openmldb import /mnt/tablet1/db /mnt/tablet2/db --nameservers 10.0.0.1:6527")]
+pub(crate) struct Args {
+    #[command(flatten)]
+    pub(super) source: Source,
+    #[command(flatten)]
+    pub(super) at: OfCluster,
+    /// The name that the table gets, if it is a single one
+    #[arg(long = "as", value_name = "NAME")]
+    pub(super) new_name: Option<String>,
+    /// The replicas of each partition (default: as before, or as many as there are tablets)
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(super) replicas: Option<u32>,
+    /// Import what is left of damaged tables
+    #[arg(long)]
+    pub(super) skip_damaged: bool,
+    /// Let no rows expire. Otherwise rows that are older than the time to live of their table expire when all are stored
+    #[arg(long)]
+    pub(super) keep_expired: bool,
+}
+
+pub(super) fn run(args: Args) -> Result<ExitCode> {
+    let (tables, lacks_one) = args.source.tables()?;
+    tables.iter().for_each(super::tell_odd_ends);
+    ensure!(
+        args.new_name.is_none() || tables.len() == 1,
+        "--as names one table, and there are {}: choose it with --table",
+        tables.len()
+    );
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    runtime.block_on(Box::pin(import(args, tables, lacks_one)))
+}
+
+async fn import(args: Args, tables: Vec<Table>, lacks_one: bool) -> Result<ExitCode> {
+    let client = Client::connect(Options { timeout: RETRY_TIMEOUT, ..args.at.options() }).await?;
+    let marks = Marks::open(&client).await?;
+    let (mut failed, mut partly) = (false, lacks_one);
+    for table in tables {
+        let before = name(&table);
+        if let Some(why) = &table.unsupported {
+            crate::complain(&format!("{before} is left out: {why}: {}", by_sql(&table)));
+            partly = true;
+            continue;
+        }
+        let (args, client, marks) = (&args, &client, &marks);
+        let one = One { args, client, marks, table: Arc::new(table), then: State::Complete };
+        let done = match one.define().await {
+            Ok(defined) => one.import(&defined).await,
+            Err(error) => Err(error),
+        };
+        match done {
+            Ok(whole) => partly |= !whole,
+            Err(error) => {
+                let is_of_cluster =
+                    error.chain().any(|cause| cause.is::<Refusal>() || cause.is::<WriteError>());
+                let cure =
+                    if is_of_cluster { "; after the cure the same command goes on" } else { "" };
+                crate::complain(&format!("{before}: {error:#}{cure}"));
+                failed = true;
+            }
+        }
+    }
+    match marks.end().await {
+        Err(error) if !failed => return Err(error),
+        _ => {} // the cause was told
+    }
+    Ok(match (failed, partly) {
+        (true, _) => ExitCode::FAILURE,
+        (false, true) => PARTLY.into(),
+        (false, false) => ExitCode::SUCCESS,
+    })
+}
+
+/// The import of one table.
+pub(super) struct One<'a> {
+    pub(super) args: &'a Args,
+    pub(super) client: &'a Client,
+    pub(super) marks: &'a Marks,
+    pub(super) table: Arc<Table>,
+    /// What the table is when all rows are there.
+    pub(super) then: State,
+}
+
+impl One<'_> {
+    /// The table as it will be.
+    pub(super) async fn define(&self) -> Result<schema::Table> {
+        let tablets = self.client.tablets().await?.iter().filter(|tablet| tablet.online).count();
+        let tablets = u32::try_from(tablets).unwrap_or(u32::MAX).max(1);
+        let wanted = self.args.replicas.unwrap_or(self.table.replicas.max(1));
+        if self.args.replicas.is_none() && wanted > tablets {
+            crate::tell(&format!(
+                "{}: it had {wanted} replicas, and gets {tablets}, since there are no more tablets",
+                name(&self.table)
+            ));
+        }
+        let replicas = self.args.replicas.unwrap_or(wanted.min(tablets));
+        let new_name = self.args.new_name.as_deref().unwrap_or(&self.table.name);
+        define::define(&self.table, new_name, replicas).map_err(|e| anyhow!(e))
+    }
+
+    /// Imports the table. Returns whether nothing is missing.
+    pub(super) async fn import(&self, defined: &schema::Table) -> Result<bool> {
+        let (known, to) = (problems(&self.table), defined.full_name());
+        if let Some(first) = known.first().filter(|_| !self.args.skip_damaged) {
+            let more = match known.len() {
+                1 => String::new(),
+                all => format!(" ({} more: see stela openmldb look)", all - 1),
+            };
+            bail!("{first}{more}; --skip-damaged brings the other rows");
+        }
+        if self.state(defined).await? == Some(State::Complete) {
+            crate::say(&format!("{to}: it is complete already\n"));
+            return Ok(known.is_empty());
+        }
+        let handle = self.create(defined, State::Begun).await?;
+        let began = Instant::now();
+        let (read, refused, mut found) = self.feed(&handle).await?;
+        let stored = compare::stored(self.client, &handle).await?;
+        ensure!(
+            stored == read,
+            "{} rows were read and {} are stored, or they differ: drop table {to}, and import it again",
+            read.rows,
+            stored.rows
+        );
+        if !self.args.keep_expired {
+            self.set_ttls(defined).await?;
+        }
+        self.marks.set_state(&to, self.then).await?;
+        found.retain(|problem| !known.contains(problem));
+        let lost: Vec<&String> = known.iter().chain(&found).collect();
+        lost.iter().take(TOLD).for_each(|problem| crate::tell(&format!("{to}: {problem}")));
+        if lost.len() > TOLD {
+            crate::tell(&format!("{to}: {} more", lost.len() - TOLD));
+        }
+        let state = match (lost.is_empty(), refused) {
+            (true, 0) => "complete".to_owned(),
+            (_, 0) => "what is left of it".to_owned(),
+            (_, refused) => format!("and {refused} were not taken"),
+        };
+        crate::say(&format!(
+            "{to}: {} rows in {} partition{}, {state}: counted and compared, after {:.0?}\n",
+            stored.rows,
+            defined.partition_num,
+            if defined.partition_num == 1 { "" } else { "s" },
+            began.elapsed()
+        ));
+        Ok(lost.is_empty() && refused == 0)
+    }
+
+    /// How far the table is; `None`: it is not there, or is another one.
+    pub(super) async fn state(&self, defined: &schema::Table) -> Result<Option<State>> {
+        match self.client.table(&defined.db, &defined.name).await {
+            Ok(_) => self.marks.state(&defined.full_name()).await,
+            Err(e) if matches!(e.code, Code::TableNotFound | Code::DatabaseNotFound) => Ok(None),
+            Err(e) => Err(e.into()),
+        }
+    }
+
+    /// Creates the table without times to live, or finds the one that was created in the same state before.
+    pub(super) async fn create(
+        &self,
+        defined: &schema::Table,
+        as_state: State,
+    ) -> Result<Arc<TableHandle>> {
+        let (db, to) = (&defined.db, defined.full_name());
+        let state = self.marks.state(&to).await?;
+        match self.client.table(db, &defined.name).await {
+            Ok(handle) if state == Some(as_state) => return Ok(handle),
+            Ok(_) => bail!("table {to} exists already: drop it, or give another name with --as"),
+            Err(e) if matches!(e.code, Code::TableNotFound | Code::DatabaseNotFound) => {}
+            Err(e) => return Err(e.into()),
+        }
+        if !db.is_empty() {
+            match self.client.create_db(db).await {
+                Err(e) if e.code != Code::DatabaseExists => {
+                    return Err(e).with_context(|| format!("database {db}"));
+                }
+                _ => {}
+            }
+        }
+        let mut forever = defined.clone();
+        for index in &mut forever.indexes {
+            index.ttl = Ttl { abs: 0, lat: 0, ..index.ttl };
+        }
+        self.marks.set_state(&to, as_state).await?;
+        self.client.admin().create(&forever).await?;
+        Ok(self.client.table(db, &defined.name).await?)
+    }
+
+    /// Stores all partitions. Returns what was read, how many rows the table did not take, and what is lost.
+    async fn feed(&self, to: &Arc<TableHandle>) -> Result<(Tally, u64, Vec<String>)> {
+        let copies: Vec<_> = self.table.parts.iter().filter_map(best).collect();
+        let feeds: Vec<Feed> = copies
+            .iter()
+            .map(|copy| Feed {
+                client: self.client.clone(),
+                to: to.clone(),
+                marks: self.marks.clone(),
+                table: self.table.clone(),
+                copy: (*copy).clone(),
+                encoding: self.args.source.wanted.encoding,
+                skip_damaged: self.args.skip_damaged,
+                reached: Arc::new(AtomicU64::new(0)),
+            })
+            .collect();
+        let all = stream::iter(&feeds).map(Feed::run).buffer_unordered(AT_ONCE);
+        let mut fed = std::pin::pin!(all.try_collect::<Vec<Fed>>());
+        let mut shows = tokio::time::interval_at((Instant::now() + SHOW).into(), SHOW);
+        let began = Instant::now();
+        let fed = loop {
+            tokio::select! {
+                fed = &mut fed => break fed?,
+                _ = shows.tick() => crate::tell(&progress(&feeds, began.elapsed())),
+            }
+        };
+        let (mut read, mut refused, mut lost) = (Tally::default(), 0, Vec::new());
+        for Fed { mark, problems } in fed {
+            read.rows += mark.read - mark.refused;
+            read.sum = read.sum.wrapping_add(mark.sum);
+            refused += mark.refused;
+            lost.extend(problems);
+        }
+        Ok((read, refused, lost))
+    }
+
+    pub(super) async fn set_ttls(&self, defined: &schema::Table) -> Result<()> {
+        let table = pb::TableName {
+            db: defined.db.clone(),
+            name: defined.name.clone(),
+            ..Default::default()
+        };
+        let limited =
+            defined.indexes.iter().filter(|index| index.ttl.abs != 0 || index.ttl.lat != 0);
+        for index in limited {
+            let ttl = pb::SetTtl { ttl: Some(wire::ttl(&index.ttl)), index: index.name.clone() };
+            let change = pb::alter_table_request::Change::Ttl(ttl);
+            self.client.admin().alter_table(table.clone(), change).await?;
+        }
+        Ok(())
+    }
+}
+
+/// How much is stored, by the size of the files, and how long the rest takes.
+fn progress(feeds: &[Feed], since: Duration) -> String {
+    let (mut done, mut all) = (0.0, 0.0);
+    for feed in feeds {
+        let size = feed.copy.bytes as f64;
+        done += size * feed.reached.load(Ordering::Relaxed) as f64 / feed.copy.last.max(1) as f64;
+        all += size;
+    }
+    let part = (done / f64::max(all, 1.0)).clamp(0.0, 1.0);
+    let table = feeds.first().map(|feed| feed.to.schema().full_name()).unwrap_or_default();
+    if part < 0.01 {
+        return format!("{table}: begins");
+    }
+    let rest = since.mul_f64((1.0 - part) / part);
+    format!("{table}: {:.0} % is stored, about {:.0?} are left", part * 100.0, rest)
+}

@@ -1,0 +1,145 @@
+//! `stela openmldb look`: the tables in directories of OpenMLDB's tablets.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::io::{BufWriter, Write as _};
+use std::process::ExitCode;
+
+use anyhow::{Result, ensure};
+use stela_openmldb::rows::{Row, Rows, Value, rows};
+use stela_openmldb::survey::Table;
+
+use super::texts::{self, Other};
+use super::{PARTLY, Source, best, by_sql, fields, name, problems};
+use crate::demo::nobody_reads;
+use crate::print::{self, Answer, Cell, Part, Style, write};
+
+/// The arguments.
+#[derive(clap::Args, Clone, Debug)]
+#[command(after_help = "\
+Everything is read, and nothing is changed. The status is 0 if all tables are complete, and 3 if not.
+
+Example: stela openmldb look /mnt/tablet1/db /mnt/tablet2/db")]
+pub(crate) struct Args {
+    #[command(flatten)]
+    source: Source,
+    /// Print the rows of one table, each as a line of JSON, in the order of their insertion
+    #[arg(long)]
+    rows: bool,
+    /// Tables as JSON, for scripts
+    #[arg(long, value_name = "FORMAT", default_value = "text", value_parser = ["text", "json"])]
+    output: String,
+}
+
+pub(super) fn run(args: &Args) -> Result<ExitCode> {
+    look(args).or_else(|error| match nobody_reads(&error) {
+        true => Ok(ExitCode::SUCCESS),
+        false => Err(error),
+    })
+}
+
+fn look(args: &Args) -> Result<ExitCode> {
+    let (tables, lacks_one) = args.source.tables()?;
+    tables.iter().for_each(super::tell_odd_ends);
+    if args.rows {
+        ensure!(tables.len() == 1, "--rows prints one table: name it with --table");
+        return print_rows(&tables[0], args.source.wanted.encoding);
+    }
+    let mut shown = print::Table::new(&["table", "rows", "partitions", "copies", "state"]);
+    let mut notes = Vec::new();
+    for table in &tables {
+        let (count, mut found) = (count(table, args.source.wanted.encoding), Vec::new());
+        let (rows, state) = match (&table.unsupported, count) {
+            (Some(why), _) => {
+                found.push(format!("{why}: {}", by_sql(table)));
+                (None, "not supported")
+            }
+            (None, (rows, problems)) if problems.is_empty() => (Some(rows), "complete"),
+            (None, (rows, problems)) => {
+                found = problems;
+                (Some(rows), "INCOMPLETE")
+            }
+        };
+        notes.extend(found.iter().map(|text| format!("{}: {text}", name(table))));
+        let there = table.parts.iter().filter(|part| best(part).is_some()).count();
+        let copies: usize = table.parts.iter().map(|part| part.copies.len()).sum();
+        shown.push(vec![
+            Cell::text(name(table)),
+            Cell::known(rows),
+            Cell::text(format!("{there} of {}", table.partitions)),
+            Cell::number(copies as u64),
+            Cell::text(state),
+        ]);
+    }
+    let answer = Answer { parts: vec![Part::Plain(shown)], ..Answer::default() };
+    write(&mut std::io::stdout(), &answer, Style::whole(args.output == "json"))?;
+    notes.iter().for_each(|note| crate::tell(note));
+    Ok(if notes.is_empty() && !lacks_one { ExitCode::SUCCESS } else { PARTLY.into() })
+}
+
+/// The number of rows, and what is wrong.
+fn count(table: &Table, other: Other) -> (u64, Vec<String>) {
+    let mut found = problems(table);
+    let (mut count, mut refused, mut why) = (0, 0, None);
+    for copy in table.parts.iter().filter_map(best) {
+        for row in rows(table, copy).into_iter().flatten() {
+            match row.map_err(|problem| problem.to_string()) {
+                Ok(row) => {
+                    count += 1;
+                    if let Some(first) = unreadable(table, &row, other) {
+                        refused += 1;
+                        why.get_or_insert(first);
+                    }
+                }
+                Err(problem) if found.contains(&problem) => {}
+                Err(problem) => found.push(problem),
+            }
+        }
+    }
+    found.extend(
+        why.map(|first| format!("rows with texts that cannot be read: {refused}; {first}")),
+    );
+    (count, found)
+}
+
+/// Why an import will refuse a row because of its texts.
+fn unreadable(table: &Table, row: &Row, other: Other) -> Option<String> {
+    let mut columns = row.values.iter().zip(&table.columns);
+    let (_, column) = columns.find(|(value, _)| match value {
+        Value::Text(text) => texts::read(text, other).is_none(),
+        _ => false,
+    })?;
+    Some(format!("column {} is {}", column.name, texts::refusal(other)))
+}
+
+/// Prints the rows of all partitions, those first that were inserted first.
+fn print_rows(table: &Table, other: Other) -> Result<ExitCode> {
+    let mut found = problems(table);
+    let copies = table.parts.iter().filter_map(best);
+    let mut parts = copies.map(|copy| rows(table, copy)).collect::<Result<Vec<Rows>, _>>()?;
+    let count = parts.len();
+    let mut next = |at: usize| -> Option<Row> {
+        loop {
+            match parts[at].next()?.map_err(|problem| problem.to_string()) {
+                Ok(row) => return Some(row),
+                Err(problem) if found.contains(&problem) => {}
+                Err(problem) => found.push(problem),
+            }
+        }
+    };
+    let mut first: Vec<Option<Row>> = (0..count).map(&mut next).collect();
+    let entry = |at: usize, row: &Option<Row>| row.as_ref().map(|row| Reverse((row.put, at)));
+    let mut heap: BinaryHeap<_> =
+        first.iter().enumerate().filter_map(|(at, row)| entry(at, row)).collect();
+    let mut out = BufWriter::new(std::io::stdout());
+    while let Some(Reverse((_, at))) = heap.pop() {
+        if let Some(row) = first[at].take() {
+            writeln!(out, "{}", fields::json(table, &row, other))?;
+        }
+        first[at] = next(at);
+        heap.extend(entry(at, &first[at]));
+    }
+    out.flush()?;
+    found.iter().for_each(|problem| crate::tell(problem));
+    Ok(if found.is_empty() { ExitCode::SUCCESS } else { PARTLY.into() })
+}

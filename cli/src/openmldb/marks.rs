@@ -1,0 +1,132 @@
+//! How far an import is, kept in a table of the cluster, so that it goes on wherever it is started again.
+//!
+//! A mark may be behind what is stored by a few seconds. The requests since then are repeated with the same ids, and the
+//! cluster knows them.
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use stela_client::{Client, Code, NewTable, ReadFrom, TableHandle, Ttl};
+use stela_common::clock::wall_ms;
+
+use super::level;
+
+/// The table with the marks. It is dropped when every table is complete.
+pub(super) const TABLE: &str = "openmldb_import";
+
+/// How far a partition of OpenMLDB is.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Mark {
+    /// The copy that is read, as far as it can be told apart from others.
+    pub(super) copy: String,
+    /// The rows that were read.
+    pub(super) read: u64,
+    /// Those of them that the table does not take.
+    pub(super) refused: u64,
+    /// The [sum](super::compare::sum) over all others.
+    pub(super) sum: u64,
+}
+
+/// The state of a table, by its name in Stela.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) enum State {
+    /// An import has begun.
+    Begun,
+    /// Entries are added as long as OpenMLDB writes them.
+    Follows,
+    Complete,
+}
+
+/// All marks.
+#[derive(Clone)]
+pub(super) struct Marks {
+    client: Client,
+    table: Arc<TableHandle>,
+}
+
+impl Marks {
+    /// # Errors
+    /// The cluster cannot keep them, or is too old for an import.
+    pub(super) async fn open(client: &Client) -> Result<Self> {
+        level::check(client).await?;
+        let table = NewTable::new(TABLE).ttl(Ttl::either(0, 1)).partitions(1).exist_ok();
+        client.create_table(table).await.with_context(|| format!("table {TABLE}"))?;
+        Ok(Self { client: client.clone(), table: client.table("", TABLE).await? })
+    }
+
+    /// The state of a table; `None`: no import of it was begun.
+    pub(super) async fn state(&self, table: &str) -> Result<Option<State>> {
+        self.get(&format!("table {table}")).await
+    }
+
+    pub(super) async fn set_state(&self, table: &str, state: State) -> Result<()> {
+        self.set(&format!("table {table}"), &state).await
+    }
+
+    /// The mark of a partition of OpenMLDB, whose rows go to the table with the number `tid`.
+    pub(super) async fn mark(&self, tid: u32, pid: u32) -> Result<Option<Mark>> {
+        self.get(&format!("partition {tid} {pid}")).await
+    }
+
+    pub(super) async fn set_mark(&self, tid: u32, pid: u32, mark: &Mark) -> Result<()> {
+        self.set(&format!("partition {tid} {pid}"), mark).await
+    }
+
+    async fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>> {
+        Ok(self.newest(key).await?.map(|(_, value)| value))
+    }
+
+    async fn set(&self, key: &str, value: &impl Serialize) -> Result<()> {
+        self.set_at(key, value, wall_ms()).await
+    }
+
+    /// The newest value of a key, and its time.
+    pub(super) async fn newest<T: DeserializeOwned>(&self, key: &str) -> Result<Option<(u64, T)>> {
+        let index = self.table.first_index();
+        let found =
+            self.client.get(&self.table, index, key.as_bytes(), 0, ReadFrom::Leader).await?;
+        let read = |(time, value): (u64, bytes::Bytes)| {
+            serde_json::from_slice(&value).map(|value| (time, value))
+        };
+        found.map(read).transpose().with_context(|| format!("table {TABLE} has an invalid row"))
+    }
+
+    /// Sets a value. It is the newest if no other has a later time.
+    pub(super) async fn set_at(&self, key: &str, value: &impl Serialize, time: u64) -> Result<()> {
+        let row = self.table.plain(key.to_owned(), serde_json::to_vec(value)?, time);
+        self.client.put(&self.table, vec![row]).await?;
+        Ok(())
+    }
+
+    /// Whether the marks were removed, since everything is complete.
+    pub(super) async fn are_gone(&self) -> bool {
+        self.client.table("", TABLE).await.is_err_and(|e| e.code == Code::TableNotFound)
+    }
+
+    /// Removes the marks if every table that has one is complete.
+    pub(super) async fn end(&self) -> Result<()> {
+        let mut cursor = bytes::Bytes::new();
+        loop {
+            let index = self.table.first_index();
+            let page = self.client.traverse(&self.table, 0, index, 1000, cursor).await?;
+            for (key, ..) in &page.rows {
+                let table = str::from_utf8(key).ok().and_then(|key| key.strip_prefix("table "));
+                if let Some(table) = table
+                    && self.state(table).await? != Some(State::Complete)
+                {
+                    return Ok(());
+                }
+            }
+            match page.next {
+                Some(next) => cursor = next,
+                None => break,
+            }
+        }
+        match self.client.drop_table("", TABLE).await {
+            Err(e) if e.code != Code::TableNotFound => Err(e.into()),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! `stela openmldb`: moves tables from OpenMLDB.
+//!
+//! ```text
+//! directories --survey--> tables --define--> a table of Stela
+//!             --rows--> feed (one thread for each partition) --> batches with ids --> client
+//!                                                                      \--> marks: how far each partition is
+//! a running cluster --logs of its leaders--> follow --> rows and deletes with ids --> client, marks
+//! ```
+//!
+//! Invariants:
+//! * The directories are only read.
+//! * A row is stored once, also if the command is interrupted at any moment and started again.
+//! * A table counts as moved when as many rows are in Stela as were read, with the same checksum. Only then it gets its
+//!   times to live, since rows of OpenMLDB may be older than these.
+
+mod compare;
+mod define;
+mod feed;
+mod fields;
+mod follow;
+mod import;
+mod level;
+mod look;
+mod marks;
+mod put;
+mod texts;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Result, bail, ensure};
+use stela_openmldb::survey::{Part, Survey, Table, survey};
+
+use self::define::name;
+
+/// The status if something is missing from what was read or stored.
+const PARTLY: u8 = 3;
+
+/// The subcommands of `stela openmldb`.
+#[derive(clap::Subcommand, Clone, Debug)]
+pub(crate) enum Command {
+    /// Show the tables in directories of OpenMLDB's tablets, and whether they are complete
+    Look(look::Args),
+    /// Bring the tables in directories of OpenMLDB's tablets into a cluster
+    Import(import::Args),
+    /// Bring tables from a running OpenMLDB into a cluster, and every later change until programs have moved
+    Follow(follow::Args),
+    /// Tell OpenMLDB to send nothing more to a `follow` that ended without doing so
+    Release(follow::ReleaseArgs),
+}
+
+/// Directories of tablets, and which tables of them are wanted.
+#[derive(clap::Args, Clone, Debug)]
+struct Source {
+    /// Data directories (--db_root_path) of OpenMLDB's tablets, from all machines and disks. The tablets are stopped, or
+    /// the directories were copied
+    #[arg(value_name = "DIR", required = true)]
+    dir: Vec<PathBuf>,
+    #[command(flatten)]
+    wanted: Wanted,
+}
+
+/// Which tables are wanted, and how they are read.
+#[derive(clap::Args, Clone, Debug)]
+struct Wanted {
+    /// Only the tables of this database
+    #[arg(long, value_name = "NAME")]
+    db: Option<String>,
+    /// Only this table: its name, with its database if it has one
+    #[arg(long, value_name = "DB/TABLE")]
+    table: Option<String>,
+    /// The encoding of the texts that are not UTF-8, for example gbk
+    #[arg(long, value_name = "NAME", value_parser = texts::encoding)]
+    encoding: Option<&'static encoding_rs::Encoding>,
+}
+
+impl Wanted {
+    /// Whether this table is wanted.
+    fn has(&self, db: &str, name: &str) -> bool {
+        self.db.as_ref().is_none_or(|wanted| wanted == db)
+            && self.table.as_ref().is_none_or(|wanted| match wanted.split_once('/') {
+                Some(wanted) => wanted == (db, name),
+                None => wanted == name,
+            })
+    }
+}
+
+impl Source {
+    /// The wanted tables, and whether one may be missing since no copy describes it.
+    /// What holds no rows of users is left out, and said.
+    fn tables(&self) -> Result<(Vec<Table>, bool)> {
+        let Survey { mut tables, skipped, undescribed } = survey(&self.dir)?;
+        let mut reasons: Vec<(&str, usize, PathBuf)> = Vec::new();
+        for one in &skipped {
+            match reasons.iter_mut().find(|(reason, ..)| *reason == one.reason) {
+                Some((_, count, _)) => *count += 1,
+                None => reasons.push((&one.reason, 1, one.path.clone())),
+            }
+        }
+        for (reason, count, path) in reasons {
+            let more = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
+            crate::tell(&format!("left out: {}{more}: {reason}", path.display()));
+        }
+        ensure!(
+            !tables.is_empty(),
+            "there are no tables in these directories: name those of --db_root_path"
+        );
+        tables.retain(|table| self.wanted.has(&table.db, &table.name));
+        if tables.is_empty() {
+            let known: Vec<String> = survey(&self.dir)?.tables.iter().map(name).collect();
+            bail!("there is no such table in these directories: they have {}", known.join(", "));
+        }
+        tables.iter_mut().flat_map(|table| &mut table.parts).for_each(Part::avoid_damage);
+        Ok((tables, !undescribed.is_empty() && self.wanted.table.is_none()))
+    }
+}
+
+/// Names the logs whose last entries may be missing. `follow` needs no such warning: it gets them from the leaders.
+fn tell_odd_ends(table: &Table) {
+    for copy in table.parts.iter().filter_map(best) {
+        let Some(what) = &copy.odd_end else { continue };
+        crate::tell(&format!(
+            "{}: partition {}: {what}. That is usual if the tablet ran, was killed or had just started; \
+             otherwise the copy lacks the entries after {}: copy it again",
+            name(table),
+            copy.pid,
+            copy.last
+        ));
+    }
+}
+
+/// What shows at first sight to be missing or wrong in a table.
+fn problems(table: &Table) -> Vec<String> {
+    let mut found = table.differences.clone();
+    for part in &table.parts {
+        match best(part) {
+            Some(copy) => found.extend(copy.problems.iter().map(ToString::to_string)),
+            None => found.push(format!(
+                "partition {}: it is in none of these directories: all its rows are lost",
+                part.pid
+            )),
+        }
+    }
+    found
+}
+
+fn best(part: &Part) -> Option<&stela_openmldb::survey::Copy> {
+    part.copies.get(part.best?)
+}
+
+/// How to get the rows of a table that only OpenMLDB itself can read.
+fn by_sql(table: &Table) -> String {
+    let of = if table.db.is_empty() { String::new() } else { format!("{}.", table.db) };
+    format!(
+        "export it with SELECT * FROM {of}{} INTO OUTFILE '/tmp/{}'; and use stela import",
+        table.name, table.name
+    )
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// The cause and the cure.
+pub(crate) fn run(command: Command) -> Result<ExitCode> {
+    match command {
+        Command::Look(args) => look::run(&args),
+        Command::Import(args) => import::run(args),
+        Command::Follow(args) => follow::run(args),
+        Command::Release(args) => follow::release(&args),
+    }
+}

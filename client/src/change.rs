@@ -1,0 +1,78 @@
+//! Changes of a table's definition by programs: columns, indexes, and when rows expire.
+
+use std::time::{Duration, Instant};
+
+use stela_proto::nameserver::SetTtl;
+use stela_proto::nameserver::TableName;
+use stela_proto::nameserver::alter_table_request::Change;
+use stela_types::code::{Code, Refusal};
+use stela_types::schema::{Column, ColumnType, Index, Ttl};
+use stela_types::wire;
+
+use super::TableHandle;
+
+/// The time between two looks at an index that is being filled.
+const LOOK: Duration = Duration::from_millis(100);
+
+impl TableHandle {
+    async fn change(&self, change: Change) -> Result<(), Refusal> {
+        let (db, name) = (self.db().to_owned(), self.name().to_owned());
+        let table = TableName { db, name, tid: 0 };
+        self.client.admin().alter_table(table, change).await?;
+        self.refresh().await.map(drop)
+    }
+
+    /// Adds a column. It is null in the rows that are there.
+    ///
+    /// # Errors
+    /// The table has such a column, or the name is not valid: then nothing has changed. [`SetFailed`](Code::SetFailed): it
+    /// may have been added.
+    pub async fn add_column(&self, name: &str, kind: ColumnType) -> Result<(), Refusal> {
+        let column = Column { name: name.to_owned(), kind, not_null: false };
+        self.change(Change::AddColumn((&column).into())).await
+    }
+
+    /// Adds an index, and waits until it has all rows. `time` is as for a [new table](super::NewTable::index). Its rows
+    /// expire like those of the first index.
+    ///
+    /// # Errors
+    /// The same as [`add_column`](Self::add_column). [`IndexFilling`](Code::IndexFilling): the index is there, and is still
+    /// getting the rows.
+    pub async fn add_index(
+        &self,
+        name: &str,
+        columns: &[&str],
+        time: Option<&str>,
+    ) -> Result<(), Refusal> {
+        let deadline = Instant::now() + self.client.0.timeout;
+        let first = self.schema().first_index().map(|at| self.schema().indexes[at].ttl);
+        let ttl = first.unwrap_or_default();
+        let index = Index { ts: time.map(str::to_owned), ttl, ..Index::new(name, columns) };
+        self.change(Change::AddIndex((&index).into())).await?;
+        while self.routes.definition().filling().is_some() {
+            if Instant::now() > deadline {
+                return Err(Code::IndexFilling.into());
+            }
+            self.client.0.driver.sleep(LOOK).await;
+            self.refresh().await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes an index. The rows stay in the others.
+    ///
+    /// # Errors
+    /// There is no such index, or it is the only one. [`SetFailed`](Code::SetFailed): it may have been deleted.
+    pub async fn drop_index(&self, name: &str) -> Result<(), Refusal> {
+        self.change(Change::DeleteIndex(name.to_owned())).await
+    }
+
+    /// Changes when rows expire, in one index or in all.
+    ///
+    /// # Errors
+    /// There is no such index, or a limit is too large. [`SetFailed`](Code::SetFailed): it may have changed.
+    pub async fn set_ttl(&self, ttl: Ttl, index: Option<&str>) -> Result<(), Refusal> {
+        let index = index.unwrap_or_default().to_owned();
+        self.change(Change::Ttl(SetTtl { ttl: Some(wire::ttl(&ttl)), index })).await
+    }
+}

@@ -1,0 +1,113 @@
+//! Compare and put: a row is stored if another one is still the newest of its key.
+
+use serde::Serialize;
+use stela_types::code::{Code, Refusal};
+use stela_types::row::Value;
+
+use super::super::fields::{self, Fields};
+use super::super::key::Only;
+use super::super::read::{Get, ReadFrom};
+use super::super::{TableHandle, WriteError};
+use super::write::{now, refused, row};
+
+/// Whether two values are the same. NaN is, although it does not equal itself.
+fn are_same(one: &Value, other: &Value) -> bool {
+    let are_nan = match (one, other) {
+        (Value::Float(one), Value::Float(other)) => one.is_nan() && other.is_nan(),
+        (Value::Double(one), Value::Double(other)) => one.is_nan() && other.is_nan(),
+        _ => false,
+    };
+    are_nan || one == other
+}
+
+/// Whether a program that has numbers of 53 bits, as JavaScript, has this one for that which is stored.
+fn stands_for(given: &Value, stored: &Value) -> bool {
+    match (given, stored) {
+        (Value::BigInt(given), Value::BigInt(stored)) => {
+            given.unsigned_abs() >= 1 << 53 && *given as f64 == *stored as f64
+        }
+        _ => false,
+    }
+}
+
+/// See [`TableHandle::put_if_newest`]. `rounded`: the columns whose integers may have been rounded to 53 bits. If such a
+/// number is the same in both rows, the new one has what is stored.
+pub(in super::super) async fn put_if_newest<T: Serialize + ?Sized>(
+    table: &TableHandle,
+    expected: Option<&T>,
+    new: &T,
+    rounded: &[&str],
+) -> Result<bool, WriteError> {
+    let expected = expected.map(|row| fields::read(table.schema(), row)).transpose();
+    let expected = expected.map_err(refused)?;
+    let (mut given, time) = fields::read_new(table.schema(), new).map_err(refused)?;
+    let time = time.unwrap_or_else(now);
+    let new = row(table, (given.clone(), None), time).map_err(WriteError::Refused)?;
+    let Some((index, key)) = new.dimensions.first() else {
+        return Err(WriteError::Refused(Code::InvalidDimension.into()));
+    };
+    // The stored bytes are what the cluster compares. They depend on the version of the table that wrote them.
+    let (client, get) = (&table.client, Get::default());
+    let newest = client.find(table, *index, key, get, ReadFrom::Leader).await;
+    let newest = newest.map_err(WriteError::Refused)?;
+    // What the cluster compares is the newest row of the key as it is stored.
+    let definition = table.routes.definition();
+    if let Some((_, value)) = &newest
+        && Only::like(&definition, *index, &new.value).is_some_and(|only| !only.has(value))
+    {
+        let key = String::from_utf8_lossy(key);
+        let text = format!(
+            "rows cannot be compared under the key '{key}', which the index also has for rows with other columns: create the table again, since indexes tell them apart from format level 3 on"
+        );
+        return Err(WriteError::Refused(Refusal::new(Code::InvalidParameter, text)));
+    }
+    let same = match (&newest, &expected) {
+        (None, None) => true,
+        (Some((ts, value)), Some((fields, time))) => {
+            let same = match fields {
+                Fields::Plain { key: of, value: expected } => (of, expected) == (key, value),
+                Fields::Columns(values) => table.decode(value).is_ok_and(|stored| {
+                    restore(table, (values, &stored), &mut given, rounded);
+                    let same = |(at, (stored, value)): (usize, (&Value, &Value))| {
+                        let column = table.schema().columns.get(at).map(|c| c.name.as_str());
+                        let is_rounded = || column.is_some_and(|name| rounded.contains(&name));
+                        are_same(stored, value) || is_rounded() && stands_for(value, stored)
+                    };
+                    // Columns that were added since are null.
+                    stored.len() >= values.len() && stored.iter().zip(values).enumerate().all(same)
+                }),
+            };
+            same && time.is_none_or(|time| time == *ts)
+        }
+        _ => false,
+    };
+    if !same {
+        return Ok(false);
+    }
+    let new = if rounded.is_empty() {
+        new
+    } else {
+        row(table, (given, None), time).map_err(WriteError::Refused)?
+    };
+    Ok(!client.put_if_newest(table, new, newest).await?.existed)
+}
+
+/// Gives the new row the stored numbers, where it has those that stand for them.
+fn restore(
+    table: &TableHandle,
+    (expected, stored): (&[Value], &[Value]),
+    new: &mut Fields,
+    rounded: &[&str],
+) {
+    let Fields::Columns(new) = new else { return };
+    for (at, column) in table.schema().columns.iter().enumerate() {
+        let (Some(new), Some(expected), Some(stored)) =
+            (new.get_mut(at), expected.get(at), stored.get(at))
+        else {
+            continue;
+        };
+        if rounded.contains(&&*column.name) && new == expected && stands_for(new, stored) {
+            new.clone_from(stored);
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! Where the rows of a request are.
+//!
+//! An index without escapes may store rows of other columns under the same key. Only where that is possible, the values
+//! of the rows are looked at, and it takes more than one request to find the newest row, or to count them.
+
+use bytes::Bytes;
+use stela_query::{Comparison, Condition, Test};
+use stela_types::code::{Code, Refusal};
+use stela_types::row::Value;
+use stela_types::schema::ColumnType;
+
+use super::super::fields;
+use super::super::key::Only;
+use super::super::read::{Filter, Get, Range, ReadFrom, Scanned, TimeMatch};
+use super::super::{GivenKey, TableHandle};
+use super::{AggregateRows, ScanRows, ScannedRow};
+
+/// How many rows are read at least where others may be among them.
+const SOME: usize = 256;
+
+/// Where the rows of a request are.
+#[derive(Clone)]
+pub(super) struct Place<'a> {
+    pub(super) table: &'a TableHandle,
+    pub(super) key: GivenKey,
+    /// The name of the index.
+    pub(super) index: Option<String>,
+    /// The bounds of the range that the program has named, in ms since 1970.
+    pub(super) times: [Option<u64>; 2],
+    /// No row can be in the range.
+    pub(super) is_empty: bool,
+    /// Rows with the time 0 are not in the range. For tablets, 0 is no bound.
+    pub(super) above_zero: bool,
+    pub(super) replicas: ReadFrom,
+    /// What the values of a row must meet.
+    pub(super) conditions: Vec<String>,
+}
+
+/// A key as its index stores it.
+pub(super) struct Sought {
+    /// The number of the index.
+    pub(super) index: u32,
+    pub(super) key: Bytes,
+    /// Which of the rows with that key are meant; `None`: all.
+    pub(super) only: Option<Only>,
+}
+
+impl Place<'_> {
+    /// Looks up the index. Refuses a range whose bounds are in another unit than its times.
+    pub(super) fn sought(&self) -> Result<Sought, Refusal> {
+        let at = self.table.index(self.index.as_deref())?;
+        let table = self.table.routes.definition();
+        if let Some(index) = table.indexes.get(at as usize) {
+            for time in self.times.into_iter().flatten() {
+                fields::check_bound(&table, index, time)?;
+            }
+        }
+        let (key, only) = self.key.stored(&table, at);
+        Ok(Sought { index: at, key, only })
+    }
+
+    /// The condition that tells the rows of the key from those of other columns that are stored under the same key, if there
+    /// can be any.
+    pub(super) fn own_columns(&self, sought: &Sought) -> Result<Option<Condition>, Refusal> {
+        let (Some(_), GivenKey::Columns(key)) = (&sought.only, &self.key) else { return Ok(None) };
+        let table = self.table.routes.definition();
+        let names =
+            table.indexes.get(sought.index as usize).map_or(&[][..], |index| &index.columns);
+        let tests = names.iter().zip(key).filter_map(|(name, text)| {
+            let at = table.column(name)?;
+            let column = &table.columns[at];
+            let test = text.as_ref().map(|text| {
+                let text = String::from_utf8_lossy(text);
+                let value = match column.kind {
+                    ColumnType::Varchar => Ok(Value::Varchar(text.into())),
+                    _ => Value::parse(&text, column),
+                };
+                value.map(|value| Test::Is(Comparison::Equal, value))
+            });
+            Some(test.unwrap_or(Ok(Test::Null(true))).map(|test| Condition::Column(at, test)))
+        });
+        let tests: Result<Vec<_>, _> = tests.collect();
+        let tests = tests.map_err(|e| Refusal::new(Code::InvalidParameter, e.to_string()))?;
+        Ok(Some(Condition::All(tests)))
+    }
+
+    /// Finds a row.
+    pub(super) async fn find(&self, get: Get) -> Result<Option<ScannedRow>, Refusal> {
+        let Sought { index, key, only } = self.sought()?;
+        if only.is_none() {
+            let found = self.table.client.find(self.table, index, &key, get, self.replicas).await?;
+            return Ok(found.map(|(time, value)| (key, time, value)));
+        }
+        let of_zero = get.kind == TimeMatch::Lt;
+        let is_exact = get.ts != 0 && !of_zero && get.kind != TimeMatch::Le;
+        let range = Range::default().newest(get.ts);
+        let range = if is_exact { range.oldest(get.ts - 1) } else { range };
+        let scan = self.scan(range, 1);
+        let mut rest = Some(if of_zero { scan.until(0) } else { scan });
+        while let Some(scan) = rest {
+            let (rows, more) = scan.fetch().await?;
+            if let Some((time, value)) = rows.into_iter().next() {
+                return Ok((!is_exact || time == get.ts).then_some((key, time, value)));
+            }
+            rest = more;
+        }
+        Ok(None)
+    }
+
+    /// Counts rows.
+    pub(super) async fn count(&self, filter: Filter) -> Result<u64, Refusal> {
+        let Sought { index, key, only } = self.sought()?;
+        if self.is_empty {
+            return Ok(0);
+        }
+        if !self.conditions.is_empty() {
+            return self.count_where(filter).await;
+        }
+        if only.is_none() {
+            let filter = match filter.et {
+                0 if self.above_zero => Filter { et: 1, et_kind: TimeMatch::Ge, ..filter },
+                _ => filter,
+            };
+            let client = &self.table.client;
+            return client.count(self.table, index, &key, Some(filter), self.replicas).await;
+        }
+        let range = Range::default().newest(filter.st).oldest(filter.et);
+        let scan = self.scan(range, usize::MAX);
+        let of_zero = filter.st_kind == TimeMatch::Lt;
+        let (mut count, mut rest) = (0, Some(if of_zero { scan.until(0) } else { scan }));
+        while let Some(scan) = rest {
+            let (rows, more) = scan.fetch().await?;
+            count += rows.len() as u64;
+            rest = more;
+        }
+        Ok(count)
+    }
+
+    /// Counts the rows that meet the conditions.
+    async fn count_where(&self, filter: Filter) -> Result<u64, Refusal> {
+        let mut question =
+            AggregateRows::<(u64, u64)>::new(self.clone(), Some(vec![self.key.clone()]));
+        let start = self.above_zero.then(|| filter.et.saturating_add(1));
+        let end = match (filter.st, filter.st_kind) {
+            (0, _) => None,
+            (end, TimeMatch::Lt) => Some(end),
+            (last, _) => last.checked_add(1),
+        };
+        question.range = (start, end);
+        Ok(question.count().await?.iter().map(|(count, _time)| count).sum())
+    }
+
+    fn scan(&self, range: Range, limit: usize) -> ScanRows<'_, ()> {
+        ScanRows::new(self.clone(), range, limit)
+    }
+}
+
+impl Sought {
+    /// How many rows to read for that many.
+    pub(super) fn room(&self, limit: usize) -> usize {
+        if self.only.is_some() { limit.max(SOME) } else { limit }
+    }
+
+    /// The rows of a page that are meant, at most `limit`, if it may have others. The page then ends with the last of
+    /// them that was looked at.
+    pub(super) fn only_in(&self, page: &mut Scanned, limit: usize) -> Option<Vec<(u64, Bytes)>> {
+        let only = self.only.as_ref()?;
+        let (mut meant, mut seen) = (Vec::new(), 0);
+        while let Some(row) = page.rows.get(seen).filter(|_| meant.len() < limit) {
+            meant.extend(only.has(&row.1).then(|| row.clone()));
+            seen += 1;
+        }
+        page.finished &= seen == page.rows.len();
+        page.rows.truncate(seen);
+        Some(meant)
+    }
+}

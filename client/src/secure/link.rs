@@ -1,0 +1,125 @@
+//! A link: a connection between two servers that carries their own messages, and nothing of HTTP after its beginning.
+//!
+//! It is opened as any other, with TLS and the proof of a server. Then the first request asks for it, in the form in which
+//! HTTP/1.1 switches to another protocol. A server that has no links answers that as it answers other requests.
+
+use std::io;
+
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tonic::codegen::http::Uri;
+
+use super::Security;
+use super::peer::{begins_with, headers};
+use super::stream::open;
+use super::wire::Wire;
+
+/// The first bytes of the request.
+const HELLO: &[u8] = b"GET /stela-link HTTP/1.1\r\n";
+const ACCEPTED: &[u8] = b"HTTP/1.1 101 ";
+
+impl Security {
+    /// Opens a link to a server (`host:port`).
+    ///
+    /// # Errors
+    /// The server does not answer, or refuses. The text has its reason.
+    pub async fn open_link(&self, endpoint: &str) -> io::Result<Wire> {
+        let to: Uri = format!("http://{endpoint}").parse().map_err(io::Error::other)?;
+        let (mut wire, _) = open(self, None, &to).await?;
+        ask(&mut wire, endpoint).await?;
+        Ok(wire)
+    }
+}
+
+async fn ask(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), host: &str) -> io::Result<()> {
+    let first = String::from_utf8_lossy(HELLO);
+    let hello =
+        format!("{first}host: {host}\r\nconnection: upgrade\r\nupgrade: stela-link\r\n\r\n");
+    stream.write_all(hello.as_bytes()).await?;
+    stream.flush().await?;
+    // The other side sends nothing of its own before the first message from here.
+    let (answer, why) = headers(stream, Vec::new()).await?;
+    if answer.starts_with(ACCEPTED) {
+        return Ok(());
+    }
+    let why = String::from_utf8_lossy(&why);
+    Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("it refuses a link: {why}")))
+}
+
+/// Whether an accepted connection, of which this was `read`, asks for a link. Nothing that was read is lost if not.
+///
+/// # Errors
+/// The connection ends, or the request is wrong.
+pub async fn asks_for_link(
+    stream: &mut (impl AsyncRead + Unpin),
+    read: &mut Vec<u8>,
+) -> io::Result<bool> {
+    if !begins_with(HELLO, stream, read).await? {
+        return Ok(false);
+    }
+    let (_, rest) = headers(stream, std::mem::take(read)).await?;
+    if rest.is_empty() {
+        return Ok(true);
+    }
+    Err(io::Error::new(io::ErrorKind::InvalidData, "something follows before the answer"))
+}
+
+/// Answers who asks for a link. `refusal`: why there is none.
+///
+/// # Errors
+/// The connection has ended.
+pub async fn answer_link(
+    stream: &mut (impl AsyncWrite + Unpin),
+    refusal: Option<&str>,
+) -> io::Result<()> {
+    let text = match refusal {
+        None => {
+            "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: stela-link\r\n\r\n"
+                .into()
+        }
+        Some(why) => format!(
+            "HTTP/1.1 403 Forbidden\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{why}",
+            why.len()
+        ),
+    };
+    stream.write_all(text.as_bytes()).await?;
+    stream.flush().await
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn who_asks_for_a_link_gets_it_or_the_reason() {
+        for refusal in [None, Some("it is no server of this cluster")] {
+            let (mut one, mut other) = duplex(4096);
+            let answers = async {
+                let mut read = Vec::new();
+                assert!(asks_for_link(&mut other, &mut read).await.unwrap());
+                answer_link(&mut other, refusal).await.unwrap();
+            };
+            let (asked, ()) = tokio::join!(ask(&mut one, "10.0.0.1:9527"), answers);
+            match refusal {
+                None => asked.unwrap(),
+                Some(why) => assert!(asked.unwrap_err().to_string().ends_with(why)),
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn other_requests_lose_nothing() {
+        for text in
+            [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], b"GET /status HTTP/1.1\r\n\r\n", b"GET /st"]
+        {
+            let (mut one, mut other) = duplex(4096);
+            one.write_all(&text[3..]).await.unwrap();
+            drop(one);
+            let mut read = text[..3].to_vec();
+            assert!(!asks_for_link(&mut other, &mut read).await.unwrap());
+            other.read_to_end(&mut read).await.unwrap();
+            assert_eq!(read, text);
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! The tokens of watches. Each event over HTTP has one, and a client that reconnects sends it in a header, so those of
+//! tables with many partitions are packed: about two bytes for each partition.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use stela_types::code::{Code, Refusal};
+
+/// With more partitions, the tokens of new tables are packed. Earlier versions only know the long form.
+const MANY: usize = 64;
+/// With more, all are: longer ones do not fit into a header.
+const TOO_MANY: usize = 500;
+/// What begins the packed part.
+const SHORT: char = '~';
+
+/// A place in the rows that are written to a partition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct Position {
+    /// All requests up to there were returned completely.
+    pub(super) offset: u64,
+    /// Of the next request, the rows before this one were returned.
+    pub(super) rows: u64,
+    pub(super) uncleans: u64,
+}
+
+/// Says which rows a watch has returned. As text it can be stored, and parsed again.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct WatchToken {
+    pub(super) tid: u32,
+    pub(super) positions: BTreeMap<u32, Position>,
+    /// Whether its text is short if it has many positions.
+    pub(super) packed: bool,
+}
+
+impl fmt::Display for WatchToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.positions.len() > if self.packed { MANY } else { TOO_MANY } {
+            return write!(f, "{}{SHORT}{}", self.tid, BASE64_URL_SAFE_NO_PAD.encode(self.pack()));
+        }
+        write!(f, "{}", self.tid)?;
+        for (pid, Position { offset, rows, uncleans }) in &self.positions {
+            write!(f, "_{pid}.{offset}.{rows}.{uncleans}")?;
+        }
+        Ok(())
+    }
+}
+
+impl FromStr for WatchToken {
+    type Err = Refusal;
+
+    fn from_str(text: &str) -> Result<Self, Refusal> {
+        let parse = || {
+            if let Some((tid, packed)) = text.split_once(SHORT) {
+                let packed = BASE64_URL_SAFE_NO_PAD.decode(packed).ok()?;
+                let positions = unpack(&packed)?;
+                return Some(Self { tid: tid.parse().ok()?, positions, packed: true });
+            }
+            let (tid, rest) = text.split_once('_')?;
+            let position = |part: &str| {
+                let mut numbers = part.split('.').map(|n| n.parse::<u64>().ok());
+                let mut next = || numbers.next().flatten();
+                let pid = u32::try_from(next()?).ok()?;
+                let position = Position { offset: next()?, rows: next()?, uncleans: next()? };
+                numbers.next().is_none().then_some((pid, position))
+            };
+            let positions = rest.split('_').map(position).collect::<Option<_>>()?;
+            Some(Self { tid: tid.parse().ok()?, positions, packed: false })
+        };
+        // Released programs look for these words.
+        parse().ok_or_else(|| {
+            Refusal::new(Code::InvalidParameter, format!("'{text}' is no token of a watch"))
+        })
+    }
+}
+
+impl WatchToken {
+    /// Each number in groups of seven bits: the number of the partition less that of the one before, and the difference
+    /// of the offsets, as partitions of a table have about as many requests. Its last bit says whether the other numbers
+    /// follow, which are mostly 0.
+    fn pack(&self) -> Vec<u8> {
+        let (mut packed, mut next, mut last) = (Vec::new(), 0, 0);
+        for (pid, Position { offset, rows, uncleans }) in &self.positions {
+            let more = *rows != 0 || *uncleans != 0 || *pid != next;
+            let change = offset.wrapping_sub(last).cast_signed();
+            // Small differences in both directions are small numbers.
+            let change = (i128::from(change) << 1) ^ (i128::from(change) >> 127);
+            write(&mut packed, change.cast_unsigned() << 1 | u128::from(more));
+            if more {
+                write(&mut packed, (pid - next).into());
+                write(&mut packed, (*rows).into());
+                write(&mut packed, (*uncleans).into());
+            }
+            (next, last) = (pid + 1, *offset);
+        }
+        packed
+    }
+}
+
+fn write(to: &mut Vec<u8>, mut number: u128) {
+    while number >= 0x80 {
+        to.push((number & 0x7f) as u8 | 0x80);
+        number >>= 7;
+    }
+    to.push(number as u8);
+}
+
+fn read(from: &mut &[u8]) -> Option<u128> {
+    let mut number = 0;
+    for shift in (0..70).step_by(7) {
+        let (byte, rest) = from.split_first()?;
+        *from = rest;
+        number |= u128::from(byte & 0x7f) << shift;
+        if byte & 0x80 == 0 {
+            return Some(number);
+        }
+    }
+    None
+}
+
+fn unpack(mut packed: &[u8]) -> Option<BTreeMap<u32, Position>> {
+    let (mut positions, mut next, mut last) = (BTreeMap::new(), 0u32, 0u64);
+    while !packed.is_empty() {
+        let first = read(&mut packed)?;
+        let change = first >> 1;
+        let change = (change >> 1).cast_signed() ^ -(change & 1).cast_signed();
+        let offset = last.wrapping_add(i64::try_from(change).ok()?.cast_unsigned());
+        let (mut pid, mut position) = (next, Position { offset, ..Position::default() });
+        if first & 1 == 1 {
+            let mut number = || u64::try_from(read(&mut packed)?).ok();
+            pid = next.checked_add(u32::try_from(number()?).ok()?)?;
+            (position.rows, position.uncleans) = (number()?, number()?);
+        }
+        positions.insert(pid, position);
+        (next, last) = (pid.checked_add(1)?, offset);
+    }
+    Some(positions)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn tokens_of_many_partitions_are_short() {
+        let position = |pid: u32| {
+            (pid, Position { offset: 100_000 + u64::from(pid * 37 % 900), ..Position::default() })
+        };
+        let token = |count, packed| {
+            let positions = (0..count).map(position).collect();
+            WatchToken { tid: 7, positions, packed }
+        };
+        assert_eq!(token(1, true).to_string(), "7_0.100000.0.0");
+        assert!(token(300, false).to_string().starts_with("7_0.100000.0.0_1."));
+        assert!(token(2000, false).to_string().len() < 6000);
+        for (count, most) in [(300, 1000), (2000, 6000)] {
+            let text = token(count, true).to_string();
+            assert!(text.len() < most, "{count}: {}", text.len());
+            assert_eq!(text.parse::<WatchToken>().unwrap(), token(count, true));
+        }
+        for wrong in ["7~", "~AA", "7~!", "7~gA", "7~AQ"] {
+            assert!(wrong == "7~" || wrong.parse::<WatchToken>().is_err(), "{wrong}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn every_token_is_read_again(
+            places in prop::collection::btree_map(any::<u32>(), any::<(u64, u8, u8)>(), 1..200)
+        ) {
+            let position = |(pid, (offset, rows, uncleans)): (u32, (u64, u8, u8))| {
+                (pid.min(u32::MAX - 1), Position { offset, rows: rows.into(), uncleans: uncleans.into() })
+            };
+            let positions = places.into_iter().map(position).collect::<BTreeMap<_, _>>();
+            let packed = positions.len() > MANY;
+            let token = WatchToken { tid: 1, positions, packed };
+            prop_assert_eq!(token.to_string().parse::<WatchToken>().unwrap(), token);
+        }
+    }
+}

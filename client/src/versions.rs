@@ -1,0 +1,74 @@
+//! The definitions that an open table has had. Programs have references to earlier ones, so none of them goes away.
+
+use std::sync::OnceLock;
+
+use stela_types::schema::Table;
+
+/// A definition, and the ones that followed it.
+pub(super) struct Versions {
+    table: Table,
+    next: OnceLock<Box<Versions>>,
+}
+
+impl Versions {
+    pub(super) fn new(table: Table) -> Self {
+        Self { table, next: OnceLock::new() }
+    }
+
+    /// The definition that the table had when it was opened.
+    pub(super) fn first(&self) -> &Table {
+        &self.table
+    }
+
+    fn last(&self) -> &Self {
+        let mut last = self;
+        while let Some(next) = last.next.get() {
+            last = next;
+        }
+        last
+    }
+
+    /// The newest one.
+    pub(super) fn newest(&self) -> &Table {
+        &self.last().table
+    }
+
+    /// Adds a definition, if it has other columns or indexes than the newest one. Returns whether it has.
+    pub(super) fn add(&self, table: &Table) -> bool {
+        let indexes = |table: &Table| table.live_indexes().map(|(at, _)| at).collect::<Vec<_>>();
+        loop {
+            let last = self.last();
+            let same = table.columns.len() <= last.table.columns.len()
+                && indexes(table) == indexes(&last.table);
+            if same {
+                return false;
+            }
+            if last.next.set(Box::new(Self::new(table.clone()))).is_ok() {
+                return true;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use stela_types::schema::{Column, ColumnType};
+
+    use super::*;
+
+    #[test]
+    fn references_to_earlier_definitions_stay_valid() {
+        let column =
+            |name: &str| Column { name: name.into(), kind: ColumnType::Int, not_null: false };
+        let mut table = Table { columns: vec![column("a")], ..Table::new("t", 1, 1) };
+        let versions = Versions::new(table.clone());
+        let first = versions.newest();
+        assert!(!versions.add(&table));
+        table.columns.push(column("b"));
+        assert!(versions.add(&table) && !versions.add(&table));
+        assert_eq!((first.columns.len(), versions.newest().columns.len()), (1, 2));
+        table.indexes[0].deleted = true;
+        assert!(versions.add(&table));
+        assert_eq!(versions.first().columns.len(), 1);
+    }
+}

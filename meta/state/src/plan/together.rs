@@ -1,0 +1,93 @@
+//! Keeps leaders together on as few tablets as can carry them, if the cluster is set to that.
+//!
+//! Each tablet that leads writes, syncs and sends in batches of its own. A tablet that leads everything needs fewer and
+//! larger ones for the same rows.
+//!
+//! Invariants: nothing moves before the load of all tablets is known, as it is since the last move. Two tablets are
+//! joined only if both have much less load together than what parts them, so nothing moves back and forth. A leader
+//! that an operator chose stays where it is.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use stela_types::ids::{PartitionKey, TabletId};
+
+use super::Pass;
+use crate::command::Work;
+use crate::op::OpKind;
+use crate::state::Partition;
+
+/// With this load, a tablet gives leaders to another one until both lead as many. In percent of the time of its threads.
+const FULL: u32 = 70;
+/// That other tablet has so much less load at least.
+const NOTICEABLE: u32 = 10;
+/// Up to this load of both, one of two tablets gets all leaders.
+const ROOM: u32 = 50;
+/// The number of leaders that move at a time.
+const AT_A_TIME: usize = 100;
+
+impl Pass<'_> {
+    /// The leaders to move next. Tablets that are `spared` get none.
+    pub(super) fn gather_leaders(&self, spared: &BTreeSet<TabletId>) -> Vec<Work> {
+        let mut loads = BTreeMap::new();
+        for (id, _) in self.state.tablets.iter().filter(|(_, t)| t.healthy) {
+            let Some(load) = self.observed.loads.get(id) else { return Vec::new() };
+            loads.insert(*id, *load);
+        }
+        let mut led: BTreeMap<TabletId, usize> = BTreeMap::new();
+        for partition in self.state.partitions.values() {
+            *led.entry(partition.leader).or_default() += 1;
+        }
+        let takes = |partition: &Partition, tablet: TabletId| {
+            let leaves = self.state.tablets.get(&tablet).is_none_or(|t| t.leaving);
+            !leaves
+                && !spared.contains(&tablet)
+                && tablet != partition.leader
+                && self.state.is_electable(partition, tablet)
+        };
+        let hand_over = |from: TabletId, to: TabletId, most: usize| {
+            let moved = self.led_by(from).filter(|(_, partition)| takes(partition, to));
+            moved.map(|(key, _)| lead(key, to)).take(most.min(AT_A_TIME)).collect()
+        };
+        let count = |tablet: TabletId| led.get(&tablet).copied().unwrap_or(0);
+        let full = loads.iter().filter(|(id, load)| **load >= FULL && count(**id) > 1);
+        if let Some((from, most)) = full.max_by_key(|(id, load)| (**load, Reverse(**id))) {
+            let able = self.led_by(*from).flat_map(|(_, p)| p.replicas.iter().map(move |r| (p, r)));
+            let able = able.filter_map(|(p, r)| Some((*loads.get(&r.tablet)?, r.tablet, p)));
+            let able = able.filter(|(load, to, p)| load + NOTICEABLE <= *most && takes(p, *to));
+            let Some((_, to)) = able.map(|(load, to, _)| (load, to)).min() else {
+                return Vec::new();
+            };
+            return hand_over(*from, to, count(*from).saturating_sub(count(to)) / 2);
+        }
+        // Who leads most gets more, from who leads least.
+        let rank = |tablet: TabletId| (Reverse(count(tablet)), tablet);
+        let mut pairs = BTreeSet::new();
+        for partition in self.state.partitions.values().filter(|p| is_free(p)) {
+            let from = partition.leader;
+            let Some(load) = loads.get(&from) else { continue };
+            for to in partition.replicas.iter().map(|r| r.tablet) {
+                let fits = loads.get(&to).is_some_and(|more| load + more <= ROOM);
+                if fits && rank(to) < rank(from) && takes(partition, to) {
+                    pairs.insert((Reverse(rank(from)), rank(to)));
+                }
+            }
+        }
+        let Some((Reverse((_, from)), (_, to))) = pairs.pop_first() else { return Vec::new() };
+        hand_over(from, to, AT_A_TIME)
+    }
+
+    /// The partitions that a tablet leads and can hand over.
+    fn led_by(&self, tablet: TabletId) -> impl Iterator<Item = (PartitionKey, &Partition)> {
+        let led = self.state.partitions.iter().filter(move |(_, p)| p.leader == tablet);
+        led.filter(|(_, p)| is_free(p)).map(|(key, partition)| (*key, partition))
+    }
+}
+
+fn is_free(partition: &Partition) -> bool {
+    partition.queue.is_empty() && !partition.is_leader_chosen()
+}
+
+fn lead(key: PartitionKey, to: TabletId) -> Work {
+    Work { kind: OpKind::ChangeLeader, key, tablet: to, to: Some(to) }
+}

@@ -1,0 +1,96 @@
+//! Leaders that are kept together on few tablets.
+
+use std::collections::BTreeMap;
+
+use stela_types::ids::TabletId;
+use stela_types::level::Level;
+
+use super::maintaining::maintained;
+use super::operations::{pass_as, reports};
+use super::{World, set};
+use crate::command::Command;
+use crate::placement::place;
+use crate::plan::Observed;
+use crate::state::LEADERS_TOGETHER;
+
+/// Three tablets and a table with as many partitions, each led by the next tablet.
+fn spread(partitions: usize) -> (World, [TabletId; 3]) {
+    let mut w = World::new();
+    let t = ["a:1", "b:1", "c:1"].map(|e| w.register(e));
+    let rows: Vec<_> = (0..partitions).map(|n| [0, 1, 2].map(|r| t[(n + r) % 3])).collect();
+    w.create("t", &rows.iter().map(|row| &row[..]).collect::<Vec<_>>());
+    w.done(Command::SetLevel { level: Level(3) });
+    w.done(set(LEADERS_TOGETHER, "true"));
+    (w, t)
+}
+
+fn observed(w: &World, loads: [(TabletId, u32); 3]) -> Observed {
+    Observed { settled: true, loads: loads.into(), ..reports(w) }
+}
+
+fn led(w: &World) -> BTreeMap<TabletId, usize> {
+    let mut led = BTreeMap::new();
+    w.state.partitions.values().for_each(|p| *led.entry(p.leader).or_default() += 1);
+    led
+}
+
+/// Passes until nothing happens any more. `load`: that of a tablet, by the number of partitions that it leads.
+fn settle(w: &mut World, tablets: [TabletId; 3], load: impl Fn(usize) -> u32) -> Vec<usize> {
+    for passes in 0.. {
+        assert!(passes < 500, "it does not come to rest");
+        let led = led(w);
+        let count = |t: TabletId| led.get(&t).copied().unwrap_or(0);
+        if !pass_as(w, &observed(w, tablets.map(|t| (t, load(count(t)))))) {
+            let mut counts = tablets.map(count).to_vec();
+            counts.sort_unstable();
+            return counts;
+        }
+    }
+    unreachable!()
+}
+
+#[test]
+fn one_tablet_leads_everything_until_that_is_too_much_for_it() {
+    let (mut w, tablets) = spread(12);
+    // What each partition takes of its leader, in percent.
+    for (each, expected) in
+        [(1, [0, 0, 12]), (7, [0, 6, 6]), (12, [3, 4, 5]), (30, [4, 4, 4]), (0, [0, 0, 12])]
+    {
+        let counts = settle(&mut w, tablets, |led| (each * led) as u32 + 5);
+        assert_eq!(counts, expected, "{each} % for each partition");
+    }
+}
+
+#[test]
+fn leaders_stay_while_a_load_is_unknown_and_where_an_operator_put_them() {
+    let (mut w, [a, b, c]) = spread(3);
+    let calm = observed(&w, [(a, 5), (b, 5), (c, 5)]);
+    assert_eq!(maintained(&w, &calm).len(), 1);
+    let mut unknown = calm.clone();
+    unknown.loads.remove(&b);
+    assert_eq!(maintained(&w, &unknown), []);
+    let unsettled = Observed { settled: false, ..calm.clone() };
+    assert_eq!(maintained(&w, &unsettled), []);
+    // Together they would be too much for one, and each of them can carry what it has.
+    assert_eq!(maintained(&w, &observed(&w, [(a, 30), (b, 30), (c, 30)])), []);
+    w.done(set(LEADERS_TOGETHER, "false"));
+    assert_eq!(maintained(&w, &calm), []);
+}
+
+#[test]
+fn new_tables_and_those_of_a_failed_tablet_are_led_by_one() {
+    let (mut w, [a, b, c]) = spread(1);
+    let rows = place(&w.state, 5, 3).unwrap();
+    assert!(rows.iter().all(|row| row[0] == a), "{rows:?}");
+    w.create("more", &rows.iter().map(|row| &row[..]).collect::<Vec<_>>());
+    w.offline(a);
+    loop {
+        let now = reports(&w);
+        if !pass_as(&mut w, &now) {
+            break;
+        }
+    }
+    let led = led(&w);
+    assert!(led == [(b, 6)].into() || led == [(c, 6)].into(), "{led:?}");
+    assert!(w.state.ops.values().all(|op| !op.maintains));
+}

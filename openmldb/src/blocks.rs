@@ -1,0 +1,315 @@
+//! The records of one file: a binlog or a snapshot.
+//!
+//! * Only records whose checksums are right come out, whole and in order.
+//! * After damage, reading goes on with the next block, and says so.
+//! * Memory: a chunk of the file, or an unpacked block, and one record.
+
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::Path;
+
+use bytes::Bytes;
+
+use crate::pack;
+
+/// The size of a block in files that are not compressed.
+pub(crate) const BLOCK: usize = 4096;
+/// How much is read at once. A record keeps the chunk that it lies in, so this is not larger.
+const CHUNK: usize = 16 * BLOCK;
+
+/// The longest record that is put together. OpenMLDB's servers take no request of this length.
+const LONGEST: usize = 256 << 20;
+
+/// The types of fragments.
+pub(crate) const WHOLE: u8 = 1;
+pub(crate) const FIRST: u8 = 2;
+pub(crate) const MIDDLE: u8 = 3;
+pub(crate) const LAST: u8 = 4;
+pub(crate) const END: u8 = 5;
+
+/// How a file is divided.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Form {
+    Plain,
+    /// Compressed blocks of a mebibyte.
+    Packed,
+}
+
+impl Form {
+    pub(crate) fn of(name: &str) -> Self {
+        if name.ends_with(".zlib") || name.ends_with(".snappy") {
+            Self::Packed
+        } else {
+            Self::Plain
+        }
+    }
+
+    pub(crate) fn block(self) -> usize {
+        if self == Self::Plain { BLOCK } else { pack::BLOCK }
+    }
+
+    pub(crate) fn header(self) -> usize {
+        if self == Self::Plain { 7 } else { 9 }
+    }
+}
+
+#[derive(Debug, PartialEq)]
+pub(crate) enum RecordOrDamage {
+    Record(Bytes),
+    /// What is wrong, and about where. Some records may be lost here.
+    Damage(String),
+}
+
+/// How a file ended.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Ending {
+    /// The writer finished it.
+    Mark,
+    /// The data end.
+    Open,
+    /// They end in the middle of a record, as one that was being written.
+    Torn,
+}
+
+pub(crate) struct Records<R = File> {
+    source: R,
+    /// Bytes of the source that are not read yet.
+    left: u64,
+    form: Form,
+    /// Whole blocks; only the last one of a file may be shorter.
+    chunk: Bytes,
+    at: usize,
+    /// Where the chunk begins in the file.
+    begins: u64,
+    next: u64,
+    /// The first fragments of a record, if there are some.
+    joined: Option<Vec<u8>>,
+    ending: Option<Ending>,
+}
+
+enum Fragment {
+    Good {
+        kind: u8,
+        end: usize,
+    },
+    Bad(&'static str),
+    /// The data end within it.
+    Torn,
+}
+
+impl Records {
+    /// Reads the first `len` bytes of a file from the block on that contains `from`.
+    pub(crate) fn open(path: &Path, form: Form, from: u64, len: u64) -> io::Result<Self> {
+        let mut file = File::open(path)?;
+        let from = if form == Form::Plain { from - from % BLOCK as u64 } else { from };
+        file.seek(SeekFrom::Start(from))?;
+        Ok(Self { begins: from, next: from, ..Self::new(file, form, len.saturating_sub(from)) })
+    }
+}
+
+impl<R: Read> Records<R> {
+    pub(crate) fn new(source: R, form: Form, left: u64) -> Self {
+        let chunk = Bytes::new();
+        Self { source, left, form, chunk, at: 0, begins: 0, next: 0, joined: None, ending: None }
+    }
+
+    /// How the file ended; `None`: not yet.
+    pub(crate) fn ending(&self) -> Option<Ending> {
+        self.ending
+    }
+
+    /// Whether there are records behind the mark that ended the file. The rest of one that was torn is none.
+    pub(crate) fn goes_on(&mut self) -> bool {
+        if self.form == Form::Packed {
+            return self.left > 0;
+        }
+        // The mark was written over the start of a torn record, whose data may end anywhere.
+        let block_end = self.block_end().min(self.chunk.len());
+        if self.begins_within(self.at..block_end) {
+            return true;
+        }
+        self.at = block_end;
+        while self.at < self.chunk.len() || self.fill().unwrap_or(false) {
+            let block_end = self.block_end();
+            self.at = match self.fragment(self.at, block_end) {
+                Fragment::Good { kind: WHOLE | FIRST, .. } => return true,
+                Fragment::Good { end, .. } if block_end - end >= self.form.header() => end,
+                _ => block_end,
+            };
+        }
+        false
+    }
+
+    fn damage(&mut self, what: &str) -> RecordOrDamage {
+        self.joined = None;
+        let place = if self.form == Form::Plain { self.at as u64 } else { 0 };
+        RecordOrDamage::Damage(format!("{what} at byte {}", self.begins + place))
+    }
+
+    /// Where the current block ends, also if the data end before.
+    fn block_end(&self) -> usize {
+        self.at - self.at % self.form.block() + self.form.block()
+    }
+
+    fn fragment(&self, at: usize, block_end: usize) -> Fragment {
+        let header = self.form.header();
+        let Some(head) = self.chunk.get(at..at + header) else { return Fragment::Torn };
+        let crc = u32::from_le_bytes([head[0], head[1], head[2], head[3]]);
+        let len = match self.form {
+            Form::Plain => u16::from_le_bytes([head[4], head[5]]).into(),
+            Form::Packed => u32::from_le_bytes([head[4], head[5], head[6], head[7]]) as usize,
+        };
+        if len > block_end - at - header {
+            return Fragment::Bad("a length that is not valid");
+        }
+        let end = at + header + len;
+        // The type stands directly before the data, and both are in the checksum.
+        let Some(summed) = self.chunk.get(at + header - 1..end) else { return Fragment::Torn };
+        if masked(crc32c::crc32c(summed)) == crc {
+            Fragment::Good { kind: summed[0], end }
+        } else if head.iter().all(|&b| b == 0) {
+            Fragment::Bad("zeros")
+        } else {
+            Fragment::Bad("a wrong checksum")
+        }
+    }
+
+    fn join(&mut self, kind: u8, begin: usize, end: usize) -> Option<RecordOrDamage> {
+        let data = &self.chunk[begin..end];
+        match kind {
+            WHOLE | FIRST if self.joined.take().is_some_and(|before| !before.is_empty()) => {
+                self.at = begin - self.form.header();
+                Some(self.damage("a record without an end before the one"))
+            }
+            WHOLE => Some(RecordOrDamage::Record(self.chunk.slice(begin..end))),
+            FIRST => {
+                self.joined = Some(data.to_vec());
+                None
+            }
+            MIDDLE if self.joined.as_ref().is_some_and(|joined| joined.len() > LONGEST) => {
+                Some(self.damage("a record that is too long before the one"))
+            }
+            MIDDLE => {
+                if let Some(joined) = &mut self.joined {
+                    joined.extend_from_slice(data);
+                }
+                None
+            }
+            LAST => {
+                let mut joined = self.joined.take()?;
+                joined.extend_from_slice(data);
+                Some(RecordOrDamage::Record(joined.into()))
+            }
+            END => {
+                self.ending = Some(Ending::Mark);
+                None
+            }
+            _ => {
+                let damage = self.damage("an unknown type of record");
+                self.at = self.block_end();
+                Some(damage)
+            }
+        }
+    }
+
+    /// Whether the last fragment, which seems to go beyond the end of the file, has a damaged length instead: its
+    /// data are complete, or there are others behind it.
+    fn only_looks_torn(&self) -> bool {
+        let rest = &self.chunk[self.at..];
+        let header = self.form.header();
+        rest.len() >= header
+            && (masked(crc32c::crc32c(&rest[header - 1..])).to_le_bytes() == rest[..4]
+                || self.begins_within(self.at + 1..self.chunk.len()))
+    }
+
+    /// Whether a record begins anywhere in a part of a block.
+    fn begins_within(&self, range: std::ops::Range<usize>) -> bool {
+        let header = self.form.header();
+        range.clone().any(|at| {
+            let kind = self.chunk.get(at + header - 1);
+            matches!(kind, Some(&(WHOLE | FIRST)))
+                && matches!(self.fragment(at, range.end), Fragment::Good { end, .. } if end > at + header)
+        })
+    }
+
+    /// Reads on; `false` at the end of the file.
+    fn fill(&mut self) -> Result<bool, String> {
+        (self.begins, self.at) = (self.next, 0);
+        self.chunk = Bytes::new();
+        let read = match self.form {
+            Form::Plain => {
+                let want = self.left.min(CHUNK as u64);
+                let mut chunk = Vec::with_capacity(want as usize);
+                (&mut self.source).take(want).read_to_end(&mut chunk).map(|_| {
+                    let len = chunk.len() as u64;
+                    (Ok(chunk), len)
+                })
+            }
+            Form::Packed => pack::read(&mut self.source, self.left),
+        };
+        // What cannot be read is given up, also all that follows: where the next block begins is not known.
+        let (unpacked, len) =
+            read.inspect_err(|_| self.ending = Some(Ending::Open)).map_err(|e| {
+                self.joined = None;
+                format!("{e} at byte {}", self.begins)
+            })?;
+        self.left -= len;
+        self.next += len;
+        self.chunk = unpacked
+            .inspect_err(|_| self.joined = None)
+            .map_err(|what| format!("{what} at byte {}", self.begins))?
+            .into();
+        Ok(len > 0)
+    }
+}
+
+impl<R: Read> Iterator for Records<R> {
+    type Item = RecordOrDamage;
+
+    fn next(&mut self) -> Option<RecordOrDamage> {
+        while self.ending.is_none() {
+            if self.at >= self.chunk.len() {
+                match self.fill() {
+                    Ok(true) => {}
+                    Ok(false) if self.joined.is_some() => self.ending = Some(Ending::Torn),
+                    Ok(false) => self.ending = Some(Ending::Open),
+                    Err(why) => return Some(RecordOrDamage::Damage(why)),
+                }
+                continue;
+            }
+            let block_end = self.block_end();
+            if block_end - self.at < self.form.header() {
+                self.at = block_end;
+                continue;
+            }
+            let begin = self.at + self.form.header();
+            match self.fragment(self.at, block_end) {
+                Fragment::Good { kind, end } => {
+                    self.at = end;
+                    if let Some(found) = self.join(kind, begin, end) {
+                        return Some(found);
+                    }
+                }
+                Fragment::Bad(what) => {
+                    let damage = self.damage(what);
+                    self.at = block_end;
+                    return Some(damage);
+                }
+                Fragment::Torn => {
+                    let damaged = self.only_looks_torn();
+                    let damage = self.damage("a wrong length");
+                    (self.at, self.ending) = (self.chunk.len(), Some(Ending::Torn));
+                    if damaged {
+                        return Some(damage);
+                    }
+                }
+            }
+        }
+        None
+    }
+}
+
+/// What is stored of a checksum.
+pub(crate) fn masked(crc: u32) -> u32 {
+    crc.rotate_right(15).wrapping_add(0xa282_ead8)
+}

@@ -1,0 +1,204 @@
+//! The files of one copy of a partition.
+//!
+//! * `MANIFEST` is read before the binlogs are listed, so a copy that a tablet still writes to is seen as of one
+//!   moment: what is appended later is not read.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use crate::blocks::{BLOCK, Ending, Form, RecordOrDamage, Records};
+use crate::problem::{Lost, Problem};
+use crate::record::Record;
+use crate::text::Message;
+
+/// The longest text file that is read. Tables with thousands of columns and partitions have less.
+const LONGEST: u64 = 4 << 20;
+
+/// A binlog or a snapshot.
+#[derive(Clone, Debug)]
+pub(crate) struct LogFile {
+    pub(crate) path: PathBuf,
+    pub(crate) form: Form,
+    pub(crate) len: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Files {
+    pub(crate) pid: u32,
+    pub(crate) dir: PathBuf,
+    pub(crate) manifest: Option<Manifest>,
+    pub(crate) snapshot: Option<LogFile>,
+    /// In the order of their numbers.
+    pub(crate) binlogs: Vec<LogFile>,
+    pub(crate) problems: Vec<Problem>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Manifest {
+    /// The last entry that the snapshot covers.
+    pub(crate) offset: u64,
+    pub(crate) name: String,
+    /// The number of records. It may be wrong.
+    pub(crate) count: u64,
+    pub(crate) term: u64,
+}
+
+impl Manifest {
+    pub(crate) fn parse(text: &[u8]) -> Result<Self, String> {
+        let message = Message::parse(text)?;
+        let name = message.text("name").filter(|name| !name.contains('/') && !name.is_empty());
+        Ok(Self {
+            offset: match message.word("offset") {
+                Some(_) => message.number("offset")?,
+                None => return Err("it has no `offset`".into()),
+            },
+            name: name.ok_or("it names no snapshot")?,
+            count: message.number("count")?,
+            term: message.number("term")?,
+        })
+    }
+}
+
+impl LogFile {
+    fn find(path: PathBuf, name: &str) -> io::Result<Self> {
+        let len = fs::metadata(&path)?.len();
+        Ok(Self { path, form: Form::of(name), len })
+    }
+
+    pub(crate) fn open(&self) -> io::Result<Records> {
+        Records::open(&self.path, self.form, 0, self.len)
+    }
+
+    /// Term and log index of the last entry, for which only the end of the file is read if that is enough.
+    fn last(&self) -> Option<(u64, u64)> {
+        let mut tail = 16 * BLOCK as u64;
+        loop {
+            let from = self.len.saturating_sub(tail);
+            let records = Records::open(&self.path, self.form, from, self.len).ok()?;
+            let last = records.filter_map(entry).last();
+            if last.is_some() || from == 0 {
+                return last;
+            }
+            tail *= 8;
+        }
+    }
+
+    fn first(&self) -> Option<(u64, u64)> {
+        self.open().ok()?.find_map(entry)
+    }
+}
+
+fn entry(found: RecordOrDamage) -> Option<(u64, u64)> {
+    let RecordOrDamage::Record(bytes) = found else { return None };
+    Record::parse(&bytes).map(|record| (record.term, record.log_index))
+}
+
+impl Files {
+    pub(crate) fn find(dir: &Path, pid: u32) -> Self {
+        let mut files = Self { pid, dir: dir.into(), ..Self::default() };
+        let path = dir.join("snapshot/MANIFEST");
+        match read(&path).map(|text| text.map(|text| Manifest::parse(&text))) {
+            Ok(None) => {}
+            Ok(Some(Ok(manifest))) => files.manifest = Some(manifest),
+            Ok(Some(Err(why))) | Err(why) => {
+                let lost = Lost { first: 1, last: None };
+                files.problems.push(Problem::NoSnapshot { pid, file: path, why, lost });
+            }
+        }
+        if let Some(manifest) = &files.manifest {
+            let path = dir.join("snapshot").join(&manifest.name);
+            match LogFile::find(path.clone(), &manifest.name) {
+                Ok(snapshot) => files.snapshot = Some(snapshot),
+                Err(error) => {
+                    let lost = Lost::new(1, manifest.offset);
+                    let why = error.to_string();
+                    files.problems.push(Problem::NoSnapshot { pid, file: path, why, lost });
+                }
+            }
+        }
+        files.find_binlogs();
+        files
+    }
+
+    fn find_binlogs(&mut self) {
+        let dir = self.dir.join("binlog");
+        let mut found = Vec::new();
+        let listed = fs::read_dir(&dir).and_then(|entries| {
+            for entry in entries {
+                let path = entry?.path();
+                let name = path.file_name().and_then(|name| name.to_str());
+                // They are ordered as numbers: a longer one comes later.
+                let number = name.and_then(|n| n.strip_suffix(".log")?.parse::<u64>().ok());
+                if let Some(number) = number {
+                    found.push((number, LogFile::find(path, ".log")?));
+                }
+            }
+            Ok(())
+        });
+        found.sort_by_key(|(number, _)| *number);
+        self.binlogs = found.into_iter().map(|(_, file)| file).collect();
+        let why = match listed {
+            Err(error) => error.to_string(),
+            Ok(()) if self.binlogs.is_empty() => "there is no binlog".into(),
+            Ok(()) => return,
+        };
+        let lost = Lost { first: self.offset() + 1, last: None };
+        self.problems.push(Problem::Log { pid: self.pid, file: dir, why, lost });
+    }
+
+    /// The last entry that the snapshot covers.
+    pub(crate) fn offset(&self) -> u64 {
+        self.manifest.as_ref().filter(|_| self.snapshot.is_some()).map_or(0, |m| m.offset)
+    }
+
+    /// Term and log index of the last entry.
+    pub(crate) fn last(&self) -> (u64, u64) {
+        let binlog = self.binlogs.iter().rev().find_map(LogFile::last);
+        let covered = self.manifest.as_ref().map_or((0, 0), |m| (m.term, m.offset));
+        match binlog {
+            Some((term, last)) if last > covered.1 => (term, last),
+            _ => covered,
+        }
+    }
+
+    /// What is odd about the end of the binlog. A tablet leaves it like this when it is killed or has just started, and so does
+    /// a copy that was interrupted: the files do not tell which it was.
+    pub(crate) fn odd_end(&self) -> Option<String> {
+        let file = self.binlogs.last()?;
+        let from = file.len.saturating_sub(16 * BLOCK as u64);
+        let mut records = Records::open(&file.path, file.form, from, file.len).ok()?;
+        records.by_ref().for_each(drop);
+        let what = match records.ending()? {
+            Ending::Mark => "is closed, and no later binlog follows",
+            Ending::Torn => "ends in the middle of an entry, which is left out",
+            Ending::Open if file.len == 0 && self.binlogs.len() == 1 && self.offset() > 0 => {
+                "is empty"
+            }
+            Ending::Open => return None,
+        };
+        Some(format!("{} {what}", file.path.display()))
+    }
+
+    /// What shows without reading everything: whether the binlog fits to the snapshot.
+    pub(crate) fn gap(&self) -> Option<Problem> {
+        let (_, first) = self.binlogs.iter().find_map(LogFile::first)?;
+        let offset = self.offset();
+        (first > offset + 1).then(|| Problem::Gap {
+            pid: self.pid,
+            dir: self.dir.clone(),
+            lost: Lost::new(offset + 1, first - 1),
+        })
+    }
+}
+
+/// A text file; `None`: there is none.
+pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>, String> {
+    let mut text = Vec::new();
+    match File::open(path).and_then(|file| file.take(LONGEST + 1).read_to_end(&mut text)) {
+        Ok(_) if text.len() as u64 > LONGEST => Err("it is too long".into()),
+        Ok(_) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error.to_string()),
+    }
+}

@@ -1,0 +1,169 @@
+//! Checks for fuzzing: everything that reads the files of tablets.
+//!
+//! Checksums would stop nearly every random input at once. So there are inputs that describe fragments, which get
+//! valid checksums.
+
+use bytes::Bytes;
+use prost::Message as _;
+
+use crate::blocks::{BLOCK, Form, RecordOrDamage, Records, masked};
+use crate::deletes::Deletes;
+use crate::entry::{DELETE, Entry};
+use crate::files::Manifest;
+use crate::meta::Meta;
+use crate::pack;
+use crate::record::Record;
+use crate::schema::{Column, Kind};
+use crate::shape::Shape;
+
+/// Reads any bytes as one of the formats; the first byte selects it.
+///
+/// # Panics
+/// Something is read in two ways that do not agree.
+pub fn fuzz(data: &[u8]) {
+    let Some((which, data)) = data.split_first() else { return };
+    match which % 8 {
+        0 => {
+            let _ = (Meta::parse(data), Manifest::parse(data));
+        }
+        1 => records(data, Form::Plain),
+        2 => records(data, Form::Packed),
+        3 => records(&summed(data), Form::Plain),
+        4 => packed(data),
+        5 => entry(data),
+        6 => rows(data, false),
+        _ => rows(data, true),
+    }
+}
+
+fn records(data: &[u8], form: Form) {
+    let mut records = Records::new(data, form, data.len() as u64);
+    let read: usize = records
+        .by_ref()
+        .map(|found| match found {
+            RecordOrDamage::Record(record) => record.len(),
+            RecordOrDamage::Damage(_) => 0,
+        })
+        .sum();
+    // A compressed file may hold a thousand times more than its length.
+    assert!(form == Form::Packed || read <= data.len(), "records have more bytes than the file");
+    records.goes_on();
+}
+
+/// Fragments with valid checksums: each begins with its type and its length.
+fn summed(mut data: &[u8]) -> Vec<u8> {
+    let mut file = Vec::new();
+    while let Some((&[kind, low, high], rest)) = data.split_first_chunk() {
+        let left = BLOCK - file.len() % BLOCK;
+        if left < 7 {
+            file.resize(file.len() + left, 0);
+            continue;
+        }
+        let len = usize::from(u16::from_le_bytes([low, high])).min(left - 7).min(rest.len());
+        let (body, rest) = rest.split_at(len);
+        let crc = masked(crc32c::crc32c_append(crc32c::crc32c(&[kind]), body));
+        file.extend(crc.to_le_bytes());
+        file.extend((len as u16).to_le_bytes());
+        file.push(kind);
+        file.extend(body);
+        data = rest;
+    }
+    file
+}
+
+/// A snapshot of one compressed block, which begins with the input.
+fn packed(data: &[u8]) {
+    let mut block = data.to_vec();
+    block.resize(pack::BLOCK, 0);
+    let Ok(packed) = snap::raw::Encoder::new().compress_vec(&block) else { return };
+    let mut file = vec![0; pack::HEADER];
+    file[..4].copy_from_slice(&(packed.len() as u32).to_le_bytes());
+    file[4] = pack::SNAPPY;
+    file.extend(packed);
+    records(&file, Form::Packed);
+}
+
+fn entry(data: &[u8]) {
+    let (Some(record), Ok(entry)) = (Record::parse(data), Entry::decode(data)) else { return };
+    let first = entry.dimensions.iter().rfind(|dimension| dimension.index == 0);
+    assert_eq!((record.term, record.log_index), (entry.term, entry.log_index));
+    assert_eq!((record.key, record.value), (&entry.key[..], &entry.value[..]));
+    assert_eq!((record.time, record.after), (entry.time, entry.after));
+    assert_eq!(record.delete, entry.method == Some(DELETE));
+    assert_eq!(record.time_column, entry.time_column.as_ref().map(String::as_bytes));
+    assert_eq!(record.first, first.map(|dimension| &dimension.key[..]));
+}
+
+/// The number of columns and their types, then entries, each behind its length.
+fn rows(data: &[u8], compressed: bool) {
+    let Some((count, data)) = data.split_first() else { return };
+    let (kinds, mut data) = data.split_at(data.len().min((count % 20).into()));
+    let kind = |kind: &u8| match kind % 9 {
+        0 => Kind::Bool,
+        1 => Kind::SmallInt,
+        2 => Kind::Int,
+        3 => Kind::BigInt,
+        4 => Kind::Float,
+        5 => Kind::Double,
+        6 => Kind::Date,
+        7 => Kind::Timestamp,
+        _ => Kind::Text,
+    };
+    let column = |(at, byte)| Column { name: format!("c{at}"), kind: kind(byte), not_null: false };
+    let columns: Vec<Column> = kinds.iter().enumerate().map(column).collect();
+    let shape = Shape::of_columns(columns, compressed);
+    let mut deletes = Deletes::new(1000);
+    let mut found = Vec::new();
+    while let Some((&[low, high], rest)) = data.split_first_chunk() {
+        let (record, rest) = rest.split_at(rest.len().min(u16::from_le_bytes([low, high]).into()));
+        data = rest;
+        let bytes = Bytes::copy_from_slice(record);
+        let Some(record) = Record::parse(&bytes) else { continue };
+        if record.delete {
+            shape.delete(&record, &mut deletes);
+        } else if let (Some(key), Ok(row)) = (shape.key(&record), shape.row(&bytes, &record)) {
+            assert_eq!(row.values.len(), kinds.len());
+            found.push((key.to_vec(), row));
+        }
+    }
+    deletes.finish();
+    for (key, row) in found {
+        deletes.hits(&key, || shape.time(&row), row.log_index);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_read(which: u8, data in proptest::collection::vec(0u8..12, 0..400)) {
+            fuzz(&[&[which], &data[..]].concat());
+        }
+    }
+
+    #[test]
+    fn files_are_read() {
+        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/push/tablet1/db/27_0");
+        for (file, which) in
+            [("table_meta.txt", 0), ("binlog/00000000.log", 1), ("binlog/00000000.log", 4)]
+        {
+            let data = std::fs::read(format!("{folder}/{file}")).unwrap();
+            for cut in (0..data.len()).step_by(100) {
+                fuzz(&[&[which], &data[..cut]].concat());
+            }
+        }
+        let file = summed(&[1, 2, 0, 7, 8, 2, 1, 0, 9, 4, 1, 0, 10]);
+        let found: Vec<RecordOrDamage> = Records::new(&file[..], Form::Plain, 99).collect();
+        assert_eq!(
+            found,
+            [
+                RecordOrDamage::Record(Bytes::from_static(&[7, 8])),
+                RecordOrDamage::Record(Bytes::from_static(&[9, 10]))
+            ]
+        );
+    }
+}

@@ -1,0 +1,250 @@
+//! `table_meta.txt`: what a copy of a partition says about its table.
+//!
+//! * The file has no checksum. Damage shows as a field that looks like a known one, as a contradiction, or as a
+//!   difference to other copies.
+
+use crate::schema::{Column, Index, Kind, Ttl, TtlKind};
+use crate::text::Message;
+
+/// The fields that matter, and those that could be mistaken for them.
+const KNOWN: [&str; 33] = [
+    "tid",
+    "pid",
+    "db",
+    "name",
+    "mode",
+    "term",
+    "compress_type",
+    "storage_mode",
+    "column_desc",
+    "added_column_desc",
+    "schema_versions",
+    "column_key",
+    "table_partition",
+    "base_table_tid",
+    "schema",
+    "format_version",
+    "ttl",
+    "ttl_type",
+    "ttl_desc",
+    "abs_ttl",
+    "lat_ttl",
+    "data_type",
+    "type",
+    "not_null",
+    "id",
+    "field_count",
+    "index_name",
+    "col_name",
+    "ts_name",
+    "flag",
+    "partition_meta",
+    "replicas",
+    "seg_cnt",
+];
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Meta {
+    pub(crate) tid: u32,
+    pub(crate) pid: u32,
+    pub(crate) db: String,
+    pub(crate) name: String,
+    pub(crate) columns: Vec<Column>,
+    pub(crate) first_columns: usize,
+    pub(crate) versions: Vec<(u8, usize)>,
+    pub(crate) indexes: Vec<Index>,
+    pub(crate) compressed: bool,
+    pub(crate) partitions: u32,
+    pub(crate) replicas: u32,
+    /// Whether the rows are derived from those of another table.
+    pub(crate) derived: bool,
+    pub(crate) unsupported: Option<String>,
+    /// Signs of damage.
+    pub(crate) doubts: Vec<String>,
+}
+
+impl Meta {
+    pub(crate) fn parse(text: &[u8]) -> Result<Self, String> {
+        let message = Message::parse(text)?;
+        let mut columns = Vec::new();
+        for column in message.messages("column_desc") {
+            columns.push(column_of(column)?);
+        }
+        let first_columns = columns.len();
+        for column in message.messages("added_column_desc") {
+            columns.push(column_of(column)?);
+        }
+        let mut versions = Vec::new();
+        for version in message.messages("schema_versions") {
+            versions.push((version.number("id")?, version.number("field_count")?));
+        }
+        let mut indexes = Vec::new();
+        for index in message.messages("column_key") {
+            indexes.push(index_of(index)?);
+        }
+        if columns.is_empty() {
+            indexes.push(old_index(&message)?);
+        }
+        let partitions: Vec<_> = message.messages("table_partition").collect();
+        if columns.is_empty() && partitions.is_empty() {
+            return Err("it has neither columns nor partitions, so it is probably cut off".into());
+        }
+        let replicas = partitions.iter().map(|p| p.messages("partition_meta").count()).max();
+        let mut meta = Self {
+            tid: message.number("tid")?,
+            pid: message.number("pid")?,
+            db: message.text("db").unwrap_or_default(),
+            name: message.text("name").unwrap_or_default(),
+            columns,
+            first_columns,
+            versions,
+            indexes,
+            compressed: match message.word("compress_type") {
+                None | Some("kNoCompress") => false,
+                Some("kSnappy") => true,
+                Some(other) => return Err(format!("`{other}` is not a valid compress_type")),
+            },
+            partitions: u32::try_from(partitions.len()).map_err(|e| e.to_string())?,
+            replicas: replicas.unwrap_or(0).try_into().unwrap_or(u32::MAX),
+            derived: message.number::<u32>("base_table_tid")? != 0,
+            unsupported: None,
+            doubts: doubts(&message),
+        };
+        meta.unsupported = meta.obstacle(&message);
+        Ok(meta)
+    }
+
+    /// Why the rows cannot be read.
+    fn obstacle(&self, message: &Message) -> Option<String> {
+        if let Some(mode) = message.word("storage_mode").filter(|mode| *mode != "kMemory") {
+            return Some(format!("it is kept on disk by RocksDB ({mode})"));
+        }
+        if self.columns.is_empty() {
+            let old = message.text("schema").is_some_and(|schema| !schema.is_empty());
+            return old.then(|| "its rows have the format of releases before 0.1.5".into());
+        }
+        if message.text("schema").is_some_and(|schema| !schema.is_empty())
+            && message.number::<u32>("format_version") == Ok(0)
+        {
+            return Some("its rows have the format of releases before 0.1.5".into());
+        }
+        for column in &self.columns {
+            if let Kind::Other(kind) = &column.kind {
+                return Some(format!("column `{}` has the type `{kind}`", column.name));
+            }
+        }
+        for (index, message) in self.indexes.iter().zip(message.messages("column_key")) {
+            if let Some(kind) = message.word("type").filter(|kind| *kind != "kCovering") {
+                return Some(format!("index `{}` has the type `{kind}`", index.name));
+            }
+            let mut columns = index.columns.iter().chain(&index.time);
+            if let Some(name) = columns.find(|name| !self.columns.iter().any(|c| c.name == **name))
+            {
+                return Some(format!(
+                    "index `{}` names a column `{name}` that is missing",
+                    index.name
+                ));
+            }
+        }
+        match self.indexes.first() {
+            None => Some("it has no index".into()),
+            Some(first) if first.dropped => Some("its first index is dropped".into()),
+            Some(_) => None,
+        }
+    }
+}
+
+fn column_of(message: &Message) -> Result<Column, String> {
+    let kind = message.word("data_type").map(str::to_owned);
+    let kind = kind.or_else(|| message.text("type")).unwrap_or_else(|| "none".into());
+    Ok(Column {
+        name: message.text("name").ok_or("a column has no name")?,
+        kind: match kind.as_str() {
+            "kBool" | "bool" => Kind::Bool,
+            "kSmallInt" | "int16" => Kind::SmallInt,
+            "kInt" | "int32" => Kind::Int,
+            "kBigInt" | "int64" => Kind::BigInt,
+            "kFloat" | "float" => Kind::Float,
+            "kDouble" | "double" => Kind::Double,
+            "kDate" | "date" => Kind::Date,
+            "kTimestamp" | "timestamp" => Kind::Timestamp,
+            "kVarchar" | "kString" | "string" => Kind::Text,
+            _ => Kind::Other(kind),
+        },
+        not_null: match message.word("not_null") {
+            None | Some("false") => false,
+            Some("true") => true,
+            Some(other) => return Err(format!("`not_null: {other}` is neither true nor false")),
+        },
+    })
+}
+
+fn index_of(message: &Message) -> Result<Index, String> {
+    let ttl = message.messages("ttl").last();
+    Ok(Index {
+        name: message.text("index_name").unwrap_or_default(),
+        columns: message.texts("col_name").collect(),
+        time: message.text("ts_name"),
+        ttl: ttl.map_or(Ok(Ttl::default()), ttl_of)?,
+        dropped: message.number::<u32>("flag")? != 0,
+    })
+}
+
+fn ttl_of(message: &Message) -> Result<Ttl, String> {
+    Ok(Ttl {
+        kind: ttl_kind(message)?,
+        minutes: message.number("abs_ttl")?,
+        rows: message.number("lat_ttl")?,
+    })
+}
+
+fn ttl_kind(message: &Message) -> Result<TtlKind, String> {
+    match message.word("ttl_type") {
+        None | Some("kAbsoluteTime") => Ok(TtlKind::Absolute),
+        Some("kLatestTime") => Ok(TtlKind::Latest),
+        Some("kAbsAndLat") => Ok(TtlKind::AbsAndLat),
+        Some("kAbsOrLat") => Ok(TtlKind::AbsOrLat),
+        Some(other) => Err(format!("`{other}` is not a valid ttl_type")),
+    }
+}
+
+/// The only index of a table without columns.
+fn old_index(message: &Message) -> Result<Index, String> {
+    let ttl = match message.messages("ttl_desc").last() {
+        Some(ttl) => ttl_of(ttl)?,
+        None => {
+            let (kind, limit) = (ttl_kind(message)?, message.number("ttl")?);
+            let rows = if kind == TtlKind::Latest { limit } else { 0 };
+            Ttl { kind, minutes: limit - rows, rows }
+        }
+    };
+    Ok(Index { name: "key".into(), columns: Vec::new(), time: None, ttl, dropped: false })
+}
+
+/// Whether two names differ in one letter at most.
+pub(crate) fn near(one: &str, other: &str) -> bool {
+    one.len() == other.len() && one.bytes().zip(other.bytes()).filter(|(a, b)| a != b).count() <= 1
+}
+
+/// Names that are a letter away from a known one.
+fn doubts(message: &Message) -> Vec<String> {
+    let mut found = Vec::new();
+    let mut messages = vec![message];
+    while let Some(message) = messages.pop() {
+        for name in message.names().filter(|name| !KNOWN.contains(name)) {
+            if let Some(known) = KNOWN.iter().find(|known| near(known, name)) {
+                found.push(format!("its table_meta.txt is damaged: `{known}` became `{name}`"));
+            }
+        }
+        let repeated = [
+            "column_desc",
+            "added_column_desc",
+            "column_key",
+            "schema_versions",
+            "table_partition",
+            "ttl",
+        ];
+        messages.extend(repeated.iter().flat_map(|name| message.messages(name)));
+    }
+    found
+}

@@ -1,0 +1,292 @@
+//! Asks tablets of OpenMLDB to send their logs to a receiver, or to stop.
+
+use std::io;
+use std::time::Duration;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use bytes::{Bytes, BytesMut};
+use prost::Message;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::frame;
+use super::messages::{
+    ADD_REPLICA, DEL_REPLICA, Done, Followers, GET_FOLLOWERS, GET_MANIFEST, Meta, PAUSE_SNAPSHOT,
+    Partition, RECOVER_SNAPSHOT, Replica, Request, SEND_SNAPSHOT, SERVICE, SendSnapshot, Shown,
+    code,
+};
+
+/// How long a tablet may take to answer, unless something else is said.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why a tablet did not do what it was asked.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// It does not have the partition.
+    #[error("the tablet does not have this partition")]
+    NoTable,
+    /// Another tablet leads the partition.
+    #[error("the tablet does not lead this partition")]
+    NotLeader,
+    /// The receiver was added before, and the leader goes on from where it was. If the receiver has lost entries since,
+    /// it has to be taken out first.
+    #[error("the receiver is added already")]
+    AlreadyAdded,
+    /// The tablet could not add the receiver.
+    #[error("the tablet cannot add the receiver: {0}")]
+    NotAdded(String),
+    /// The tablet is making a snapshot, or sends one.
+    #[error("the tablet is busy with a snapshot")]
+    Busy,
+    /// It sent a file that cannot be written here.
+    #[error("its snapshot cannot be stored: {0}")]
+    NotStored(String),
+    /// Any other answer.
+    #[error("the tablet answers with code {code}: {text}")]
+    Other {
+        /// A number of OpenMLDB's.
+        code: i32,
+        /// The same in words.
+        text: String,
+    },
+    /// The call did not get through to the tablet's code.
+    #[error("the server refuses the call with brpc's code {code}: {text}")]
+    Refused {
+        /// A number of brpc's.
+        code: i32,
+        /// The same in words.
+        text: String,
+    },
+    /// The connection ended. A tablet closes it, too, if it does not accept the user or the password.
+    #[error("the connection ended without an answer (this may also mean a wrong user or password)")]
+    Closed,
+    /// There is no connection, or no sensible answer in time. The call may have had its effect nevertheless.
+    #[error("no answer: {0}")]
+    Unreachable(#[from] io::Error),
+}
+
+/// A tablet server of OpenMLDB.
+#[derive(Clone)]
+pub struct Tablet {
+    address: String,
+    authentication: Bytes,
+    patience: Duration,
+}
+
+impl Tablet {
+    /// The tablet at `host:port`, called by `root` without a password, as in a new installation.
+    #[must_use]
+    pub fn new(address: impl Into<String>) -> Self {
+        Self {
+            address: address.into(),
+            authentication: authentication("root", ""),
+            patience: ANSWER_TIMEOUT,
+        }
+    }
+
+    /// Calls it as this user.
+    #[must_use]
+    pub fn login(self, user: &str, password: &str) -> Self {
+        Self { authentication: authentication(user, password), ..self }
+    }
+
+    /// How long each call may take.
+    #[must_use]
+    pub fn patience(self, patience: Duration) -> Self {
+        Self { patience, ..self }
+    }
+
+    /// Asks the leader of a partition to send its log to `receiver` (`host:port`).
+    ///
+    /// From then on it keeps all binlogs that the receiver has not acknowledged, until [`del_replica`](Self::del_replica)
+    /// or its restart.
+    ///
+    /// # Errors
+    /// It does not.
+    pub async fn add_replica(&self, tid: u32, pid: u32, receiver: &str) -> Result<(), Error> {
+        self.ask(ADD_REPLICA, tid, pid, receiver).await
+    }
+
+    /// Asks the leader of a partition to send nothing more to `receiver`. It is no error if it did not send anything.
+    ///
+    /// # Errors
+    /// It may go on.
+    pub async fn del_replica(&self, tid: u32, pid: u32, receiver: &str) -> Result<(), Error> {
+        self.ask(DEL_REPLICA, tid, pid, receiver).await
+    }
+
+    /// Asks the leader of each of these partitions how long its log is, and who gets it.
+    ///
+    /// # Errors
+    /// The tablet does not answer. It may answer for some partitions only: it does not lead the others.
+    pub async fn logs(
+        &self,
+        partitions: &[(u32, u32)],
+    ) -> Result<Vec<Result<Followers, Error>>, Error> {
+        let connecting = Channel::open(&self.address, self.authentication.clone());
+        let mut channel = timeout(self.patience, connecting).await.map_err(io::Error::from)??;
+        let mut found = Vec::with_capacity(partitions.len());
+        for &(tid, pid) in partitions {
+            let request = Replica { tid, pid, endpoint: String::new() };
+            let asked = channel.call::<Followers>(GET_FOLLOWERS, &request);
+            let answer = timeout(self.patience, asked).await.map_err(io::Error::from)??;
+            found.push(match answer.code {
+                code::NO_FOLLOWER => Ok(answer),
+                code => error(code, answer.msg.clone()).map_or(Ok(answer), Err),
+            });
+        }
+        Ok(found)
+    }
+
+    async fn ask(&self, method: &str, tid: u32, pid: u32, receiver: &str) -> Result<(), Error> {
+        self.done(method, &Replica { tid, pid, endpoint: receiver.to_owned() }).await
+    }
+
+    async fn done(&self, method: &str, request: &impl Message) -> Result<(), Error> {
+        let Done { code, msg: text } = self.once(method, request).await?;
+        error(code, text).map_or(Ok(()), Err)
+    }
+
+    async fn once<A: Message + Default>(
+        &self,
+        method: &str,
+        request: &impl Message,
+    ) -> Result<A, Error> {
+        let answered = timeout(self.patience, async {
+            let mut channel = Channel::open(&self.address, self.authentication.clone()).await?;
+            channel.call(method, request).await
+        });
+        answered.await.map_err(io::Error::from)?
+    }
+
+    /// Whether the leader of a partition has a snapshot of it.
+    pub(super) async fn has_snapshot(&self, (tid, pid): (u32, u32)) -> Result<bool, Error> {
+        let shown: Shown = self.once(GET_MANIFEST, &Partition { tid, pid }).await?;
+        match error(shown.code, shown.msg) {
+            Some(error) => Err(error),
+            None => Ok(shown.manifest.is_some_and(|manifest| !manifest.name.is_empty())),
+        }
+    }
+
+    /// Asks the leader of a partition to make no snapshots.
+    pub(super) async fn pause_snapshots(&self, (tid, pid): (u32, u32)) -> Result<(), Error> {
+        self.done(PAUSE_SNAPSHOT, &Partition { tid, pid }).await
+    }
+
+    /// Lets it make snapshots again. It is no error if it does.
+    ///
+    /// # Errors
+    /// It may not.
+    pub async fn resume_snapshots(&self, (tid, pid): (u32, u32)) -> Result<(), Error> {
+        self.done(RECOVER_SNAPSHOT, &Partition { tid, pid }).await
+    }
+
+    /// Asks the leader of a partition to send its snapshot, which it does afterwards.
+    pub(super) async fn send_snapshot(
+        &self,
+        (tid, pid): (u32, u32),
+        receiver: &str,
+    ) -> Result<(), Error> {
+        let endpoint = receiver.to_owned();
+        self.done(SEND_SNAPSHOT, &SendSnapshot { tid, pid, endpoint, remote_tid: tid }).await
+    }
+}
+
+/// The meaning of a code; `None`: it is done.
+fn error(code: i32, text: String) -> Option<Error> {
+    Some(match code {
+        code::OK => return None,
+        code::NO_TABLE => Error::NoTable,
+        code::NOT_LEADER => Error::NotLeader,
+        code::ALREADY_ADDED => Error::AlreadyAdded,
+        code::NOT_ADDED => Error::NotAdded(text),
+        code::NOT_NORMAL | code::SENDING => Error::Busy,
+        code => Error::Other { code, text },
+    })
+}
+
+/// What the first request of a connection says about the caller.
+pub(crate) fn authentication(user: &str, password: &str) -> Bytes {
+    let hash = digest(&SHA256, password.as_bytes());
+    let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("u{user}:1{hash}").into()
+}
+
+/// A connection for one call after the other. After an error it is of no use.
+pub(crate) struct Channel {
+    stream: TcpStream,
+    arrived: BytesMut,
+    calls: i64,
+    /// For the first call.
+    authentication: Option<Bytes>,
+}
+
+impl Channel {
+    pub(crate) async fn open(address: &str, authentication: Bytes) -> io::Result<Self> {
+        let stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
+        let authentication = Some(authentication);
+        Ok(Self { stream, arrived: BytesMut::new(), calls: 0, authentication })
+    }
+
+    pub(crate) async fn call<A: Message + Default>(
+        &mut self,
+        method: &str,
+        request: &impl Message,
+    ) -> Result<A, Error> {
+        self.call_of(SERVICE, method, request, &[]).await
+    }
+
+    pub(crate) async fn call_of<A: Message + Default>(
+        &mut self,
+        service: &str,
+        method: &str,
+        request: &impl Message,
+        attachment: &[u8],
+    ) -> Result<A, Error> {
+        self.calls += 1;
+        let called =
+            Request { service_name: service.into(), method_name: method.into(), log_id: 0 };
+        let meta = Meta {
+            request: Some(called),
+            correlation_id: self.calls,
+            authentication_data: self.authentication.take(),
+            attachment_size: i32::try_from(attachment.len()).unwrap_or(i32::MAX),
+            ..Meta::default()
+        };
+        let mut sent = BytesMut::new();
+        frame::put(&meta, &[&request.encode_to_vec(), attachment].concat(), &mut sent);
+        self.stream.write_all(&sent).await?;
+        let bad = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
+        let answer = loop {
+            if let Some(frame) = frame::take(&mut self.arrived).map_err(|e| bad(e.to_string()))? {
+                break frame;
+            }
+            if self.stream.read_buf(&mut self.arrived).await? == 0 {
+                return Err(Error::Closed);
+            }
+        };
+        let response = answer.meta.response.filter(|_| answer.meta.correlation_id == self.calls);
+        let Some(response) = response else {
+            return Err(bad("the answer belongs to another call".into()).into());
+        };
+        if response.error_code != 0 {
+            return Err(Error::Refused { code: response.error_code, text: response.error_text });
+        }
+        Ok(A::decode(answer.body).map_err(|e| bad(e.to_string()))?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_caller_is_described_as_by_the_client_library() {
+        assert_eq!(
+            authentication("root", ""),
+            "uroot:1e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
+        );
+    }
+}

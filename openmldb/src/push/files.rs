@@ -1,0 +1,200 @@
+//! Receives the snapshots of partitions, file by file.
+//!
+//! **Invariants**
+//! * Files are written only for partitions that are expected, and only into their directories.
+//! * A file is whole when it is as long as the leader says. It may begin anew at any time before.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::messages::{CheckFile, Done, SendData, code};
+
+/// Table and partition.
+type Place = (u32, u32);
+
+/// The snapshots that are received.
+#[derive(Default)]
+pub struct Files {
+    expected: Mutex<HashMap<Place, Arc<Mutex<Incoming>>>>,
+    /// Something has arrived.
+    pub(super) arrived: watch::Sender<()>,
+}
+
+/// A partition, as a tablet keeps it.
+struct Incoming {
+    dir: PathBuf,
+    /// The files that have begun, with the number of the last block.
+    begun: HashMap<String, (File, u64)>,
+    whole: HashSet<String>,
+    /// Why a file could not be written.
+    failure: Option<String>,
+}
+
+impl Files {
+    /// Takes the snapshot of a partition from now on, into an empty directory.
+    ///
+    /// # Errors
+    /// It cannot be created.
+    pub(super) fn expect(&self, place: Place, dir: &Path) -> io::Result<()> {
+        fs::create_dir_all(dir.join("snapshot"))?;
+        fs::create_dir_all(dir.join("binlog"))?;
+        // What comes after the snapshot is not sent as a file.
+        File::create(dir.join("binlog/00000000.log"))?;
+        let (begun, whole) = (HashMap::new(), HashSet::new());
+        let incoming = Incoming { dir: dir.into(), begun, whole, failure: None };
+        self.expected.lock().insert(place, Arc::new(Mutex::new(incoming)));
+        Ok(())
+    }
+
+    pub(super) fn forget(&self, place: Place) {
+        self.expected.lock().remove(&place);
+    }
+
+    /// Whether the last file of the snapshot is there.
+    pub(super) fn has(&self, place: Place, name: &str) -> bool {
+        self.incoming(place).is_some_and(|incoming| incoming.lock().whole.contains(name))
+    }
+
+    /// Why files of a partition cannot be written; `None`: they can.
+    pub(super) fn failure(&self, place: Place) -> Option<String> {
+        self.incoming(place)?.lock().failure.clone()
+    }
+
+    fn incoming(&self, place: Place) -> Option<Arc<Mutex<Incoming>>> {
+        self.expected.lock().get(&place).cloned()
+    }
+
+    pub(super) fn data(&self, request: &SendData, bytes: &Bytes) -> Done {
+        let answer = match self.incoming((request.tid, request.pid)) {
+            None => Err((code::NO_TABLE, "no snapshot of this partition is expected".into())),
+            Some(incoming) => incoming.lock().write(request, bytes),
+        };
+        self.answer(answer)
+    }
+
+    pub(super) fn check(&self, request: &CheckFile) -> Done {
+        let answer = match self.incoming((request.tid, request.pid)) {
+            None => Err((code::NO_TABLE, "no snapshot of this partition is expected".into())),
+            Some(incoming) => incoming.lock().check(request),
+        };
+        self.answer(answer)
+    }
+
+    fn answer(&self, answer: Result<(), (i32, String)>) -> Done {
+        self.arrived.send_replace(());
+        let (code, msg) = answer.err().unwrap_or((code::OK, "ok".into()));
+        Done { code, msg }
+    }
+}
+
+impl Incoming {
+    /// Where a file of a tablet is.
+    fn path(&self, name: &str, dir: &str) -> Result<PathBuf, (i32, String)> {
+        let is_plain = !name.is_empty() && !name.starts_with('.') && !name.contains('/');
+        match name {
+            "table_meta.txt" if dir.is_empty() => Ok(self.dir.join(name)),
+            _ if is_plain && dir.is_empty() => Ok(self.dir.join("snapshot").join(name)),
+            _ => Err((code::NO_FILE, format!("{name:?} is not a file of a snapshot in memory"))),
+        }
+    }
+
+    fn write(&mut self, request: &SendData, bytes: &Bytes) -> Result<(), (i32, String)> {
+        let path = self.path(&request.file_name, &request.dir_name)?;
+        let failure = &mut self.failure;
+        let failed = |error: io::Error| {
+            let why = format!("{}: {error}", path.display());
+            (code::NO_FILE, failure.insert(why).clone())
+        };
+        if request.block_id == 0 {
+            self.whole.remove(&request.file_name);
+            let file = File::create(&path).map_err(failed)?;
+            self.begun.insert(request.file_name.clone(), (file, 0));
+            return Ok(());
+        }
+        let begun = self.begun.get_mut(&request.file_name);
+        let (file, last) = begun.ok_or((code::NO_FILE, "the file has not begun".into()))?;
+        if request.block_id == *last {
+            return Ok(()); // the answer was lost
+        }
+        if request.block_id != *last + 1 || bytes.len() != request.block_size as usize {
+            return Err((code::OTHER_BLOCK, format!("block {} has to come next", *last + 1)));
+        }
+        file.write_all(bytes).map_err(failed)?;
+        *last = request.block_id;
+        Ok(())
+    }
+
+    fn check(&mut self, request: &CheckFile) -> Result<(), (i32, String)> {
+        let path = self.path(&request.file, &request.dir_name)?;
+        let length = fs::metadata(&path).map(|file| file.len()).unwrap_or(0);
+        if length != request.size {
+            return Err((code::NO_FILE, format!("it has {length} of {} bytes", request.size)));
+        }
+        self.begun.remove(&request.file);
+        self.whole.insert(request.file.clone());
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PLACE: Place = (7, 1);
+
+    fn data(file_name: &str, block_id: u64, bytes: &'static str) -> (SendData, Bytes) {
+        let (tid, pid) = PLACE;
+        let (file_name, block_size) = (file_name.to_owned(), bytes.len() as u32);
+        let dir_name = String::new();
+        (SendData { tid, pid, file_name, block_id, block_size, dir_name }, bytes.into())
+    }
+
+    fn check(file: &str, size: u64) -> CheckFile {
+        let (tid, pid) = PLACE;
+        CheckFile { tid, pid, file: file.into(), size, dir_name: String::new() }
+    }
+
+    #[test]
+    fn a_file_is_whole_when_it_is_as_long_as_the_leader_says() {
+        let (root, files) = (tempfile::tempdir().unwrap(), Files::default());
+        let send = |(request, bytes): (SendData, Bytes)| files.data(&request, &bytes).code;
+        assert_eq!(send(data("MANIFEST", 0, "")), code::NO_TABLE);
+        files.expect(PLACE, root.path()).unwrap();
+        assert_eq!(send(data("MANIFEST", 1, "ab")), code::NO_FILE);
+        // The leader begins anew after an answer that was lost, and repeats a block.
+        for (block, bytes) in [(0, ""), (1, "ab"), (0, ""), (1, "ab"), (1, "ab"), (2, "c")] {
+            assert_eq!(send(data("MANIFEST", block, bytes)), code::OK);
+        }
+        assert_eq!(send(data("MANIFEST", 4, "d")), code::OTHER_BLOCK);
+        assert_eq!(files.check(&check("MANIFEST", 4)).code, code::NO_FILE);
+        assert!(!files.has(PLACE, "MANIFEST"));
+        assert_eq!(files.check(&check("MANIFEST", 3)).code, code::OK);
+        assert!(files.has(PLACE, "MANIFEST"));
+        assert_eq!(fs::read(root.path().join("snapshot/MANIFEST")).unwrap(), b"abc");
+        assert_eq!(files.failure(PLACE), None);
+        fs::remove_dir_all(root.path().join("snapshot")).unwrap();
+        assert_eq!(send(data("MANIFEST", 0, "")), code::NO_FILE);
+        assert!(files.failure(PLACE).unwrap().contains("snapshot/MANIFEST"));
+    }
+
+    #[test]
+    fn nothing_is_written_elsewhere() {
+        let (root, files) = (tempfile::tempdir().unwrap(), Files::default());
+        files.expect(PLACE, &root.path().join("7_1")).unwrap();
+        for name in ["", "..", "../a", "a/b", "/tmp/a", ".a"] {
+            let (request, bytes) = data(name, 0, "");
+            assert_eq!(files.data(&request, &bytes).code, code::NO_FILE, "{name}");
+        }
+        let (request, bytes) = data("a", 0, "");
+        let on_disk = SendData { dir_name: "..".into(), ..request };
+        assert_eq!(files.data(&on_disk, &bytes).code, code::NO_FILE);
+        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
+    }
+}

@@ -1,0 +1,147 @@
+//! How requests and answers follow each other on a connection: brpc's protocol `baidu_std`.
+//!
+//! A head of 12 bytes has the length of all that follows it, and the length of the [`Meta`] message. That message comes
+//! next, then the request or the answer, then the attachment.
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use prost::Message as _;
+
+use super::messages::Meta;
+
+/// The bytes before each frame.
+const HEAD: usize = 12;
+/// What each frame begins with.
+const MAGIC: &[u8; 4] = b"PRPC";
+/// The longest frame, without its head: brpc's own limit.
+pub const LONGEST: usize = 64 << 20;
+/// The longest [`Meta`]. It has a few names and numbers.
+const LONGEST_META: usize = 64 << 10;
+
+/// A request or an answer.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Frame {
+    /// Which of both it is, and to what it belongs.
+    pub meta: Meta,
+    /// The message itself.
+    pub body: Bytes,
+    /// Bytes that belong to the message.
+    pub attachment: Bytes,
+}
+
+/// Why nothing more can be read from a connection.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum BadFrame {
+    /// The other side speaks another protocol.
+    #[error("these are no frames of brpc")]
+    Foreign,
+    /// It is longer than brpc allows.
+    #[error("a frame has {0} bytes, more than any tablet sends")]
+    TooLong(usize),
+    /// Its parts do not fit together.
+    #[error("a frame cannot be read: {0}")]
+    Malformed(String),
+}
+
+/// Adds a frame to what is sent next. An attachment is the end of the body.
+pub fn put(meta: &Meta, body: &[u8], to: &mut BytesMut) {
+    let length = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
+    let meta = meta.encode_to_vec();
+    to.reserve(HEAD + meta.len() + body.len());
+    to.put_slice(MAGIC);
+    to.put_u32(length(meta.len() + body.len()));
+    to.put_u32(length(meta.len()));
+    to.put_slice(&meta);
+    to.put_slice(body);
+}
+
+/// The length of the next frame with its head; `None`: too little has arrived to tell.
+///
+/// # Errors
+/// It is no frame, or one that is too long.
+pub fn length(from: &[u8]) -> Result<Option<usize>, BadFrame> {
+    if from.iter().zip(MAGIC).any(|(is, expected)| is != expected) {
+        return Err(BadFrame::Foreign);
+    }
+    let Some([_, _, _, _, all @ .., _, _, _, _]) = from.first_chunk::<HEAD>() else {
+        return Ok(None);
+    };
+    let all = u32::from_be_bytes(*all) as usize;
+    if all > LONGEST { Err(BadFrame::TooLong(all)) } else { Ok(Some(HEAD + all)) }
+}
+
+/// Takes the next frame out of what has arrived; `None`: it is not complete yet.
+///
+/// # Errors
+/// It is no frame: nothing after it can be read.
+pub fn take(from: &mut BytesMut) -> Result<Option<Frame>, BadFrame> {
+    let Some(length) = length(from)? else { return Ok(None) };
+    if from.len() < length {
+        return Ok(None);
+    }
+    let malformed = |why: &str| BadFrame::Malformed(why.to_owned());
+    let mut rest = from.split_to(length).freeze();
+    rest.advance(HEAD - size_of::<u32>());
+    let meta = rest.get_u32() as usize;
+    if meta > rest.len().min(LONGEST_META) {
+        return Err(malformed("its first part is too long"));
+    }
+    let meta = Meta::decode(rest.split_to(meta)).map_err(|e| malformed(&e.to_string()))?;
+    let attachment = usize::try_from(meta.attachment_size).ok();
+    let Some(body) = attachment.and_then(|size| rest.len().checked_sub(size)) else {
+        return Err(malformed("its attachment is longer than the frame"));
+    };
+    let body = rest.split_to(body);
+    Ok(Some(Frame { meta, body, attachment: rest }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn frame(correlation_id: i64) -> (Meta, Vec<u8>) {
+        (Meta { correlation_id, ..Meta::default() }, vec![7; 5])
+    }
+
+    #[test]
+    fn frames_arrive_however_the_network_cuts_them() {
+        let mut sent = BytesMut::new();
+        for id in 0..3 {
+            let (meta, body) = frame(id);
+            put(&meta, &body, &mut sent);
+        }
+        for piece in 1..sent.len() {
+            let (mut arrived, mut heard) = (BytesMut::new(), Vec::new());
+            for bytes in sent.chunks(piece) {
+                arrived.extend_from_slice(bytes);
+                while let Some(frame) = take(&mut arrived).unwrap() {
+                    heard.push((frame.meta, frame.body.to_vec()));
+                }
+            }
+            assert_eq!(heard, [0, 1, 2].map(frame), "pieces of {piece} bytes");
+        }
+    }
+
+    #[test]
+    fn an_attachment_is_no_part_of_the_message() {
+        let mut sent = BytesMut::new();
+        put(&Meta { attachment_size: 2, ..Meta::default() }, b"body++", &mut sent);
+        let frame = take(&mut sent).unwrap().unwrap();
+        assert_eq!((&frame.body[..], &frame.attachment[..]), (&b"body"[..], &b"++"[..]));
+    }
+
+    #[test]
+    fn what_no_tablet_sends_is_refused_at_once() {
+        let refused = |bytes: &[u8]| take(&mut bytes.into()).unwrap_err();
+        assert_eq!(refused(b"GE"), BadFrame::Foreign);
+        assert_eq!(refused(b"PRPX"), BadFrame::Foreign);
+        assert_eq!(refused(b"PRPC\x04\0\0\x01\0\0\0\0"), BadFrame::TooLong(LONGEST + 1));
+        // The first part is longer than the frame, no message, or has an impossible attachment.
+        assert!(matches!(refused(b"PRPC\0\0\0\x01\0\0\0\x02\0"), BadFrame::Malformed(_)));
+        assert!(matches!(refused(b"PRPC\0\0\0\x01\0\0\0\x01\xff"), BadFrame::Malformed(_)));
+        for attachment_size in [-1, 3] {
+            let mut sent = BytesMut::new();
+            put(&Meta { attachment_size, ..Meta::default() }, b"ab", &mut sent);
+            assert!(matches!(refused(&sent), BadFrame::Malformed(_)), "{attachment_size}");
+        }
+    }
+}

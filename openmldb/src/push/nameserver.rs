@@ -1,0 +1,72 @@
+//! Asks the nameservers of a cluster for its tables.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::timeout;
+
+use super::call::{Channel, Error, authentication};
+use super::tables::{NAMESERVER, NOT_LEADER, SHOW_TABLE, ShowTable, Shown, TableInfo};
+
+/// How long a nameserver may take to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The nameservers of a cluster of OpenMLDB.
+#[derive(Clone)]
+pub struct Nameservers {
+    addresses: Vec<String>,
+    authentication: Bytes,
+}
+
+impl Nameservers {
+    /// Some of them as `host:port`, called by `root` without a password.
+    #[must_use]
+    pub fn new(addresses: Vec<String>) -> Self {
+        Self { addresses, authentication: authentication("root", "") }
+    }
+
+    /// All tables, also those of OpenMLDB itself. The first nameserver that leads gives them.
+    ///
+    /// # Errors
+    /// None does: what each of them says.
+    pub async fn tables(&self) -> Result<Vec<TableInfo>, String> {
+        let mut reasons = Vec::new();
+        for address in &self.addresses {
+            match timeout(ANSWER_TIMEOUT, self.ask(address)).await {
+                Ok(Ok(Shown { code: 0, tables, .. })) => return Ok(tables),
+                Ok(Ok(Shown { code: NOT_LEADER, .. })) => {
+                    reasons.push(format!("{address} is not the leading nameserver"));
+                }
+                Ok(Ok(Shown { code, msg, .. })) => {
+                    reasons.push(format!("{address} answers with code {code}: {msg}"));
+                }
+                Ok(Err(error)) => reasons.push(format!("{address}: {error}")),
+                Err(_) => reasons.push(format!("{address} does not answer")),
+            }
+        }
+        Err(reasons.join("; "))
+    }
+
+    async fn ask(&self, address: &str) -> Result<Shown, Error> {
+        let mut channel = Channel::open(address, self.authentication.clone()).await?;
+        let all = ShowTable { show_all: Some(true), ..ShowTable::default() };
+        channel.call_of(NAMESERVER, SHOW_TABLE, &all, &[]).await
+    }
+
+    /// The address of this machine from which a nameserver is reached.
+    ///
+    /// # Errors
+    /// None can be reached.
+    pub async fn reached_from(&self) -> io::Result<std::net::IpAddr> {
+        let mut last = io::Error::from(io::ErrorKind::NotFound);
+        for address in &self.addresses {
+            match timeout(ANSWER_TIMEOUT, tokio::net::TcpStream::connect(address)).await {
+                Ok(Ok(stream)) => return Ok(stream.local_addr()?.ip()),
+                Ok(Err(error)) => last = error,
+                Err(late) => last = late.into(),
+            }
+        }
+        Err(last)
+    }
+}

@@ -1,0 +1,224 @@
+//! Receives the logs of partitions from their leaders, as a replica does.
+//!
+//! **Invariants**
+//! * Entries are acknowledged after [`Sink::store`] has stored them, never before.
+//! * Each entry is stored once, in the order of the log, without gaps. What is stored already is skipped; what would leave
+//!   a gap is refused.
+//! * Calls of one partition follow one another. Those of several partitions do not wait for each other.
+//! * A leader with a lower term than one that was heard before is refused: it has been replaced.
+//!
+//! A leader sends refused entries again after a second, for ever.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message as _;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use tokio::net::TcpListener;
+
+use super::fetch::Fetch;
+use super::messages::{
+    APPEND_ENTRIES, AppendEntries, Appended, CHECK_FILE, CheckFile, SEND_DATA, SendData, code,
+};
+use super::server::{self, Failure, Service};
+use super::turns::{Place, Turn, Turns};
+use crate::entry::Entry;
+
+/// The most entries and keys in one request. Usually it has 32 entries, and each has a key for every index.
+const PARTS: usize = 1 << 16;
+
+/// Where received entries go.
+pub trait Sink: Send + Sync + 'static {
+    /// The last log index that is stored for a partition; `None`: the partition is not followed.
+    fn last(&self, tid: u32, pid: u32) -> impl Future<Output = Option<u64>> + Send;
+
+    /// Stores entries. They are in order and without gaps, and the first one follows the [last](Self::last).
+    ///
+    /// # Errors
+    /// Nothing is acknowledged, and the leader sends all of them again. Some may be stored nevertheless.
+    fn store(
+        &self,
+        tid: u32,
+        pid: u32,
+        term: u64,
+        entries: Vec<Entry>,
+    ) -> impl Future<Output = Result<(), String>> + Send;
+
+    /// Where snapshots go; `None`: none are expected.
+    fn files(&self) -> Option<Arc<Fetch>> {
+        None
+    }
+
+    /// Hears that a leader was refused. It tries again each second, and may need help: after a gap, the receiver has to be
+    /// taken out and added again.
+    fn refused(&self, _tid: u32, _pid: u32, _why: &str) {}
+}
+
+/// Answers leaders until `stop`. What is being stored then is still stored and acknowledged.
+///
+/// # Errors
+/// Nobody can connect to the listener.
+pub async fn serve<S: Sink>(
+    listener: TcpListener,
+    sink: Arc<S>,
+    stop: impl Future<Output = ()>,
+) -> io::Result<()> {
+    let receiver = Receiver { sink, turns: Arc::default(), terms: Mutex::default() };
+    server::serve(listener, Arc::new(receiver), stop).await
+}
+
+struct Receiver<S> {
+    sink: Arc<S>,
+    turns: Arc<Turns>,
+    /// The highest term that was heard, for the partitions that are or were followed.
+    terms: Mutex<HashMap<Place, u64>>,
+}
+
+/// The partition of a request. The entries are decoded when its turn has come.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Address {
+    #[prost(uint32, tag = "6")]
+    tid: u32,
+    #[prost(uint32, tag = "7")]
+    pid: u32,
+}
+
+/// A call whose turn may have to come.
+enum Begun {
+    Entries(Place, Option<Turn>),
+    File(Arc<Fetch>),
+}
+
+/// Why entries are not taken: a code, and the same in words.
+type Refusal = (i32, String);
+
+impl<S: Sink> Service for Receiver<S> {
+    fn call(
+        self: Arc<Self>,
+        method: String,
+        request: Bytes,
+        attachment: Bytes,
+    ) -> impl Future<Output = Result<Vec<u8>, Failure>> + Send + 'static {
+        let begun = match (self.sink.files(), method.as_str()) {
+            (_, APPEND_ENTRIES) => {
+                let address = Address::decode(request.clone());
+                address.map_err(|e| Failure::bad_request(&e)).map(|Address { tid, pid }| {
+                    Begun::Entries((tid, pid), self.turns.enter((tid, pid)))
+                })
+            }
+            (Some(fetch), SEND_DATA | CHECK_FILE) => Ok(Begun::File(fetch)),
+            _ => Err(Failure::no_method(&method)),
+        };
+        async move {
+            let (place, turn) = match begun? {
+                Begun::Entries(place, turn) => (place, turn),
+                Begun::File(fetch) => return file(fetch, &method, request, attachment).await,
+            };
+            let answer = match self.append(place, turn, request).await? {
+                Ok(last) => Appended { log_offset: Some(last), code: code::OK, msg: "ok".into() },
+                Err((code, msg)) => {
+                    self.sink.refused(place.0, place.1, &msg);
+                    Appended { log_offset: None, code, msg }
+                }
+            };
+            Ok(answer.encode_to_vec())
+        }
+    }
+}
+
+/// Writes a part of a file, or checks a whole one.
+async fn file(
+    fetch: Arc<Fetch>,
+    method: &str,
+    request: Bytes,
+    attachment: Bytes,
+) -> Result<Vec<u8>, Failure> {
+    let is_data = method == SEND_DATA;
+    let done = tokio::task::spawn_blocking(move || {
+        if is_data {
+            SendData::decode(request).map(|request| fetch.files.data(&request, &attachment))
+        } else {
+            CheckFile::decode(request).map(|request| fetch.files.check(&request))
+        }
+    });
+    match done.await {
+        Ok(Ok(done)) => Ok(done.encode_to_vec()),
+        Ok(Err(error)) => Err(Failure::bad_request(&error)),
+        Err(error) => Err(Failure::bad_request(&error)),
+    }
+}
+
+impl<S: Sink> Receiver<S> {
+    /// Stores what is new. Returns the last log index that is stored then.
+    async fn append(
+        &self,
+        place @ (tid, pid): Place,
+        turn: Option<Turn>,
+        request: Bytes,
+    ) -> Result<Result<u64, Refusal>, Failure> {
+        let refused = |why: String| Ok(Err((code::NOT_APPENDED, why)));
+        let Some(mut turn) = turn else {
+            return refused("earlier entries are still being stored".into());
+        };
+        turn.comes().await;
+        let Some(last) = self.sink.last(tid, pid).await else {
+            return Ok(Err((code::NO_TABLE, "the partition is not followed".into())));
+        };
+        if parts(&request, &[4, 6]).is_none_or(|parts| parts > PARTS) {
+            return Err(Failure::bad_request(&"it has too many entries, or none that are whole"));
+        }
+        let request = AppendEntries::decode(request).map_err(|e| Failure::bad_request(&e))?;
+        let term = request.term;
+        if let Err(later) = self.heard(place, term) {
+            return refused(format!("the leader of term {term} was replaced in term {later}"));
+        }
+        let (mut entries, mut end) = (request.entries, last);
+        entries.retain(|entry| entry.log_index > last);
+        for entry in &entries {
+            if entry.log_index - 1 != end {
+                let found = entry.log_index;
+                return refused(format!("entry {found} does not follow entry {end}"));
+            }
+            end = entry.log_index;
+        }
+        if !entries.is_empty()
+            && let Err(why) = self.sink.store(tid, pid, term, entries).await
+        {
+            return refused(why);
+        }
+        Ok(Ok(end))
+    }
+
+    /// Remembers the term, unless a later one is known.
+    fn heard(&self, place: Place, term: u64) -> Result<(), u64> {
+        let mut terms = self.terms.lock();
+        let known = terms.entry(place).or_default();
+        if term < *known {
+            return Err(*known);
+        }
+        *known = term;
+        Ok(())
+    }
+}
+
+/// How many messages there are in the first of these fields, and in the others within them; `None`: it is no message.
+/// Empty ones take much more memory than bytes on the wire, so they are counted before they are decoded.
+fn parts(mut message: &[u8], fields: &[u32]) -> Option<usize> {
+    let Some((field, within)) = fields.split_first() else { return Some(0) };
+    let mut found = 0;
+    while !message.is_empty() {
+        let (tag, wire_type) = decode_key(&mut message).ok()?;
+        if tag == *field && wire_type == WireType::LengthDelimited {
+            let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
+            let (part, rest) = message.split_at_checked(length)?;
+            found += 1 + parts(part, within)?;
+            message = rest;
+        } else {
+            skip_field(wire_type, tag, &mut message, DecodeContext::default()).ok()?;
+        }
+    }
+    Some(found)
+}

@@ -1,0 +1,176 @@
+//! The parts of an entry that a reader of rows needs, found without copying or reserving anything.
+//!
+//! [`entry::Entry`](crate::entry::Entry) is the whole message.
+
+use crate::entry::DELETE;
+
+/// A put or delete, as slices of its record.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct Record<'a> {
+    pub(crate) term: u64,
+    pub(crate) log_index: u64,
+    pub(crate) delete: bool,
+    /// The key, in tables without columns.
+    pub(crate) key: &'a [u8],
+    pub(crate) value: &'a [u8],
+    /// The time of the insertion, or the upper end of a delete, itself included.
+    pub(crate) time: Option<u64>,
+    /// The lower end of a delete, itself excluded.
+    pub(crate) after: Option<u64>,
+    /// The time column that a delete without a key means.
+    pub(crate) time_column: Option<&'a [u8]>,
+    /// The key under the first index.
+    pub(crate) first: Option<&'a [u8]>,
+    /// Whether there is a key under any index.
+    pub(crate) keyed: bool,
+}
+
+impl<'a> Record<'a> {
+    /// `None`: it is not an entry.
+    pub(crate) fn parse(mut rest: &'a [u8]) -> Option<Self> {
+        let mut record = Self::default();
+        while !rest.is_empty() {
+            match field(&mut rest)? {
+                (1, Part::Number(term)) => record.term = term,
+                (2, Part::Number(index)) => record.log_index = index,
+                (3, Part::Bytes(key)) => record.key = key,
+                (4, Part::Bytes(value)) => record.value = value,
+                (5, Part::Number(time)) => record.time = Some(time),
+                (6, Part::Bytes(dimension)) => {
+                    record.keyed = true;
+                    if let (key, 0) = dimension_of(dimension)? {
+                        record.first = Some(key);
+                    }
+                }
+                (7, Part::Number(method)) => record.delete = method as u32 == DELETE,
+                (9, Part::Number(after)) => record.after = Some(after),
+                (10, Part::Bytes(column)) => record.time_column = Some(column),
+                (1..=7 | 9 | 10, _) => return None,
+                _ => {}
+            }
+        }
+        (record.log_index > 0).then_some(record)
+    }
+}
+
+/// The log index of an entry, which stands near its beginning; `None`: it is no entry.
+pub(crate) fn log_index(mut rest: &[u8]) -> Option<u64> {
+    loop {
+        if let (2, Part::Number(index)) = field(&mut rest)? {
+            return (index > 0).then_some(index);
+        }
+    }
+}
+
+/// Whether an entry is a delete, which is faster than to read all of it.
+pub(crate) fn is_delete(mut rest: &[u8]) -> bool {
+    let mut delete = false;
+    while !rest.is_empty() {
+        match field(&mut rest) {
+            Some((7, Part::Number(method))) => delete = method as u32 == DELETE,
+            Some(_) => {}
+            None => return false,
+        }
+    }
+    delete
+}
+
+/// The key and the number of the index.
+fn dimension_of(mut rest: &[u8]) -> Option<(&[u8], u32)> {
+    let (mut key, mut index) = (&[][..], 0);
+    while !rest.is_empty() {
+        match field(&mut rest)? {
+            (1, Part::Bytes(bytes)) => key = bytes,
+            (2, Part::Number(number)) => index = number as u32,
+            (1 | 2, _) => return None,
+            _ => {}
+        }
+    }
+    Some((key, index))
+}
+
+enum Part<'a> {
+    Number(u64),
+    Bytes(&'a [u8]),
+    Fixed,
+}
+
+#[inline(always)]
+fn field<'a>(rest: &mut &'a [u8]) -> Option<(u64, Part<'a>)> {
+    let tag = varint(rest)?;
+    let part = match tag & 7 {
+        0 => Part::Number(varint(rest)?),
+        1 => take(rest, 8).map(|_| Part::Fixed)?,
+        2 => {
+            let len = usize::try_from(varint(rest)?).ok()?;
+            Part::Bytes(take(rest, len)?)
+        }
+        5 => take(rest, 4).map(|_| Part::Fixed)?,
+        _ => return None,
+    };
+    (tag >> 3 > 0).then_some((tag >> 3, part))
+}
+
+fn take<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
+    let (head, tail) = rest.split_at_checked(len)?;
+    *rest = tail;
+    Some(head)
+}
+
+#[inline(always)]
+fn varint(rest: &mut &[u8]) -> Option<u64> {
+    let (&first, tail) = rest.split_first()?;
+    if first < 0x80 {
+        *rest = tail;
+        return Some(first.into());
+    }
+    long_varint(rest)
+}
+
+fn long_varint(rest: &mut &[u8]) -> Option<u64> {
+    let mut value = 0;
+    for (at, &byte) in rest.iter().take(10).enumerate() {
+        value |= u64::from(byte & 0x7f) << (7 * at);
+        if byte < 0x80 {
+            *rest = &rest[at + 1..];
+            return Some(value);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+    use crate::entry::{Dimension, Entry};
+
+    #[test]
+    fn it_agrees_with_the_whole_message() {
+        let dimension = |key: &'static str, index| Dimension { key: key.into(), index };
+        let entry = Entry {
+            term: 3,
+            log_index: u64::MAX,
+            key: "k".into(),
+            value: vec![7; 300].into(),
+            time: Some(1_700_000_000_000),
+            dimensions: vec![dimension("b", 1), dimension("a", 0)],
+            method: Some(DELETE),
+            after: Some(0),
+            time_column: Some("at".into()),
+        };
+        let bytes = entry.encode_to_vec();
+        let record = Record::parse(&bytes).unwrap();
+        assert_eq!((record.term, record.log_index, record.delete), (3, u64::MAX, true));
+        assert_eq!((record.key, record.value), (&b"k"[..], &[7; 300][..]));
+        assert_eq!((record.time, record.after), (entry.time, Some(0)));
+        assert_eq!((record.time_column, record.first), (Some(&b"at"[..]), Some(&b"a"[..])));
+        assert!(record.keyed);
+        assert_eq!((log_index(&bytes), is_delete(&bytes)), (Some(u64::MAX), true));
+        assert!(!is_delete(&Entry { method: Some(1), ..entry }.encode_to_vec()));
+        // A field ends where a cut leaves a shorter message, which is one as well.
+        let cuts = (0..bytes.len()).filter(|&cut| Record::parse(&bytes[..cut]).is_some()).count();
+        assert!(cuts < 9, "{cuts}");
+    }
+}

@@ -1,0 +1,211 @@
+//! The bytes of a row, which are taken apart without copying texts.
+
+use bytes::Bytes;
+
+use crate::schema::{Column, Kind};
+
+/// A value of a column.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Value {
+    /// No value.
+    Null,
+    /// `bool`
+    Bool(bool),
+    /// `smallint`
+    SmallInt(i16),
+    /// `int`
+    Int(i32),
+    /// `bigint`
+    BigInt(i64),
+    /// `float`
+    Float(f32),
+    /// `double`
+    Double(f64),
+    /// Days since 1970-01-01.
+    Date(i32),
+    /// Milliseconds since 1970 UTC.
+    Timestamp(i64),
+    /// Any bytes, UTF-8 by custom.
+    Text(Bytes),
+}
+
+/// Why a row cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum RowError {
+    /// The record has another format.
+    #[error("it is not a valid entry")]
+    Entry,
+    /// It was written after the table was altered.
+    #[error("table_meta.txt does not know version {0} of the columns, so it is too old or damaged")]
+    Version(u8),
+    /// It does not have the columns of the table.
+    #[error("its bytes do not fit the columns in table_meta.txt")]
+    Bytes,
+    /// A date that does not exist.
+    #[error("column `{0}` has no valid date")]
+    Date(String),
+    /// The table's values are compressed, and this one is not.
+    #[error("it cannot be decompressed")]
+    Compressed,
+}
+
+const FORMAT: u8 = 1;
+const HEADER: usize = 6;
+
+/// The version of the columns that a row was written with.
+pub(crate) fn version(row: &[u8]) -> Result<u8, RowError> {
+    match row {
+        [FORMAT, version, ..] => Ok(*version),
+        _ => Err(RowError::Bytes),
+    }
+}
+
+/// Decodes a row that was written with the first `count` columns. The others are null.
+pub(crate) fn decode(
+    columns: &[Column],
+    count: usize,
+    row: &Bytes,
+) -> Result<Vec<Value>, RowError> {
+    let size = row.get(2..HEADER).and_then(|b| b.try_into().ok()).map(u32::from_le_bytes);
+    if size.map(|size| size as usize) != Some(row.len()) {
+        return Err(RowError::Bytes);
+    }
+    let known = columns.get(..count).ok_or(RowError::Bytes)?;
+    let mut at = HEADER + count.div_ceil(8);
+    let nulls = row.get(HEADER..at).ok_or(RowError::Bytes)?;
+    let null = |column: usize| nulls[column / 8] >> (column % 8) & 1 == 1;
+    let mut values = Vec::with_capacity(columns.len());
+    let mut texts = 0;
+    for (number, column) in known.iter().enumerate() {
+        let mut bytes = |len: usize| {
+            let bytes = row.get(at..at + len).ok_or(RowError::Bytes);
+            at += len;
+            bytes
+        };
+        let value = match column.kind {
+            Kind::Bool => Value::Bool(bytes(1)? != [0]),
+            Kind::SmallInt => Value::SmallInt(i16::from_le_bytes(array(bytes(2)?)?)),
+            Kind::Int => Value::Int(i32::from_le_bytes(array(bytes(4)?)?)),
+            Kind::BigInt => Value::BigInt(i64::from_le_bytes(array(bytes(8)?)?)),
+            Kind::Float => Value::Float(f32::from_le_bytes(array(bytes(4)?)?)),
+            Kind::Double => Value::Double(f64::from_le_bytes(array(bytes(8)?)?)),
+            Kind::Timestamp => Value::Timestamp(i64::from_le_bytes(array(bytes(8)?)?)),
+            Kind::Date => {
+                let date = u32::from_le_bytes(array(bytes(4)?)?);
+                match days(date) {
+                    _ if null(number) => Value::Null,
+                    Some(days) => Value::Date(days),
+                    None => return Err(RowError::Date(column.name.clone())),
+                }
+            }
+            Kind::Text => {
+                texts += 1;
+                Value::Null
+            }
+            Kind::Other(_) => return Err(RowError::Bytes),
+        };
+        values.push(if null(number) { Value::Null } else { value });
+    }
+    if texts > 0 {
+        let places = Places { row, at, width: width(row.len()), texts };
+        let numbers = known.iter().enumerate().filter(|(_, c)| c.kind == Kind::Text);
+        for (text, (number, _)) in numbers.enumerate() {
+            if !null(number) {
+                values[number] = Value::Text(places.text(text)?);
+            }
+        }
+    } else if at != row.len() {
+        return Err(RowError::Bytes);
+    }
+    values.resize(columns.len(), Value::Null);
+    Ok(values)
+}
+
+fn array<const N: usize>(bytes: &[u8]) -> Result<[u8; N], RowError> {
+    bytes.try_into().map_err(|_| RowError::Bytes)
+}
+
+/// The bytes that tell where a text begins, in a row of this size.
+pub(crate) fn width(row: usize) -> usize {
+    match row {
+        0..=0xff => 1,
+        0x100..=0xffff => 2,
+        0x1_0000..=0xff_ffff => 3,
+        _ => 4,
+    }
+}
+
+/// Where the texts of a row begin.
+struct Places<'a> {
+    row: &'a Bytes,
+    at: usize,
+    width: usize,
+    texts: usize,
+}
+
+impl Places<'_> {
+    fn begin(&self, text: usize) -> Result<usize, RowError> {
+        if text == self.texts {
+            return Ok(self.row.len());
+        }
+        let at = self.at + text * self.width;
+        let place = match *self.row.get(at..at + self.width).ok_or(RowError::Bytes)? {
+            [a] => a.into(),
+            [a, b] => u16::from_le_bytes([a, b]).into(),
+            // Only three bytes are the other way round.
+            [a, b, c] => u32::from_be_bytes([0, a, b, c]) as usize,
+            [a, b, c, d] => u32::from_le_bytes([a, b, c, d]) as usize,
+            _ => return Err(RowError::Bytes),
+        };
+        Ok(place)
+    }
+
+    fn text(&self, text: usize) -> Result<Bytes, RowError> {
+        let (begin, end) = (self.begin(text)?, self.begin(text + 1)?);
+        if begin < self.at + self.texts * self.width || begin > end || end > self.row.len() {
+            return Err(RowError::Bytes);
+        }
+        Ok(self.row.slice(begin..end))
+    }
+}
+
+/// The days since 1970 of a stored date, by Howard Hinnant's `days_from_civil`.
+fn days(date: u32) -> Option<i32> {
+    let (year, month, day) =
+        ((date >> 16) as i32 + 1900, (date >> 8 & 0xff) as i32 + 1, date & 0xff);
+    let leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
+    let longest = match month {
+        2 => 28 + u32::from(leap),
+        4 | 6 | 9 | 11 => 30,
+        1..=12 => 31,
+        _ => return None,
+    };
+    if !(1..=longest).contains(&day) {
+        return None;
+    }
+    let year = if month <= 2 { year - 1 } else { year };
+    let (era, of_era) = (year / 400, year % 400);
+    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day as i32 - 1;
+    Some(era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dates() {
+        let date =
+            |year: u32, month: u32, day: u32| days((year - 1900) << 16 | (month - 1) << 8 | day);
+        assert_eq!(date(1970, 1, 1), Some(0));
+        assert_eq!(date(2024, 2, 29), Some(19_782));
+        assert_eq!(date(1900, 1, 1), Some(-25_567));
+        assert_eq!(date(9999, 12, 31), Some(2_932_896));
+        for (year, month, day) in
+            [(2023, 2, 29), (1900, 2, 29), (2023, 13, 1), (2023, 4, 31), (2023, 1, 0)]
+        {
+            assert_eq!(date(year, month, day), None, "{year}-{month}-{day}");
+        }
+    }
+}

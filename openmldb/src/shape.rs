@@ -1,0 +1,112 @@
+//! How the entries of a table become rows, and which of its deletes concern the first index.
+
+use bytes::Bytes;
+
+use crate::deletes::Deletes;
+use crate::record::Record;
+use crate::row::{self, RowError, Value};
+use crate::rows::Row;
+use crate::schema::Column;
+use crate::survey::Table;
+
+pub(crate) struct Shape {
+    columns: Vec<Column>,
+    /// The number of columns of each version of rows.
+    counts: Vec<Option<usize>>,
+    compressed: bool,
+    /// The time column of the first index.
+    time: Option<String>,
+    time_at: Option<usize>,
+    /// Whether rows never expire under the first index.
+    pub(crate) forever: bool,
+}
+
+impl Shape {
+    pub(crate) fn new(table: &Table) -> Self {
+        let mut counts = vec![None; 256];
+        counts[1] = Some(table.first_columns);
+        for &(version, count) in &table.versions {
+            counts[usize::from(version)] = Some(count);
+        }
+        let first = table.indexes.first();
+        let time = first.and_then(|index| index.time.clone());
+        Self {
+            columns: table.columns.clone(),
+            counts,
+            compressed: table.compressed,
+            time_at: time
+                .as_ref()
+                .and_then(|name| table.columns.iter().position(|c| c.name == *name)),
+            time,
+            forever: first.is_some_and(|index| index.ttl.is_forever()),
+        }
+    }
+
+    /// That of a table whose first index has no time column.
+    #[cfg(any(test, feature = "fuzz"))]
+    pub(crate) fn of_columns(columns: Vec<Column>, compressed: bool) -> Self {
+        let counts = vec![Some(columns.len()); 256];
+        Self { columns, counts, compressed, time: None, time_at: None, forever: true }
+    }
+
+    /// The key under the first index; `None`: the entry does not stand there.
+    pub(crate) fn key<'a>(&self, record: &Record<'a>) -> Option<&'a [u8]> {
+        let old = self.columns.is_empty() && !record.keyed;
+        if old { Some(record.key) } else { record.first }
+    }
+
+    /// Adds a delete if it concerns the first index. `false`: see [`Deletes::add`].
+    pub(crate) fn delete(&self, record: &Record<'_>, deletes: &mut Deletes) -> bool {
+        let from = record.after.map_or(Some(0), |after| after.checked_add(1));
+        let (Some(from), until) = (from, record.time.unwrap_or(u64::MAX)) else { return true };
+        let key = self.key(record);
+        let all = !record.keyed
+            && !self.columns.is_empty()
+            && record.time_column == self.time.as_ref().map(String::as_bytes);
+        if key.is_none() && !all {
+            return true;
+        }
+        deletes.add(key, from, until, record.log_index)
+    }
+
+    /// The time of a row under the first index.
+    pub(crate) fn time(&self, row: &Row) -> u64 {
+        match self.time_at.and_then(|at| row.values.get(at)) {
+            Some(Value::BigInt(time) | Value::Timestamp(time)) => time.cast_unsigned(),
+            Some(_) => 0,
+            None => row.put,
+        }
+    }
+
+    pub(crate) fn row(&self, bytes: &Bytes, record: &Record<'_>) -> Result<Row, RowError> {
+        let value =
+            if self.compressed { unpack(record.value)? } else { bytes.slice_ref(record.value) };
+        let mut row = Row {
+            log_index: record.log_index,
+            put: record.time.unwrap_or(0),
+            key: Bytes::new(),
+            value: Bytes::new(),
+            values: Vec::new(),
+        };
+        if self.columns.is_empty() {
+            (row.key, row.value) = (bytes.slice_ref(record.key), value);
+        } else {
+            let version = row::version(&value)?;
+            let count = self.counts[usize::from(version)].ok_or(RowError::Version(version))?;
+            row.values = row::decode(&self.columns, count, &value)?;
+        }
+        Ok(row)
+    }
+}
+
+/// Decompresses snappy, of which 3 bytes become 64 at most.
+fn unpack(packed: &[u8]) -> Result<Bytes, RowError> {
+    let len = snap::raw::decompress_len(packed).map_err(|_| RowError::Compressed)?;
+    if len > packed.len().saturating_mul(32) {
+        return Err(RowError::Compressed);
+    }
+    snap::raw::Decoder::new()
+        .decompress_vec(packed)
+        .map(Bytes::from)
+        .map_err(|_| RowError::Compressed)
+}

@@ -1,0 +1,79 @@
+//! A nameserver that says what the test wants.
+
+use std::future::pending;
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message as _;
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+
+use crate::push::server::{self, Failure, Service};
+use crate::push::tables::{NAMESERVER, NOT_LEADER, SHOW_TABLE, Shown, TableInfo};
+
+/// A nameserver on a free port of this machine. It ends when it is dropped.
+pub struct Nameserver {
+    address: String,
+    tables: Arc<Tables>,
+    server: JoinHandle<io::Result<()>>,
+}
+
+/// What it knows; `None`: it does not lead.
+#[derive(Default)]
+struct Tables(Mutex<Option<Vec<TableInfo>>>);
+
+impl Nameserver {
+    /// Starts one that does not lead.
+    ///
+    /// # Errors
+    /// There is no free port.
+    pub async fn start() -> io::Result<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let address = listener.local_addr()?.to_string();
+        let tables = Arc::<Tables>::default();
+        let server = tokio::spawn(server::serve(listener, tables.clone(), pending()));
+        Ok(Self { address, tables, server })
+    }
+
+    /// `host:port`.
+    #[must_use]
+    pub fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// From now on it leads, and these are the tables.
+    pub fn show(&self, tables: Vec<TableInfo>) {
+        *self.tables.0.lock() = Some(tables);
+    }
+}
+
+impl Drop for Nameserver {
+    fn drop(&mut self) {
+        self.server.abort();
+    }
+}
+
+impl Service for Tables {
+    const NAME: &'static str = NAMESERVER;
+
+    fn call(
+        self: Arc<Self>,
+        method: String,
+        _: Bytes,
+        _: Bytes,
+    ) -> impl Future<Output = Result<Vec<u8>, Failure>> + Send + 'static {
+        let tables = self.0.lock().clone();
+        async move {
+            if method != SHOW_TABLE {
+                return Err(Failure::no_method(&method));
+            }
+            let shown = match tables {
+                Some(tables) => Shown { tables, code: 0, msg: "ok".into() },
+                None => Shown { code: NOT_LEADER, msg: "not leader".into(), tables: vec![] },
+            };
+            Ok(shown.encode_to_vec())
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! A partition on a tablet: its log, and how far each replica is.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::task::AbortHandle;
+
+use super::binlog::binlog;
+use crate::entry::{DELETE, Entry};
+use crate::push::messages::AppendEntries;
+
+/// The file of the newest snapshot.
+pub(super) const SNAPSHOT: &str = "202601020304.sdb";
+/// The most entries in one call.
+const BATCH: usize = 32;
+
+#[derive(Default)]
+pub(super) struct Partition {
+    pub(super) term: u64,
+    pub(super) leads: bool,
+    /// All entries that there ever were. Entry *n* is at *n* - 1.
+    pub(super) log: Vec<Entry>,
+    /// How many of them are not in the binlogs any more.
+    pub(super) trimmed: usize,
+    pub(super) replicas: Vec<Replica>,
+    /// `table_meta.txt`
+    pub(super) meta: String,
+    /// It makes no snapshots.
+    pub(super) paused: bool,
+    /// A snapshot is on its way.
+    pub(super) sending: bool,
+}
+
+pub(super) struct Replica {
+    pub(super) address: String,
+    /// The last log index that it has, once it has answered the first question.
+    pub(super) has: Arc<Mutex<Option<u64>>>,
+    pub(super) task: AbortHandle,
+}
+
+impl Drop for Replica {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Partition {
+    /// Adds an entry to the log. Returns its log index.
+    pub(super) fn append(&mut self, mut entry: Entry) -> u64 {
+        entry.term = self.term;
+        entry.log_index = self.log.len() as u64 + 1;
+        let index = entry.log_index;
+        self.log.push(entry);
+        index
+    }
+
+    /// The entries to send to a replica that has those up to `has`; `None`: there is nothing that can be sent. That is so,
+    /// without an error, if the next entry is not in the binlogs any more.
+    pub(super) fn behind(&self, (tid, pid): (u32, u32), has: u64) -> Option<AppendEntries> {
+        let from = usize::try_from(has).ok().filter(|from| *from >= self.trimmed)?;
+        let entries = self.log.get(from..)?;
+        let entries = entries[..entries.len().min(BATCH)].to_vec();
+        let request = AppendEntries { pre_log_index: has, entries, tid, pid, term: self.term };
+        (!request.entries.is_empty()).then_some(request)
+    }
+
+    /// The files of its newest snapshot, which covers what is not in the binlogs any more. The last one comes last.
+    pub(super) fn files(&self) -> Vec<(&'static str, Vec<u8>)> {
+        let mut files = vec![("table_meta.txt", self.meta.clone().into_bytes())];
+        if self.trimmed > 0 {
+            let mut standing: Vec<Entry> = Vec::new();
+            for entry in &self.log[..self.trimmed] {
+                if entry.method == Some(DELETE) {
+                    standing.retain(|put| put.dimensions != entry.dimensions);
+                } else {
+                    standing.push(entry.clone());
+                }
+            }
+            let manifest = format!(
+                "offset: {}\nname: \"{SNAPSHOT}\"\ncount: {}\nterm: {}\n",
+                self.trimmed,
+                standing.len(),
+                self.log[self.trimmed - 1].term
+            );
+            files.push((SNAPSHOT, binlog(&standing)));
+            files.push(("MANIFEST", manifest.into_bytes()));
+        }
+        files
+    }
+
+    /// Forgets the binlogs that a snapshot has replaced and that no replica needs.
+    pub(super) fn trim(&mut self) {
+        let needed = self.replicas.iter().map(|replica| replica.has.lock().unwrap_or(0));
+        let needed = needed.min().and_then(|has| usize::try_from(has).ok());
+        let all = self.log.len();
+        self.trimmed = self.trimmed.max(needed.unwrap_or(all).min(all));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_gets_nothing_if_the_next_entry_is_not_in_the_binlogs() {
+        let mut partition = Partition { term: 3, ..Partition::default() };
+        for index in 1..=40 {
+            assert_eq!(partition.append(Entry::default()), index);
+        }
+        let first = partition.behind((1, 0), 0).unwrap();
+        assert_eq!((first.pre_log_index, first.entries.len(), first.term), (0, 32, 3));
+        partition.trim();
+        assert_eq!(partition.append(Entry::default()), 41);
+        assert_eq!(partition.behind((1, 0), 39), None);
+        let last = partition.behind((1, 0), 40).unwrap();
+        assert_eq!((last.pre_log_index, last.entries[0].log_index), (40, 41));
+        assert_eq!(partition.behind((1, 0), 41), None);
+        assert_eq!(partition.behind((1, 0), 50), None);
+    }
+}

@@ -1,0 +1,104 @@
+//! Sends the snapshot of a partition, file by file.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use tokio::time::sleep;
+
+use super::partition::SNAPSHOT;
+use super::push::TABLET;
+use super::tablet::Shared;
+use crate::push::call::{Channel, Error};
+use crate::push::messages::{
+    CHECK_FILE, CheckFile, Done, GET_MANIFEST, Manifest, PAUSE_SNAPSHOT, Partition,
+    RECOVER_SNAPSHOT, SEND_DATA, SEND_SNAPSHOT, SERVICE, SendData, SendSnapshot, Shown, code,
+};
+use crate::push::server::Failure;
+
+/// The bytes in a call.
+const BLOCK: usize = 1000;
+
+impl Shared {
+    /// Answers a call that is about snapshots; `None`: it is another one.
+    pub(super) fn snapshot(
+        self: &Arc<Self>,
+        method: &str,
+        request: &Bytes,
+    ) -> Option<Result<Vec<u8>, Failure>> {
+        if ![GET_MANIFEST, PAUSE_SNAPSHOT, RECOVER_SNAPSHOT, SEND_SNAPSHOT].contains(&method) {
+            return None;
+        }
+        let begun = Partition::decode(request.clone()).map_err(|e| Failure::bad_request(&e));
+        Some(begun.map(|Partition { tid, pid }| {
+            let mut partitions = self.partitions.lock();
+            let partition = partitions.get_mut(&(tid, pid)).filter(|partition| partition.leads);
+            let Some(partition) = partition else {
+                return Done { code: code::NOT_LEADER, msg: "table is follower".into() }
+                    .encode_to_vec();
+            };
+            let code = match method {
+                GET_MANIFEST => {
+                    let name = if partition.trimmed > 0 { SNAPSHOT } else { "" };
+                    let (offset, name) = (partition.trimmed as u64, name.to_owned());
+                    let manifest = Some(Manifest { offset, name });
+                    return Shown { code: 0, msg: "ok".into(), manifest }.encode_to_vec();
+                }
+                SEND_SNAPSHOT if !partition.paused => code::NOT_PAUSED,
+                SEND_SNAPSHOT if partition.sending => code::SENDING,
+                SEND_SNAPSHOT => {
+                    if let Ok(to) = SendSnapshot::decode(request.clone()) {
+                        partition.sending = true;
+                        tokio::spawn(send(self.clone(), to, partition.files()));
+                    }
+                    code::OK
+                }
+                _ => {
+                    partition.paused = method == PAUSE_SNAPSHOT;
+                    code::OK
+                }
+            };
+            Done { code, msg: String::new() }.encode_to_vec()
+        }))
+    }
+}
+
+async fn send(shared: Arc<Shared>, to: SendSnapshot, files: Vec<(&'static str, Vec<u8>)>) {
+    for (name, bytes) in files {
+        if !insist(&shared, &to, name, &bytes).await {
+            break;
+        }
+    }
+    if let Some(partition) = shared.partitions.lock().get_mut(&(to.tid, to.pid)) {
+        partition.sending = false;
+    }
+}
+
+/// Sends a file until the receiver has it, or three times.
+async fn insist(shared: &Shared, to: &SendSnapshot, name: &str, bytes: &[u8]) -> bool {
+    for _ in 0..3 {
+        if send_file(to, name, bytes).await.is_ok() {
+            return true;
+        }
+        sleep(shared.options.again).await;
+    }
+    false
+}
+
+async fn send_file(to: &SendSnapshot, name: &str, bytes: &[u8]) -> Result<(), Error> {
+    let mut channel = Channel::open(&to.endpoint, TABLET).await?;
+    let (tid, pid) = (to.remote_tid, to.pid);
+    let blocks = std::iter::once(&[][..]).chain(bytes.chunks(BLOCK));
+    for (block, block_id) in blocks.zip(0..) {
+        let block_size = u32::try_from(block.len()).unwrap_or(u32::MAX);
+        let (file_name, dir_name) = (name.to_owned(), String::new());
+        let data = SendData { tid, pid, file_name, block_id, block_size, dir_name };
+        done(channel.call_of(SERVICE, SEND_DATA, &data, block).await?)?;
+    }
+    let (file, size, dir_name) = (name.to_owned(), bytes.len() as u64, String::new());
+    done(channel.call(CHECK_FILE, &CheckFile { tid, pid, file, size, dir_name }).await?)
+}
+
+fn done(Done { code, msg: text }: Done) -> Result<(), Error> {
+    if code == code::OK { Ok(()) } else { Err(Error::Other { code, text }) }
+}

@@ -1,0 +1,281 @@
+//! Protobuf's text format, as `table_meta.txt` and `MANIFEST` have it.
+//!
+//! * No schema is needed: a reader asks for the fields it knows, and the others stay unread.
+//! * Memory is at most a small multiple of the text, and nesting is bounded.
+
+/// The deepest nesting of messages. Those of OpenMLDB need 3.
+const DEEPEST: usize = 32;
+
+/// The fields of a message, in their order. A repeated field is there several times.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Message(Vec<(String, Field)>);
+
+#[derive(Clone, Debug, PartialEq)]
+enum Field {
+    /// A number, or the name of a value.
+    Word(String),
+    /// What stood in quotes.
+    Text(Vec<u8>),
+    Message(Message),
+}
+
+impl Message {
+    pub(crate) fn parse(text: &[u8]) -> Result<Self, String> {
+        let mut parser = Parser { text, at: 0 };
+        let message = parser.fields(None, 0).map_err(|what| {
+            let line = 1 + parser.text[..parser.at].iter().filter(|&&b| b == b'\n').count();
+            format!("{what} in line {line}")
+        })?;
+        Ok(message)
+    }
+
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(|(name, _)| name.as_str())
+    }
+
+    fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Field> {
+        self.0.iter().filter(move |(n, _)| n == name).map(|(_, field)| field)
+    }
+
+    /// The last one counts where there should be one, as in protobuf.
+    fn last(&self, name: &str) -> Option<&Field> {
+        self.0.iter().rfind(|(n, _)| n == name).map(|(_, field)| field)
+    }
+
+    /// The messages in a repeated field.
+    pub(crate) fn messages<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Self> {
+        self.all(name).filter_map(|field| match field {
+            Field::Message(message) => Some(message),
+            _ => None,
+        })
+    }
+
+    /// The texts in a repeated field.
+    pub(crate) fn texts<'a>(&'a self, name: &'a str) -> impl Iterator<Item = String> {
+        self.all(name).filter_map(|field| match field {
+            Field::Text(text) => Some(String::from_utf8_lossy(text).into_owned()),
+            _ => None,
+        })
+    }
+
+    pub(crate) fn text(&self, name: &str) -> Option<String> {
+        self.texts(name).last()
+    }
+
+    /// The name of a value; `None`: there is none, or it is something else.
+    pub(crate) fn word(&self, name: &str) -> Option<&str> {
+        match self.last(name)? {
+            Field::Word(word) => Some(word),
+            _ => None,
+        }
+    }
+
+    /// A number, 0 if the field is missing.
+    pub(crate) fn number<T: std::str::FromStr + Default>(&self, name: &str) -> Result<T, String> {
+        match self.last(name) {
+            None => Ok(T::default()),
+            Some(Field::Word(word)) => {
+                word.parse().map_err(|_| format!("`{name}: {word}` is not a valid number"))
+            }
+            Some(_) => Err(format!("`{name}` is not a number")),
+        }
+    }
+}
+
+struct Parser<'a> {
+    text: &'a [u8],
+    at: usize,
+}
+
+impl Parser<'_> {
+    fn peek(&self) -> Option<u8> {
+        self.text.get(self.at).copied()
+    }
+
+    /// Goes on to the next character that is neither blank nor in a comment.
+    fn next(&mut self) -> Option<u8> {
+        while let Some(byte) = self.peek() {
+            if byte == b'#' {
+                while self.peek().is_some_and(|b| b != b'\n') {
+                    self.at += 1;
+                }
+            } else if byte.is_ascii_whitespace() {
+                self.at += 1;
+            } else {
+                return Some(byte);
+            }
+        }
+        None
+    }
+
+    /// Whether `byte` comes next, which is then read.
+    fn take(&mut self, byte: u8) -> bool {
+        let there = self.next() == Some(byte);
+        self.at += usize::from(there);
+        there
+    }
+
+    /// All fields up to `end`, or to the end of the text.
+    fn fields(&mut self, end: Option<u8>, depth: usize) -> Result<Message, String> {
+        if depth > DEEPEST {
+            return Err("messages are nested too deeply".into());
+        }
+        let mut fields = Vec::new();
+        loop {
+            match self.next() {
+                None if end.is_none() => return Ok(Message(fields)),
+                None => return Err("the text ends within a message".into()),
+                Some(byte) if Some(byte) == end => {
+                    self.at += 1;
+                    return Ok(Message(fields));
+                }
+                Some(b',' | b';') => {
+                    self.at += 1;
+                    continue;
+                }
+                Some(_) => {}
+            }
+            let name = if self.take(b'[') {
+                let name = self.word()?;
+                if !self.take(b']') {
+                    return Err(format!("`[{name}` has no end"));
+                }
+                name
+            } else {
+                self.word()?
+            };
+            let colon = self.take(b':');
+            if self.take(b'[') {
+                while !self.take(b']') {
+                    fields.push((name.clone(), self.field(true, depth)?));
+                    self.take(b',');
+                }
+            } else {
+                let field = self.field(colon, depth)?;
+                fields.push((name, field));
+            }
+        }
+    }
+
+    fn field(&mut self, colon: bool, depth: usize) -> Result<Field, String> {
+        match self.next() {
+            Some(b'{') => {
+                self.at += 1;
+                self.fields(Some(b'}'), depth + 1).map(Field::Message)
+            }
+            Some(b'<') => {
+                self.at += 1;
+                self.fields(Some(b'>'), depth + 1).map(Field::Message)
+            }
+            _ if !colon => Err("there is no colon behind a name".into()),
+            Some(b'"' | b'\'') => {
+                let mut text = Vec::new();
+                while let Some(quote @ (b'"' | b'\'')) = self.next() {
+                    self.at += 1;
+                    self.quoted(quote, &mut text)?;
+                }
+                Ok(Field::Text(text))
+            }
+            _ => self.word().map(Field::Word),
+        }
+    }
+
+    fn word(&mut self) -> Result<String, String> {
+        self.next();
+        let from = self.at;
+        let part = |b: u8| b.is_ascii_alphanumeric() || b"_.+-/".contains(&b);
+        while self.peek().is_some_and(part) {
+            self.at += 1;
+        }
+        match &self.text[from..self.at] {
+            [] => Err("there is neither a name nor a value".into()),
+            word => Ok(String::from_utf8_lossy(word).into_owned()),
+        }
+    }
+
+    /// The rest of a string, without the escapes of C.
+    fn quoted(&mut self, quote: u8, text: &mut Vec<u8>) -> Result<(), String> {
+        loop {
+            let byte = self.peek().filter(|&b| b != b'\n').ok_or("a string has no end")?;
+            self.at += 1;
+            if byte == quote {
+                return Ok(());
+            }
+            if byte != b'\\' {
+                text.push(byte);
+                continue;
+            }
+            let escape = self.peek().ok_or("a string has no end")?;
+            self.at += 1;
+            text.push(match escape {
+                b'n' => b'\n',
+                b'r' => b'\r',
+                b't' => b'\t',
+                b'a' => 7,
+                b'b' => 8,
+                b'v' => 11,
+                b'f' => 12,
+                b'0'..=b'7' => {
+                    self.at -= 1;
+                    self.digits(8, 3)
+                }
+                b'x' | b'X' => self.digits(16, 2),
+                b'\\' | b'"' | b'\'' | b'?' => escape,
+                _ => return Err("a string has an unknown escape".into()),
+            });
+        }
+    }
+
+    fn digits(&mut self, base: u32, most: usize) -> u8 {
+        let mut value = 0;
+        for _ in 0..most {
+            let Some(digit) = self.peek().and_then(|b| char::from(b).to_digit(base)) else { break };
+            value = value * base + digit;
+            self.at += 1;
+        }
+        // More than a byte can hold is no valid text; protobuf's own reader keeps the low byte as well.
+        value.to_le_bytes()[0]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_ways_to_write_a_message_and_all_kinds_of_values() {
+        let text = br#"
+            tid: 12, name: "ev" 'en' "ts"; # a comment: {
+            part { pid: 0 } part: { pid: 1 } part < pid: 2 >
+            replicas: ["a", "b"] [unknown.field]: -1.5e3
+            note: "Zo\303\253 \"x\" {a: 1}\n# no comment\x41"
+            mode: kTableLeader
+        "#;
+        let message = Message::parse(text).unwrap();
+        assert_eq!(message.number::<u32>("tid"), Ok(12));
+        assert_eq!(message.text("name").unwrap(), "events");
+        let parts: Vec<u32> = message.messages("part").map(|m| m.number("pid").unwrap()).collect();
+        assert_eq!(parts, [0, 1, 2]);
+        assert_eq!(message.texts("replicas").collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(message.text("note").unwrap(), "Zoë \"x\" {a: 1}\n# no commentA");
+        assert_eq!(message.word("mode"), Some("kTableLeader"));
+        assert_eq!(message.number::<u64>("missing"), Ok(0));
+        assert!(message.number::<u32>("mode").is_err());
+    }
+
+    #[test]
+    fn what_is_not_valid_is_an_error_that_names_the_line() {
+        for (text, line) in [
+            ("a: 1\nb", 2),
+            ("a {\n\n", 3),
+            ("a: \"x\n\"", 1),
+            ("a: 1 }", 1),
+            ("a: [1", 1),
+            ("a: \"\\q\"", 1),
+        ] {
+            let error = Message::parse(text.as_bytes()).unwrap_err();
+            assert!(error.ends_with(&format!("in line {line}")), "{text:?}: {error}");
+        }
+        assert!(Message::parse("a{".repeat(100_000).as_bytes()).is_err());
+    }
+}

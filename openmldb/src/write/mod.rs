@@ -1,0 +1,175 @@
+//! Writes directories as OpenMLDB's tablets leave them, for tests.
+//!
+//! * What is written has all that [`survey`](crate::survey) and [`rows`] read, and nothing else.
+//! * All rows of a [`Writer`] go into its partition, under all indexes: keys do not select partitions here.
+
+mod log;
+mod text;
+mod values;
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use prost::Message as _;
+
+use self::log::LogWriter;
+use crate::entry::{DELETE, Dimension, Entry};
+use crate::row::Value;
+use crate::rows;
+use crate::schema::{Column, Index};
+use crate::survey::Table;
+
+/// How a snapshot is compressed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Packing {
+    /// Not at all.
+    None,
+    /// With zlib.
+    Zlib,
+    /// With snappy.
+    Snappy,
+}
+
+/// A table for a [`Writer`].
+#[must_use]
+pub fn table(
+    tid: u32,
+    name: &str,
+    columns: Vec<Column>,
+    indexes: Vec<Index>,
+    partitions: u32,
+) -> Table {
+    Table {
+        db: "db".into(),
+        name: name.into(),
+        tid,
+        first_columns: columns.len(),
+        columns,
+        versions: Vec::new(),
+        indexes,
+        compressed: false,
+        partitions,
+        replicas: 1,
+        unsupported: None,
+        parts: Vec::new(),
+        differences: Vec::new(),
+    }
+}
+
+/// Writes a copy of a partition.
+pub struct Writer {
+    table: Table,
+    pid: u32,
+    dir: PathBuf,
+    log: LogWriter,
+    file: u32,
+    last: u64,
+    record: Vec<u8>,
+}
+
+impl Writer {
+    /// Makes the directory `TID_PID` in a root.
+    ///
+    /// # Errors
+    /// It cannot be written.
+    pub fn new(root: &Path, table: &Table, pid: u32) -> io::Result<Self> {
+        let dir = root.join(format!("{}_{pid}", table.tid));
+        fs::create_dir_all(dir.join("binlog"))?;
+        fs::write(dir.join("table_meta.txt"), text::meta(table, pid))?;
+        let log = LogWriter::new(&binlog(&dir, 0), Packing::None)?;
+        Ok(Self { table: table.clone(), pid, dir, log, file: 0, last: 0, record: Vec::new() })
+    }
+
+    /// Puts a row with a value for each column.
+    ///
+    /// # Errors
+    /// It cannot be written.
+    pub fn put(&mut self, time: u64, row: &[Value]) -> io::Result<()> {
+        let live = self.table.indexes.iter().enumerate().filter(|(_, index)| !index.dropped);
+        let dimensions = live.map(|(at, index)| Dimension {
+            key: values::key(&self.table.columns, &index.columns, row).into(),
+            index: at as u32,
+        });
+        let mut value = values::encode(&self.table.columns, row);
+        if self.table.compressed {
+            value = snap::raw::Encoder::new().compress_vec(&value).map_err(io::Error::other)?;
+        }
+        self.append(Entry {
+            value: value.into(),
+            time: Some(time),
+            dimensions: dimensions.collect(),
+            ..Entry::default()
+        })
+    }
+
+    /// Deletes all rows with a key under an index.
+    ///
+    /// # Errors
+    /// It cannot be written.
+    pub fn delete(&mut self, index: u32, key: &[u8]) -> io::Result<()> {
+        let dimensions = vec![Dimension { key: key.to_vec().into(), index }];
+        self.append(Entry { dimensions, method: Some(DELETE), ..Entry::default() })
+    }
+
+    /// Appends an entry, which gets the next log index.
+    ///
+    /// # Errors
+    /// It cannot be written.
+    pub fn append(&mut self, entry: Entry) -> io::Result<()> {
+        self.last += 1;
+        self.record.clear();
+        let entry = Entry { term: 1, log_index: self.last, ..entry };
+        entry.encode(&mut self.record).map_err(io::Error::other)?;
+        self.log.append(&self.record)
+    }
+
+    /// Ends the binlog and begins the next one.
+    ///
+    /// # Errors
+    /// It cannot be written.
+    pub fn roll(&mut self) -> io::Result<()> {
+        self.file += 1;
+        let next = LogWriter::new(&binlog(&self.dir, self.file), Packing::None)?;
+        std::mem::replace(&mut self.log, next).end()
+    }
+
+    /// Makes a snapshot of all rows. The binlogs stay.
+    ///
+    /// # Errors
+    /// It cannot be written.
+    pub fn snapshot(&mut self, packing: Packing) -> io::Result<()> {
+        self.log.flush()?;
+        let name = match packing {
+            Packing::None => "202601020304.sdb",
+            Packing::Zlib => "202601020304.sdb.zlib.zlib",
+            Packing::Snappy => "202601020304.sdb.snappy.snappy",
+        };
+        let dir = self.dir.join("snapshot");
+        fs::create_dir_all(&dir)?;
+        let mut snapshot = LogWriter::new(&dir.join(format!("{name}.tmp")), packing)?;
+        let mut count = 0;
+        for record in rows::standing(&self.table, &self.dir, self.pid) {
+            snapshot.append(&record)?;
+            count += 1;
+        }
+        snapshot.end()?;
+        fs::rename(dir.join(format!("{name}.tmp")), dir.join(name))?;
+        let last = self.last;
+        fs::write(
+            dir.join("MANIFEST"),
+            format!("offset: {last}\nname: \"{name}\"\ncount: {count}\nterm: 1\n"),
+        )
+    }
+
+    /// Writes what is still in memory. As with a running tablet, the last binlog has no end mark.
+    ///
+    /// # Errors
+    /// It cannot be written.
+    pub fn finish(mut self) -> io::Result<()> {
+        self.log.flush()
+    }
+}
+
+fn binlog(dir: &Path, number: u32) -> PathBuf {
+    dir.join(format!("binlog/{number:08}.log"))
+}

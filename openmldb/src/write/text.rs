@@ -1,0 +1,83 @@
+//! `table_meta.txt`.
+
+use std::fmt::Write;
+
+use crate::schema::{Kind, TtlKind};
+use crate::survey::Table;
+
+/// What the copy of a partition says about its table.
+pub(super) fn meta(table: &Table, pid: u32) -> String {
+    let mut text = format!(
+        "tid: {}\nname: {}\npid: {pid}\nmode: kTableLeader\nterm: 1\n",
+        table.tid,
+        quoted(&table.name)
+    );
+    let compressed = if table.compressed { "kSnappy" } else { "kNoCompress" };
+    text += &format!("compress_type: {compressed}\n");
+    for (at, column) in table.columns.iter().enumerate() {
+        let field = if at < table.first_columns { "column_desc" } else { "added_column_desc" };
+        let kind = match &column.kind {
+            Kind::Bool => "kBool",
+            Kind::SmallInt => "kSmallInt",
+            Kind::Int => "kInt",
+            Kind::BigInt => "kBigInt",
+            Kind::Float => "kFloat",
+            Kind::Double => "kDouble",
+            Kind::Date => "kDate",
+            Kind::Timestamp => "kTimestamp",
+            Kind::Text => "kString",
+            Kind::Other(kind) => kind,
+        };
+        let (name, not_null) = (quoted(&column.name), column.not_null);
+        text += &format!(
+            "{field} {{\n  name: {name}\n  data_type: {kind}\n  not_null: {not_null}\n}}\n"
+        );
+    }
+    for index in &table.indexes {
+        text += &format!("column_key {{\n  index_name: {}\n", quoted(&index.name));
+        for column in &index.columns {
+            text += &format!("  col_name: {}\n", quoted(column));
+        }
+        if let Some(column) = &index.time {
+            text += &format!("  ts_name: {}\n", quoted(column));
+        }
+        let kind = match index.ttl.kind {
+            TtlKind::Absolute => "kAbsoluteTime",
+            TtlKind::Latest => "kLatestTime",
+            TtlKind::AbsAndLat => "kAbsAndLat",
+            TtlKind::AbsOrLat => "kAbsOrLat",
+        };
+        let (minutes, rows) = (index.ttl.minutes, index.ttl.rows);
+        text += &format!("  flag: {}\n", u32::from(index.dropped));
+        text += &format!(
+            "  ttl {{\n    ttl_type: {kind}\n    abs_ttl: {minutes}\n    lat_ttl: {rows}\n  }}\n}}\n"
+        );
+    }
+    text += &format!("db: {}\n", quoted(&table.db));
+    for (id, count) in &table.versions {
+        text += &format!("schema_versions {{\n  id: {id}\n  field_count: {count}\n}}\n");
+    }
+    for pid in 0..table.partitions {
+        text += &format!("table_partition {{\n  pid: {pid}\n");
+        for at in 0..table.replicas {
+            text += &format!(
+                "  partition_meta {{\n    endpoint: \"tablet{at}:10921\"\n    is_leader: {}\n  }}\n",
+                at == 0
+            );
+        }
+        text += "}\n";
+    }
+    text + "storage_mode: kMemory\nbase_table_tid: 0\n"
+}
+
+fn quoted(text: &str) -> String {
+    let mut quoted = String::from("\"");
+    for byte in text.bytes() {
+        match byte {
+            b'"' | b'\\' => quoted.extend(['\\', byte.into()]),
+            b' '..=b'~' => quoted.push(byte.into()),
+            _ => write!(quoted, "\\{byte:03o}").expect("a text takes everything"),
+        }
+    }
+    quoted + "\""
+}

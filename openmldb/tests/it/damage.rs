@@ -1,0 +1,210 @@
+//! Bytes of all files are changed, and files are cut off and lost: a reader gives whole rows that were put, and if
+//! any is missing, or a deleted one is back, it says so.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use stela_openmldb::rows::{Row, rows};
+use stela_openmldb::survey::{Survey, survey};
+use stela_openmldb::write::{Packing, Writer};
+
+use crate::written::{notes, row};
+
+/// A partition with a snapshot, three binlogs and deletes.
+fn write(root: &Path, packing: Packing) {
+    let mut writer = Writer::new(root, &notes(), 0).unwrap();
+    for number in 0..60 {
+        writer.put(1_700_000_000_000, &row(number)).unwrap();
+        match number {
+            9 => writer.roll().unwrap(),
+            15 => writer.delete(0, b"key5").unwrap(),
+            30 => writer.snapshot(packing).unwrap(),
+            // Longer than a block.
+            35 => writer.put(1_700_000_000_000, &row(497)).unwrap(),
+            40 => writer.delete(0, b"key20").unwrap(),
+            45 => writer.roll().unwrap(),
+            _ => {}
+        }
+    }
+    writer.finish().unwrap();
+}
+
+/// What comes out, and all that is told about it.
+fn read(root: &Path) -> (Vec<Row>, Vec<String>) {
+    let Survey { tables, skipped, .. } = survey(&[root.into()]).unwrap();
+    let mut told: Vec<String> = skipped.into_iter().map(|skipped| skipped.reason).collect();
+    let mut found = Vec::new();
+    for table in &tables {
+        told.extend(table.differences.iter().cloned());
+        for part in &table.parts {
+            let Some(best) = part.best else {
+                told.push(format!("partition {} is missing", part.pid));
+                continue;
+            };
+            match rows(table, &part.copies[best]) {
+                Ok(rows) => rows.for_each(|row| match row {
+                    Ok(row) => found.push(row),
+                    Err(problem) => told.push(problem.to_string()),
+                }),
+                Err(error) => told.push(error.to_string()),
+            }
+        }
+    }
+    (found, told)
+}
+
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() { found.extend(files(&path)) } else { found.push(path) }
+    }
+    found.sort();
+    found
+}
+
+struct Checker {
+    root: tempfile::TempDir,
+    /// What the undamaged directory gives.
+    expected: Vec<Row>,
+    /// All that was ever put, by log index.
+    put: BTreeMap<u64, Row>,
+}
+
+impl Checker {
+    fn new(packing: Packing) -> Self {
+        let root = tempfile::tempdir().unwrap();
+        write(root.path(), packing);
+        let (expected, told) = read(root.path());
+        assert_eq!((expected.len(), told), (59, vec![]));
+        let mut put: BTreeMap<u64, Row> =
+            expected.iter().map(|row| (row.log_index, row.clone())).collect();
+        for number in [5, 20] {
+            let at = 1 + number as u64 + u64::from(number > 15);
+            put.insert(at, Row { log_index: at, values: row(number), ..expected[0].clone() });
+        }
+        Self { root, expected, put }
+    }
+
+    /// Looks at the directory with one damage, which may be told or not.
+    fn check(&self, what: &str, may_be_silent: bool) {
+        let (found, told) = read(self.root.path());
+        for row in &found {
+            assert_eq!(Some(row), self.put.get(&row.log_index), "{what}: {told:?}");
+        }
+        let mut indexes: Vec<u64> = found.iter().map(|row| row.log_index).collect();
+        indexes.dedup();
+        assert_eq!(indexes.len(), found.len(), "{what}: a row comes twice: {told:?}");
+        if found != self.expected && told.is_empty() {
+            let missing = self.expected.iter().filter(|row| !found.contains(row)).count();
+            assert!(
+                may_be_silent && missing > 0,
+                "{what}: {missing} rows are missing, and nothing is told"
+            );
+        }
+    }
+
+    fn with(&self, file: &Path, bytes: &[u8], what: &str, may_be_silent: bool) {
+        let whole = fs::read(file).unwrap();
+        fs::write(file, bytes).unwrap();
+        self.check(&format!("{}: {what}", file.display()), may_be_silent);
+        fs::write(file, whole).unwrap();
+    }
+}
+
+#[test]
+fn a_changed_byte_is_told_if_it_costs_a_row() {
+    for packing in [Packing::None, Packing::Snappy] {
+        let checker = Checker::new(packing);
+        for file in files(checker.root.path()) {
+            let whole = fs::read(&file).unwrap();
+            // Texts have no checksums, so each byte of them matters.
+            let text = file.extension().is_none_or(|extension| extension == "txt");
+            if packing != Packing::None
+                && !file.ends_with("snapshot/202601020304.sdb.snappy.snappy")
+            {
+                continue;
+            }
+            let places = (0..whole.len()).step_by(if text { 1 } else { whole.len() / 100 + 1 });
+            for (at, change) in places.zip([1, 0x80, 0xff, 2, 8].into_iter().cycle()) {
+                let mut bytes = whole.clone();
+                bytes[at] ^= change;
+                checker.with(&file, &bytes, &format!("byte {at} ^ {change}"), false);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_file_that_is_cut_off_is_told_unless_it_is_the_end_of_the_log() {
+    let checker = Checker::new(Packing::None);
+    for file in files(checker.root.path()) {
+        let whole = fs::read(&file).unwrap();
+        let last = file.ends_with("binlog/00000002.log");
+        for at in (0..whole.len()).step_by(whole.len() / 50 + 1) {
+            checker.with(&file, &whole[..at], &format!("cut at {at}"), last);
+        }
+        fs::remove_file(&file).unwrap();
+        checker.check(&format!("{} is gone", file.display()), last);
+        fs::write(&file, whole).unwrap();
+    }
+}
+
+#[test]
+fn zeros_and_end_marks_in_the_middle_are_told() {
+    const MARK: [u8; 7] = [0xf0, 0xb9, 0x1d, 0x31, 0, 0, 5];
+    let checker = Checker::new(Packing::None);
+    for file in files(checker.root.path()) {
+        if file.extension().is_none_or(|extension| extension == "txt") {
+            continue;
+        }
+        let whole = fs::read(&file).unwrap();
+        let mut at = 0;
+        while let Some(&[.., low, high, _]) = whole[at..].first_chunk::<7>() {
+            let mut bytes = whole.clone();
+            bytes[at..at + 7].copy_from_slice(&MARK);
+            // The last record looks as if it had been torn, and the mark written over it later.
+            let end = at + 7 + usize::from(u16::from_le_bytes([low, high]));
+            checker.with(&file, &bytes, &format!("an end mark at {at}"), end == whole.len());
+            for len in [7, 100, 5000] {
+                let mut bytes = whole.clone();
+                bytes[at..whole.len().min(at + len)].fill(0);
+                checker.with(&file, &bytes, &format!("{len} zeros at {at}"), false);
+            }
+            at = if end % 4096 > 4089 { end.next_multiple_of(4096) } else { end };
+        }
+        assert_eq!(at, whole.len());
+    }
+}
+
+#[test]
+fn a_whole_copy_is_read_instead_of_one_that_is_damaged_in_the_middle() {
+    let copies = [Checker::new(Packing::None), Checker::new(Packing::None)];
+    let roots = copies.each_ref().map(|copy| copy.root.path().to_owned());
+    for root in &roots {
+        let file = files(root).into_iter().find(|file| file.ends_with("202601020304.sdb")).unwrap();
+        let whole = fs::read(&file).unwrap();
+        fs::write(&file, &whole[..100]).unwrap();
+        let mut part = survey(&roots).unwrap().tables.remove(0).parts.remove(0);
+        part.avoid_damage();
+        assert!(!part.copies[part.best.unwrap()].dir.starts_with(root));
+        fs::write(&file, whole).unwrap();
+    }
+}
+
+#[test]
+fn signs_of_an_interrupted_copy_are_named() {
+    let Checker { root, .. } = Checker::new(Packing::None);
+    let look = || survey(&[root.path().into()]).unwrap();
+    let copy = || look().tables.remove(0).parts.remove(0).copies.remove(0);
+    assert_eq!((copy().odd_end, look().undescribed), (None, vec![]));
+    let last = copy().dir.join("binlog/00000002.log");
+    let whole = fs::read(&last).unwrap();
+    fs::write(&last, &whole[..whole.len() - 3]).unwrap();
+    assert!(copy().odd_end.unwrap().contains("in the middle of an entry"));
+    fs::remove_file(last).unwrap();
+    assert!(copy().odd_end.unwrap().contains("no later binlog follows"));
+    fs::remove_file(copy().dir.join("table_meta.txt")).unwrap();
+    assert_eq!(look().undescribed, [notes().tid]);
+}

@@ -1,0 +1,111 @@
+//! The rows that a folder of the test data must give, and those that it gives.
+
+use std::path::{Path, PathBuf};
+
+use serde_json::{Map, Value as Json, json};
+use stela_openmldb::rows::{Problem, Row, Value, rows};
+use stela_openmldb::survey::{Survey, Table, survey};
+
+/// A folder of the test data.
+pub(crate) fn folder(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(name)
+}
+
+/// The lines of a file: when a row was put, and its columns.
+pub(crate) fn lines(folder: &Path, name: &str) -> Vec<(u64, Json)> {
+    let text = std::fs::read_to_string(folder.join(name)).unwrap();
+    let lines = text.lines().map(|line| {
+        let mut line: Json = serde_json::from_str(line).unwrap();
+        (line["put"].as_u64().unwrap(), line["row"].take())
+    });
+    lines.collect()
+}
+
+pub(crate) fn find(folder: &Path) -> Survey {
+    survey(&[folder.into()]).unwrap()
+}
+
+/// The rows of all partitions, from the best copy of each, and the problems.
+pub(crate) fn read(table: &Table) -> (Vec<Row>, Vec<Problem>) {
+    let (mut found, mut problems) = (Vec::new(), Vec::new());
+    for part in &table.parts {
+        let copy = &part.copies[part.best.expect("each partition has a copy")];
+        for row in rows(table, copy).unwrap() {
+            match row {
+                Ok(row) => found.push(row),
+                Err(problem) => problems.push(problem),
+            }
+        }
+    }
+    (found, problems)
+}
+
+/// Rows as they stand in the files with expected ones.
+pub(crate) fn as_json(table: &Table, rows: &[Row]) -> Vec<(u64, Json)> {
+    let row = |row: &Row| {
+        let columns =
+            table.columns.iter().zip(&row.values).map(|(c, v)| (c.name.clone(), value(v)));
+        let columns = if table.columns.is_empty() {
+            json!({ "key": text(&row.key), "value": { "base64": base64(&row.value) } })
+        } else {
+            Json::Object(columns.collect::<Map<_, _>>())
+        };
+        (row.put, columns)
+    };
+    rows.iter().map(row).collect()
+}
+
+fn value(value: &Value) -> Json {
+    match value {
+        Value::Null => Json::Null,
+        Value::Bool(v) => json!(v),
+        Value::SmallInt(v) => json!(v),
+        Value::Int(v) => json!(v),
+        Value::BigInt(v) | Value::Timestamp(v) => json!(v),
+        Value::Float(v) => json!(f64::from(*v)),
+        Value::Double(v) => json!(v),
+        Value::Date(v) => json!(date(*v)),
+        Value::Text(v) => json!(text(v)),
+    }
+}
+
+fn text(bytes: &[u8]) -> &str {
+    std::str::from_utf8(bytes).unwrap()
+}
+
+/// Counts the years and months up to a day, which needs no formula that could be wrong in the same way as the
+/// reader's.
+fn date(days: i32) -> String {
+    let mut left = days + 25_567;
+    let (mut year, mut month) = (1900, 1);
+    loop {
+        let leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
+        let length = [31, 28 + i32::from(leap), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31][month - 1];
+        if left < length {
+            return format!("{year:04}-{month:02}-{:02}", left + 1);
+        }
+        left -= length;
+        (year, month) = if month == 12 { (year + 1, 1) } else { (year, month + 1) };
+    }
+}
+
+fn base64(bytes: &[u8]) -> String {
+    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+    let mut text = String::new();
+    for chunk in bytes.chunks(3) {
+        let bits =
+            chunk.iter().fold(0, |bits, &b| bits << 8 | u32::from(b)) << (8 * (3 - chunk.len()));
+        for digit in 0..4 {
+            let at = (bits >> (18 - 6 * digit) & 63) as usize;
+            text.push(if digit <= chunk.len() { DIGITS[at].into() } else { '=' });
+        }
+    }
+    text
+}
+
+/// A key to compare rows by, whatever their order.
+pub(crate) fn sorted(rows: Vec<(u64, Json)>) -> Vec<String> {
+    let mut rows: Vec<String> = rows.into_iter().map(|(put, row)| format!("{put} {row}")).collect();
+    rows.sort();
+    rows
+}

@@ -1,0 +1,11 @@
+//! Reads directories of OpenMLDB's tablets.
+
+#![allow(clippy::unwrap_used)] // helpers of tests
+
+#[cfg(feature = "stand-in")]
+mod damage;
+mod expected;
+mod samples;
+mod survey;
+#[cfg(feature = "stand-in")]
+mod written;

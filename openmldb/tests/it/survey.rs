@@ -1,0 +1,246 @@
+//! What is found below the paths that a user names.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use stela_openmldb::rows::{Lost, Problem, ReadError, RowError, rows};
+use stela_openmldb::survey::{Kind, Survey, Ttl, TtlKind, survey};
+
+use crate::expected::{as_json, find, folder, lines, read, sorted};
+
+/// Copies a folder of the test data, to change it.
+fn copy_of(name: &str) -> tempfile::TempDir {
+    fn copy(from: &Path, to: &Path) {
+        fs::create_dir_all(to).unwrap();
+        for entry in fs::read_dir(from).unwrap() {
+            let path = entry.unwrap().path();
+            let to = to.join(path.file_name().unwrap());
+            if path.is_dir() {
+                copy(&path, &to)
+            } else {
+                fs::write(to, fs::read(path).unwrap()).unwrap()
+            }
+        }
+    }
+    let root = tempfile::tempdir().unwrap();
+    copy(&folder(name), root.path());
+    root
+}
+
+fn change(file: &Path, from: &str, to: &str) {
+    let text = fs::read_to_string(file).unwrap();
+    assert!(text.contains(from), "{text}");
+    fs::write(file, text.replace(from, to)).unwrap();
+}
+
+#[test]
+fn a_table_is_described_as_it_was_created() {
+    let Survey { tables, skipped, .. } = find(&folder("columns_added"));
+    let [table] = &tables[..] else { panic!("{tables:?}") };
+    assert_eq!((table.db.as_str(), table.name.as_str(), table.tid), ("shop", "grown", 14));
+    assert_eq!((table.partitions, table.replicas, table.first_columns), (2, 2, 8));
+    let columns: Vec<_> =
+        table.columns.iter().map(|c| (c.name.as_str(), c.kind.clone(), c.not_null)).collect();
+    assert_eq!(columns[0], ("id", Kind::Text, true));
+    assert_eq!(
+        columns[8..],
+        [("h", Kind::Text, false), ("i", Kind::SmallInt, false), ("j", Kind::Text, false)]
+    );
+    let first = &table.indexes[0];
+    assert_eq!(
+        (first.name.as_str(), &first.columns[..], first.time.as_deref()),
+        ("idx_id", &["id".to_owned()][..], Some("g"))
+    );
+    assert!(first.ttl.is_forever() && !first.dropped);
+    assert_eq!(skipped, []);
+    let ttl = |name: &str| find(&folder(name)).tables[0].indexes[0].ttl;
+    assert_eq!(ttl("ttl_latest"), Ttl { kind: TtlKind::Latest, minutes: 0, rows: 2 });
+    assert_eq!(ttl("ttl_absolute"), Ttl { kind: TtlKind::Absolute, minutes: 60, rows: 0 });
+}
+
+#[test]
+fn any_directory_above_the_partitions_will_do_and_each_is_found_once() {
+    let all = folder("index_added_and_dropped");
+    let paths =
+        |names: &[&str]| -> Vec<PathBuf> { names.iter().map(|name| all.join(name)).collect() };
+    let ways = [
+        paths(&[""]),
+        paths(&["tablet1"]),
+        paths(&["tablet1/disk1", "tablet1/disk2"]),
+        paths(&["tablet1/disk1", "tablet1", "tablet1/disk2/25_0"]),
+        paths(&[
+            "tablet1/disk1/25_2",
+            "tablet1/disk1/25_3",
+            "tablet1/disk2/25_0",
+            "tablet1/disk2/25_1",
+        ]),
+    ];
+    for way in ways {
+        let found = survey(&way).unwrap();
+        let [table] = &found.tables[..] else { panic!("{way:?}: {found:?}") };
+        let copies: Vec<usize> = table.parts.iter().map(|part| part.copies.len()).collect();
+        assert_eq!(copies, [1, 1, 1, 1], "{way:?}");
+        let recycled = found.skipped.iter().all(|skipped| skipped.path.ends_with("recycle"));
+        assert!(recycled, "{:?}", found.skipped);
+    }
+    assert!(survey(&paths(&["missing"])).unwrap_err().to_string().contains("missing"));
+}
+
+#[test]
+fn the_copy_with_the_latest_entry_is_read() {
+    let found = find(&folder("events"));
+    let best: Vec<_> =
+        found.tables[0].parts.iter().map(|part| &part.copies[part.best.unwrap()]).collect();
+    // The other copy of partition 0 ends with entry 93.
+    assert!(best[0].dir.ends_with("tablet1/db/12_0") && best[0].last == 99, "{best:?}");
+    assert_eq!((best[0].term, &best[0].problems[..]), (3, &[][..]));
+}
+
+#[test]
+fn a_damaged_copy_gives_way_to_a_whole_one_and_what_that_lacks_is_told() {
+    let root = copy_of("events");
+    fs::remove_file(root.path().join("tablet1/db/12_0/snapshot/202311142214.sdb")).unwrap();
+    fs::remove_file(root.path().join("tablet1/db/12_1/snapshot/202311142214.sdb")).unwrap();
+    let found = find(root.path());
+    let (_, problems) = read(&found.tables[0]);
+    let [problem @ Problem::Behind { pid: 0, lost, .. }] = &problems[..] else {
+        panic!("{problems:?}")
+    };
+    assert_eq!(*lost, Lost { first: 94, last: Some(99) });
+    assert!(problem.to_string().contains("the entries 94 to 99 are lost"), "{problem}");
+}
+
+#[test]
+fn a_copy_that_was_made_while_a_snapshot_was_is_to_be_made_again() {
+    let root = copy_of("events");
+    fs::remove_dir_all(root.path().join("tablet3")).unwrap();
+    // The first binlog was removed after the new snapshot, and the copy has the old MANIFEST.
+    let dir = root.path().join("tablet1/db/12_0");
+    change(&dir.join("snapshot/MANIFEST"), "offset: 58", "offset: 40");
+    fs::remove_file(dir.join("binlog/00000000.log")).unwrap();
+    let found = find(root.path());
+    let [problem @ Problem::Gap { lost, .. }] = &found.tables[0].parts[0].copies[0].problems[..]
+    else {
+        panic!("{:?}", found.tables[0].parts[0])
+    };
+    assert_eq!(lost.first, 41);
+    assert!(
+        problem.to_string().contains("copy it again: MANIFEST and the snapshot first"),
+        "{problem}"
+    );
+    assert!(read(&found.tables[0]).1.iter().any(|p| matches!(p, Problem::Gap { .. })));
+}
+
+#[test]
+fn partitions_without_a_copy_are_listed() {
+    let root = copy_of("delete_one_index");
+    fs::remove_dir_all(root.path().join("tablet1")).unwrap();
+    let found = find(root.path());
+    let parts: Vec<_> =
+        found.tables[0].parts.iter().map(|p| (p.pid, p.copies.len(), p.best)).collect();
+    assert_eq!(parts, [(0, 0, None), (1, 1, Some(0))]);
+}
+
+#[test]
+fn what_holds_no_rows_of_users_is_skipped() {
+    let root = copy_of("push");
+    let meta = root.path().join("tablet1/db/27_0/table_meta.txt");
+    change(&meta, "base_table_tid: 0", "base_table_tid: 12");
+    let found = find(root.path());
+    assert!(
+        found.tables.is_empty() && found.skipped[0].reason.contains("aggregations"),
+        "{found:?}"
+    );
+    change(&meta, "base_table_tid: 12", "base_table_tid: 0");
+    change(&meta, "db: \"shop\"", "db: \"__INTERNAL_DB\"");
+    let found = find(root.path());
+    assert!(
+        found.tables.is_empty() && found.skipped[0].reason.contains("__INTERNAL_DB"),
+        "{found:?}"
+    );
+    fs::write(&meta, "tid: {").unwrap();
+    let found = find(root.path());
+    assert!(
+        found.tables.is_empty() && found.skipped[0].path.ends_with("table_meta.txt"),
+        "{found:?}"
+    );
+}
+
+#[test]
+fn tables_that_cannot_be_read_say_why() {
+    for (from, to, why) in [
+        ("kMemory", "kSSD", "it is kept on disk by RocksDB (kSSD)"),
+        ("data_type: kString", "data_type: kArray", "column `k` has the type `kArray`"),
+        (
+            "column_key {",
+            "column_key {\n type: kClustered",
+            "index `idx_k` has the type `kClustered`",
+        ),
+        (
+            "column_key {",
+            "colunn_key {",
+            "its table_meta.txt is damaged: `column_key` became `colunn_key`",
+        ),
+        (
+            "db: \"shop\"",
+            "db: \"shop\" schema: \"x\"",
+            "its rows have the format of releases before 0.1.5",
+        ),
+    ] {
+        let root = copy_of("push");
+        change(&root.path().join("tablet1/db/27_0/table_meta.txt"), from, to);
+        let found = find(root.path());
+        let table = &found.tables[0];
+        assert_eq!(table.unsupported.as_deref(), Some(why));
+        let error = rows(table, &table.parts[0].copies[0]).err();
+        assert!(matches!(error, Some(ReadError::Unsupported(_, reason)) if reason == why));
+    }
+}
+
+#[test]
+fn rows_of_an_unknown_version_are_told_together() {
+    let root = copy_of("columns_added");
+    for dir in ["tablet1/db/14_0", "tablet1/db/14_1", "tablet2/db/14_0", "tablet2/db/14_1"] {
+        change(&root.path().join(dir).join("table_meta.txt"), "id: 4", "id: 5");
+    }
+    let found = find(root.path());
+    let (rows, problems) = read(&found.tables[0]);
+    let expected = lines(&folder("columns_added"), "expected.jsonl").len();
+    let newest = |p: &Problem| matches!(p, Problem::Rows { why: RowError::Version(4), .. });
+    assert!(
+        !problems.is_empty() && problems.len() <= 4 && problems.iter().all(newest),
+        "{problems:?}"
+    );
+    assert!(!rows.is_empty() && rows.len() + problems.len() < expected);
+}
+
+#[test]
+fn a_table_meta_that_differs_is_told_and_outvoted() {
+    let root = copy_of("columns_added");
+    change(&root.path().join("tablet1/db/14_0/table_meta.txt"), "name: \"a\"", "name: \"e\"");
+    let found = find(root.path());
+    let [table] = &found.tables[..] else { panic!("{found:?}") };
+    let [difference] = &table.differences[..] else { panic!("{:?}", table.differences) };
+    assert!(
+        difference.contains("14_0/table_meta.txt: another definition of column `e`"),
+        "{difference}"
+    );
+    let (rows, problems) = read(table);
+    assert_eq!(problems, []);
+    let expected = lines(&folder("columns_added"), "expected.jsonl");
+    assert_eq!(sorted(as_json(table, &rows)), sorted(expected));
+}
+
+#[test]
+fn tables_of_several_clusters_may_have_the_same_number() {
+    let (one, other) = (copy_of("push"), copy_of("push"));
+    change(
+        &other.path().join("tablet1/db/27_0/table_meta.txt"),
+        "db: \"shop\"",
+        "db: \"elsewhere\"",
+    );
+    let found = survey(&[one.path().into(), other.path().into()]).unwrap();
+    let names: Vec<_> =
+        found.tables.iter().map(|t| (t.db.as_str(), t.parts[0].copies.len())).collect();
+    assert_eq!(names, [("elsewhere", 1), ("shop", 1)]);
+}

@@ -1,0 +1,89 @@
+//! Reads what the writer wrote: more than the samples hold.
+
+use std::path::Path;
+
+use stela_openmldb::rows::Value;
+use stela_openmldb::survey::{Column, Index, Kind, Table, Ttl};
+use stela_openmldb::write::{Packing, Writer, table};
+
+use crate::expected::{find, read};
+
+/// A table with a key, a time, a number, and a text.
+pub(crate) fn notes() -> Table {
+    let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
+    let columns = vec![
+        column("key", Kind::Text),
+        column("at", Kind::Timestamp),
+        column("day", Kind::Date),
+        column("note", Kind::Text),
+    ];
+    let index = |name: &str, column: &str, time: Option<&str>| Index {
+        name: name.into(),
+        columns: vec![column.into()],
+        time: time.map(Into::into),
+        ttl: Ttl::default(),
+        dropped: false,
+    };
+    table(
+        7,
+        "notes",
+        columns,
+        vec![index("first", "key", Some("at")), index("other", "day", None)],
+        1,
+    )
+}
+
+pub(crate) fn row(number: i32) -> Vec<Value> {
+    let note = "x".repeat(match number % 500 {
+        499 => 70_000,
+        498 => 300,
+        497 => 5_000,
+        _ => number as usize % 40,
+    });
+    vec![
+        Value::Text(format!("key{}", number % 100).into()),
+        Value::Timestamp(1_700_000_000_000 + i64::from(number)),
+        if number % 7 == 0 { Value::Null } else { Value::Date(number) },
+        Value::Text(note.into()),
+    ]
+}
+
+fn numbers(root: &Path) -> Vec<i32> {
+    let survey = find(root);
+    let (rows, problems) = read(&survey.tables[0]);
+    assert_eq!((problems, &survey.tables[0].differences[..]), (vec![], &[][..]));
+    let number = |values: &[Value]| {
+        let Value::Timestamp(at) = values[1] else { panic!("{values:?}") };
+        let number = i32::try_from(at - 1_700_000_000_000).unwrap();
+        assert_eq!(values, row(number));
+        number
+    };
+    rows.iter().map(|row| number(&row.values)).collect()
+}
+
+fn write(root: &Path, rows: std::ops::Range<i32>, packing: Option<Packing>) -> Writer {
+    let mut writer = Writer::new(root, &notes(), 0).unwrap();
+    let half = rows.len() as i32 / 2;
+    for number in rows {
+        writer.put(1_700_000_000_000, &row(number)).unwrap();
+        if number == half {
+            writer.delete(0, b"key3").unwrap();
+            writer.delete(1, b"7").unwrap();
+            writer.roll().unwrap();
+            if let Some(packing) = packing {
+                writer.snapshot(packing).unwrap();
+            }
+        }
+    }
+    writer
+}
+
+#[test]
+fn rows_come_in_their_order_from_binlogs_and_snapshots_of_all_kinds() {
+    for packing in [None, Some(Packing::None), Some(Packing::Zlib), Some(Packing::Snappy)] {
+        let root = tempfile::tempdir().unwrap();
+        write(root.path(), 0..15_000, packing).finish().unwrap();
+        let expected = (0..15_000).filter(|number| number % 100 != 3 || *number > 7_500);
+        assert!(numbers(root.path()).into_iter().eq(expected), "{packing:?}");
+    }
+}

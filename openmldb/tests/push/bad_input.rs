@@ -1,0 +1,122 @@
+//! What no leader sends, or should not.
+
+use stela_openmldb::push::messages::{APPEND_ENTRIES, SERVICE, code};
+use tokio::io::AsyncWriteExt as _;
+
+use crate::support::{Caller, Receiver, push, soon};
+
+#[tokio::test]
+async fn a_wrong_call_gets_an_error_and_the_connection_goes_on() {
+    let receiver = Receiver::start().await;
+    receiver.sink.follow(5, 0, vec![]);
+    let mut caller = Caller::connect(&receiver).await;
+    caller.send(1, SERVICE, "SendData", b"").await;
+    assert_eq!(caller.error().await, 1002);
+    caller.send(2, "openmldb.nameserver.NameServer", APPEND_ENTRIES, b"").await;
+    assert_eq!(caller.error().await, 1001);
+    caller.send(3, SERVICE, APPEND_ENTRIES, b"\xff").await;
+    assert_eq!(caller.error().await, 1003);
+    // Each empty entry takes two bytes here, and a hundred times as much in memory.
+    let many = [&b"\x30\x05\x38\0"[..], &b"\x22\0".repeat(1 << 20)].concat();
+    caller.send(4, SERVICE, APPEND_ENTRIES, &many).await;
+    assert_eq!(caller.error().await, 1003);
+    caller.append(5, &push(5, 0, 1..=2)).await;
+    assert_eq!(caller.appended().await.1.log_offset, Some(2));
+}
+
+#[tokio::test]
+async fn gaps_and_foreign_partitions_are_refused() {
+    let receiver = Receiver::start().await;
+    receiver.sink.follow(5, 0, vec![]);
+    let mut caller = Caller::connect(&receiver).await;
+    caller.append(1, &push(5, 0, 2..=3)).await;
+    let mut torn = push(5, 0, 1..=4);
+    torn.entries.remove(2);
+    caller.append(2, &torn).await;
+    caller.append(3, &push(5, 1, 1..=1)).await;
+    let mut codes = [0; 3];
+    for _ in 0..3 {
+        let (number, answer) = caller.appended().await;
+        assert_eq!(answer.log_offset, None);
+        codes[usize::try_from(number).unwrap() - 1] = answer.code;
+    }
+    assert_eq!(codes, [code::NOT_APPENDED, code::NOT_APPENDED, code::NO_TABLE]);
+    assert!(receiver.sink.log(5, 0).is_empty());
+    let mut refusals = receiver.sink.refusals.borrow().clone();
+    refusals.sort();
+    assert_eq!(
+        refusals,
+        [
+            "entry 2 does not follow entry 0",
+            "entry 4 does not follow entry 2",
+            "the partition is not followed"
+        ]
+    );
+}
+
+#[tokio::test]
+async fn whoever_sends_nonsense_loses_the_connection_and_others_do_not() {
+    let receiver = Receiver::start().await;
+    receiver.sink.follow(5, 0, vec![]);
+    let mut leader = Caller::connect(&receiver).await;
+    let too_long = b"PRPC\xff\xff\xff\xff\0\0\0\x01";
+    let answer = b"PRPC\0\0\0\x08\0\0\0\x08\x12\x02\x08\0\x18\0\x20\x01";
+    for (index, nonsense) in (1..).zip([&b"GET / HTTP/1.1\r\n\r\n"[..], too_long, answer]) {
+        let mut caller = Caller::connect(&receiver).await;
+        caller.stream.write_all(nonsense).await.unwrap();
+        assert_eq!(caller.frame().await, None);
+        leader.append(1, &push(5, 0, index..=index)).await;
+        assert_eq!(leader.appended().await.1.log_offset, Some(index));
+    }
+}
+
+/// The clock of this test jumps ahead whenever everything waits.
+#[tokio::test(start_paused = true)]
+async fn half_a_frame_does_not_hold_its_connection_for_ever() {
+    let receiver = Receiver::start().await;
+    let mut caller = Caller::connect(&receiver).await;
+    caller.stream.write_all(b"PRPC\0\0\x01\0").await.unwrap();
+    assert_eq!(caller.frame().await, None);
+}
+
+/// The clock jumps here, too.
+#[tokio::test(start_paused = true)]
+async fn announced_frames_hold_up_a_leader_for_a_while_at_most() {
+    let receiver = Receiver::start().await;
+    receiver.sink.follow(5, 0, vec![]);
+    let mut leader = Caller::connect(&receiver).await;
+    // Together, they would take all the memory for frames.
+    let mut announces = Vec::new();
+    for _ in 0..4 {
+        let mut caller = Caller::connect(&receiver).await;
+        let begins = [&b"PRPC\x04\0\0\0\0\0\0\0"[..], &[0; 20_000]].concat();
+        caller.stream.write_all(&begins).await.unwrap();
+        announces.push(caller);
+    }
+    leader.append(1, &push(5, 0, 1..=32)).await;
+    assert_eq!(leader.appended().await.1.log_offset, Some(32));
+    for mut caller in announces {
+        assert_eq!(caller.frame().await, None);
+    }
+}
+
+#[tokio::test]
+async fn the_connection_that_was_silent_for_longest_makes_room() {
+    let receiver = Receiver::start().await;
+    receiver.sink.follow(5, 0, vec![]);
+    let mut leader = Caller::connect(&receiver).await;
+    leader.append(1, &push(5, 0, 1..=1)).await;
+    assert_eq!(leader.appended().await.0, 1);
+    let mut silent = Caller::connect(&receiver).await;
+    let mut others = Vec::new();
+    for number in 0..255 {
+        others.push(Caller::connect(&receiver).await);
+        if number == 253 {
+            leader.append(2, &push(5, 0, 2..=2)).await;
+            assert_eq!(leader.appended().await.0, 2);
+        }
+    }
+    assert_eq!(soon(silent.frame()).await, None);
+    leader.append(3, &push(5, 0, 3..=3)).await;
+    assert_eq!(leader.appended().await.1.log_offset, Some(3));
+}

@@ -1,0 +1,69 @@
+//! Leaders that change, restart, and keep their logs for a receiver.
+
+use stela_openmldb::push::call::{self, Error};
+use stela_openmldb::push::messages::code;
+use stela_openmldb::stand_in::Tablet;
+
+use crate::delivery::{impatient, put};
+use crate::support::{Caller, Receiver, push, soon};
+
+#[tokio::test]
+async fn a_leader_keeps_its_log_until_the_receiver_has_it_or_is_taken_out() {
+    let (leader, receiver) = (Tablet::start(impatient()).await.unwrap(), Receiver::start().await);
+    let tablet = call::Tablet::new(leader.address());
+    leader.create(5, 0, 1);
+    put(&leader, 5, 0, 40);
+    receiver.sink.follow(5, 0, vec![]);
+    tablet.add_replica(5, 0, &receiver.address).await.unwrap();
+    soon(leader.caught_up(5, 0)).await;
+    receiver.sink.held.send_replace(Some((5, 0)));
+    put(&leader, 5, 0, 10);
+    assert_eq!(leader.trim(5, 0), 41);
+    tablet.del_replica(5, 0, &receiver.address).await.unwrap();
+    assert_eq!(leader.trim(5, 0), 51);
+    assert!(leader.replicas(5, 0).is_empty());
+}
+
+#[tokio::test]
+async fn a_receiver_goes_on_with_the_next_leader_and_refuses_the_old_one() {
+    let old = Tablet::start(impatient()).await.unwrap();
+    let new = Tablet::start(impatient()).await.unwrap();
+    let receiver = Receiver::start().await;
+    old.create(5, 0, 1);
+    put(&old, 5, 0, 50);
+    receiver.sink.follow(5, 0, vec![]);
+    call::Tablet::new(old.address()).add_replica(5, 0, &receiver.address).await.unwrap();
+    soon(old.caught_up(5, 0)).await;
+
+    let end = old.change_leader(&new, 5, 0, 4);
+    assert_eq!(end, 46);
+    put(&new, 5, 0, 20);
+    // The new leader never had the last entries.
+    receiver.sink.follow(5, 0, new.log(5, 0)[..46].to_vec());
+    let again = call::Tablet::new(old.address()).add_replica(5, 0, &receiver.address).await;
+    assert!(matches!(again, Err(Error::NotLeader)), "{again:?}");
+    call::Tablet::new(new.address()).add_replica(5, 0, &receiver.address).await.unwrap();
+    soon(new.caught_up(5, 0)).await;
+    assert_eq!(receiver.sink.log(5, 0), new.log(5, 0));
+    assert_eq!(receiver.sink.log(5, 0).last().unwrap().term, 2);
+
+    let mut cut_off = Caller::connect(&receiver).await;
+    cut_off.append(1, &push(5, 0, 67..=67)).await;
+    assert_eq!(cut_off.appended().await.1.code, code::NOT_APPENDED);
+    assert_eq!(receiver.sink.log(5, 0).len(), 66);
+}
+
+#[tokio::test]
+async fn after_its_restart_a_leader_has_to_be_asked_again() {
+    let (leader, receiver) = (Tablet::start(impatient()).await.unwrap(), Receiver::start().await);
+    let tablet = call::Tablet::new(leader.address());
+    leader.create(5, 0, 1);
+    receiver.sink.follow(5, 0, vec![]);
+    tablet.add_replica(5, 0, &receiver.address).await.unwrap();
+    soon(leader.caught_up(5, 0)).await;
+    leader.restart();
+    put(&leader, 5, 0, 5);
+    tablet.add_replica(5, 0, &receiver.address).await.unwrap();
+    soon(leader.caught_up(5, 0)).await;
+    assert_eq!(receiver.sink.log(5, 0), leader.log(5, 0));
+}

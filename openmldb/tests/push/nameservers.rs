@@ -1,0 +1,68 @@
+//! What nameservers and leaders say about tables.
+
+use stela_openmldb::push::call;
+use stela_openmldb::push::nameserver::Nameservers;
+use stela_openmldb::push::tables::{ColumnInfo, IndexInfo, PartitionInfo, ReplicaInfo, TableInfo};
+use stela_openmldb::stand_in::{Nameserver, Tablet};
+use stela_openmldb::survey::Kind;
+
+use crate::delivery::impatient;
+
+#[tokio::test]
+async fn the_nameserver_that_leads_is_found() {
+    let (one, other) = (Nameserver::start().await.unwrap(), Nameserver::start().await.unwrap());
+    let both = Nameservers::new(vec![one.address().into(), other.address().into()]);
+    let why = both.tables().await.unwrap_err();
+    assert_eq!(why.matches("is not the leading nameserver").count(), 2, "{why}");
+    let table = TableInfo { name: "t".into(), tid: 5, ..TableInfo::default() };
+    other.show(vec![table.clone()]);
+    assert_eq!(both.tables().await.unwrap(), [table]);
+}
+
+#[tokio::test]
+async fn a_leader_tells_how_long_its_logs_are() {
+    let leader = Tablet::start(impatient()).await.unwrap();
+    leader.create(5, 0, 1);
+    leader.put(5, 0, 1, &[(0, "k")], b"row");
+    let tablet = call::Tablet::new(leader.address());
+    let logs = tablet.logs(&[(5, 0), (5, 1)]).await.unwrap();
+    let log = logs[0].as_ref().unwrap();
+    assert_eq!((log.offset, log.followers.len()), (1, 0));
+    assert!(matches!(logs[1], Err(call::Error::NoTable)));
+    tablet.add_replica(5, 0, "127.0.0.1:1").await.unwrap();
+    let logs = tablet.logs(&[(5, 0)]).await.unwrap();
+    assert_eq!(logs[0].as_ref().unwrap().followers[0].endpoint, "127.0.0.1:1");
+}
+
+#[test]
+fn a_table_is_described_as_by_its_files() {
+    let column = |name: &str, kind| ColumnInfo { name: name.into(), kind, not_null: false };
+    let mut info = TableInfo {
+        columns: vec![column("k", Some(14))],
+        added_columns: vec![column("n", Some(4))],
+        indexes: vec![IndexInfo::default()],
+        ..TableInfo::default()
+    };
+    let table = info.table();
+    assert_eq!((table.first_columns, &table.columns[1].kind), (1, &Kind::BigInt));
+    assert_eq!(table.unsupported, None);
+    info.added_columns[0].kind = Some(15);
+    assert!(info.table().unsupported.unwrap().contains("column `n`"));
+    assert!(info.is_of_users());
+    info.base_table = 3;
+    assert!(!info.is_of_users());
+}
+
+#[test]
+fn a_leader_that_is_down_does_not_lead() {
+    let replica = |endpoint: &str, is_leader, is_alive| ReplicaInfo {
+        endpoint: endpoint.into(),
+        is_leader,
+        is_alive,
+    };
+    let replicas = vec![replica("a", true, Some(false)), replica("b", false, None)];
+    let mut partition = PartitionInfo { replicas, ..PartitionInfo::default() };
+    assert_eq!(partition.leader(), None);
+    partition.replicas.push(replica("c", true, None));
+    assert_eq!(partition.leader(), Some("c"));
+}

@@ -1,0 +1,156 @@
+//! A receiver that keeps entries in memory, and a caller that chooses its bytes.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use prost::Message;
+use stela_openmldb::entry::Entry;
+use stela_openmldb::push::frame::{self, Frame};
+use stela_openmldb::push::messages::{
+    APPEND_ENTRIES, AppendEntries, Appended, Meta, Request, SERVICE,
+};
+use stela_openmldb::push::receiver::{Sink, serve};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
+
+/// Waits for what must happen, but not for ever.
+pub async fn soon<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(Duration::from_secs(60), future).await.expect("it does not happen")
+}
+
+/// The logs of the partitions that are followed.
+#[derive(Default)]
+pub struct Memory {
+    logs: Mutex<BTreeMap<(u32, u32), Vec<Entry>>>,
+    /// How often storing still fails.
+    pub fails: Mutex<u32>,
+    /// Storing waits while its partition is here.
+    pub held: watch::Sender<Option<(u32, u32)>>,
+    /// Partitions whose entries have come, in that order.
+    pub came: watch::Sender<Vec<(u32, u32)>>,
+    /// Why leaders were refused.
+    pub refusals: watch::Sender<Vec<String>>,
+}
+
+impl Memory {
+    pub fn follow(&self, tid: u32, pid: u32, has: Vec<Entry>) {
+        self.logs.lock().unwrap().insert((tid, pid), has);
+    }
+
+    pub fn log(&self, tid: u32, pid: u32) -> Vec<Entry> {
+        self.logs.lock().unwrap()[&(tid, pid)].clone()
+    }
+}
+
+impl Sink for Memory {
+    async fn last(&self, tid: u32, pid: u32) -> Option<u64> {
+        Some(self.logs.lock().unwrap().get(&(tid, pid))?.len() as u64)
+    }
+
+    async fn store(&self, tid: u32, pid: u32, _: u64, entries: Vec<Entry>) -> Result<(), String> {
+        self.came.send_modify(|came| came.push((tid, pid)));
+        let _ = self.held.subscribe().wait_for(|held| *held != Some((tid, pid))).await;
+        let mut fails = self.fails.lock().unwrap();
+        let fail = *fails > 0;
+        *fails = fails.saturating_sub(1);
+        let mut logs = self.logs.lock().unwrap();
+        let log = logs.get_mut(&(tid, pid)).unwrap();
+        // The first entry is stored even then, as on a disk that becomes full.
+        for entry in entries.into_iter().take(if fail { 1 } else { usize::MAX }) {
+            assert_eq!(entry.log_index, log.len() as u64 + 1, "not the next entry");
+            log.push(entry);
+        }
+        if fail { Err("the disk is full".into()) } else { Ok(()) }
+    }
+
+    fn refused(&self, _: u32, _: u32, why: &str) {
+        self.refusals.send_modify(|refusals| refusals.push(why.to_owned()));
+    }
+}
+
+/// A receiver with its memory.
+pub struct Receiver {
+    pub address: String,
+    pub sink: Arc<Memory>,
+    pub stop: oneshot::Sender<()>,
+    pub server: JoinHandle<std::io::Result<()>>,
+}
+
+impl Receiver {
+    pub async fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let (sink, (stop, stopped)) = (Arc::<Memory>::default(), oneshot::channel());
+        let server = tokio::spawn(serve(listener, sink.clone(), async { drop(stopped.await) }));
+        Self { address, sink, stop, server }
+    }
+}
+
+/// A connection to a receiver.
+pub struct Caller {
+    pub stream: TcpStream,
+    arrived: BytesMut,
+}
+
+impl Caller {
+    pub async fn connect(receiver: &Receiver) -> Self {
+        let stream = TcpStream::connect(&receiver.address).await.unwrap();
+        Self { stream, arrived: BytesMut::new() }
+    }
+
+    /// Sends entries without waiting for the answer.
+    pub async fn append(&mut self, number: i64, request: &AppendEntries) {
+        self.send(number, SERVICE, APPEND_ENTRIES, &request.encode_to_vec()).await;
+    }
+
+    pub async fn send(&mut self, number: i64, service: &str, method: &str, body: &[u8]) {
+        let (service_name, method_name) = (service.to_owned(), method.to_owned());
+        let request = Some(Request { service_name, method_name, log_id: 0 });
+        let mut sent = BytesMut::new();
+        frame::put(&Meta { request, correlation_id: number, ..Meta::default() }, body, &mut sent);
+        self.stream.write_all(&sent).await.unwrap();
+    }
+
+    /// The next answer; `None`: the connection is closed.
+    pub async fn frame(&mut self) -> Option<Frame> {
+        soon(async {
+            loop {
+                if let Some(frame) = frame::take(&mut self.arrived).unwrap() {
+                    return Some(frame);
+                }
+                if self.stream.read_buf(&mut self.arrived).await.unwrap_or(0) == 0 {
+                    return None;
+                }
+            }
+        })
+        .await
+    }
+
+    /// The next answer to entries, with the number of their call.
+    pub async fn appended(&mut self) -> (i64, Appended) {
+        let frame = self.frame().await.expect("the connection is closed");
+        assert_eq!(frame.meta.response.unwrap().error_code, 0);
+        (frame.meta.correlation_id, Appended::decode(frame.body).unwrap())
+    }
+
+    /// brpc's code in the next answer.
+    pub async fn error(&mut self) -> i32 {
+        let frame = self.frame().await.expect("the connection is closed");
+        frame.meta.response.unwrap().error_code
+    }
+}
+
+/// Entries with these log indexes.
+pub fn entries(indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
+    indexes.map(|log_index| Entry { log_index, ..Entry::default() }).collect()
+}
+
+/// A call with such entries.
+pub fn push(tid: u32, pid: u32, indexes: std::ops::RangeInclusive<u64>) -> AppendEntries {
+    let pre_log_index = indexes.start() - 1;
+    AppendEntries { pre_log_index, entries: entries(indexes), tid, pid, term: 1 }
+}

@@ -1,0 +1,112 @@
+//! The number of different values: exact while they are few, and estimated by HyperLogLog after that.
+
+use std::collections::BTreeSet;
+
+use datasketches::hll::{HllSketch, HllType, HllUnion};
+use stela_proto::tablet as pb;
+use stela_types::route::murmur64;
+use stela_types::row::Field;
+use stela_types::wire::Malformed;
+
+use super::EXACT_VALUES;
+
+/// 2^14 registers: 16 KiB, and a standard error of 0.8 %.
+const REGISTERS_LOG2: u8 = 14;
+
+/// The different values of some rows.
+#[derive(Clone, Debug)]
+pub(crate) enum Distinct {
+    /// The fingerprint of each.
+    Exact(BTreeSet<u64>),
+    Sketch(Box<HllUnion>),
+}
+
+/// A number that equal values of a column share. Tablets of all versions must agree on it.
+fn fingerprint(field: Field<'_>) -> u64 {
+    match field {
+        Field::Null => 0,
+        Field::Bool(truth) => truth.into(),
+        Field::Whole(whole) => whole.cast_unsigned(),
+        Field::Real(real) if real.is_nan() => u64::MAX,
+        // The sum makes 0 of -0.
+        Field::Real(real) => (real + 0.0).to_bits(),
+        Field::Text(text) => murmur64(text.as_bytes(), 0),
+    }
+}
+
+fn empty_sketch() -> Box<HllUnion> {
+    Box::new(HllUnion::new(REGISTERS_LOG2).expect("the number of registers is valid"))
+}
+
+impl Default for Distinct {
+    fn default() -> Self {
+        Self::Exact(BTreeSet::new())
+    }
+}
+
+impl Distinct {
+    pub(crate) fn add(&mut self, field: Field<'_>) {
+        self.insert(fingerprint(field));
+    }
+
+    fn insert(&mut self, fingerprint: u64) {
+        match self {
+            Self::Sketch(sketch) => sketch.update_value(fingerprint),
+            Self::Exact(all) => {
+                if all.insert(fingerprint) && all.len() > EXACT_VALUES {
+                    self.move_into(empty_sketch());
+                }
+            }
+        }
+    }
+
+    fn move_into(&mut self, sketch: Box<HllUnion>) {
+        let exact = std::mem::replace(self, Self::Sketch(sketch));
+        self.merge(&exact);
+    }
+
+    pub(crate) fn merge(&mut self, other: &Self) {
+        match (&mut *self, other) {
+            (_, Self::Exact(more)) => more.iter().for_each(|one| self.insert(*one)),
+            (Self::Exact(_), Self::Sketch(more)) => self.move_into(more.clone()),
+            (Self::Sketch(sketch), Self::Sketch(more)) => {
+                sketch.update(&more.to_sketch(HllType::Hll8));
+            }
+        }
+    }
+
+    pub(crate) fn count(&self) -> u64 {
+        match self {
+            Self::Exact(all) => all.len() as u64,
+            // This estimator does not depend on the order of the values. An estimate never looks like an exact count.
+            Self::Sketch(sketch) => {
+                (sketch.composite_estimate().round() as u64).max(EXACT_VALUES as u64 + 1)
+            }
+        }
+    }
+
+    pub(crate) fn heap_bytes(&self) -> usize {
+        match self {
+            Self::Exact(all) => all.len() * 2 * size_of::<u64>(),
+            Self::Sketch(sketch) => sketch.estimated_size(),
+        }
+    }
+
+    pub(crate) fn write(&self) -> pb::Part {
+        let mut part = pb::Part::default();
+        match self {
+            Self::Exact(all) => part.fingerprints = all.iter().copied().collect(),
+            Self::Sketch(sketch) => part.sketch = sketch.serialize(HllType::Hll8).into(),
+        }
+        part
+    }
+
+    pub(crate) fn read(part: &pb::Part) -> Result<Self, Malformed> {
+        if part.sketch.is_empty() {
+            return Ok(Self::Exact(part.fingerprints.iter().copied().collect()));
+        }
+        let mut sketch = empty_sketch();
+        sketch.update(&HllSketch::deserialize(&part.sketch).map_err(|_| Malformed("sketch"))?);
+        Ok(Self::Sketch(sketch))
+    }
+}

@@ -1,0 +1,116 @@
+//! Percentiles: exact while the values are few, and estimated by DDSketch after that.
+
+use datasketches::ddsketch::{DdSketch, DdSketchBuilder, StoreKind};
+use stela_proto::tablet as pb;
+use stela_types::wire::Malformed;
+
+use super::EXACT_VALUES;
+use super::function::MILLION;
+
+/// How far a value from a sketch may be from the true one, as a part of it.
+const RELATIVE_ERROR: f64 = 0.001;
+
+/// The numbers of some rows. Their order is: minus infinity, finite numbers, infinity, NaN.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Distribution {
+    /// The finite numbers, while there is no sketch.
+    exact: Vec<f64>,
+    sketch: Option<Box<DdSketch<u64>>>,
+    minus_infinities: u64,
+    infinities: u64,
+    nans: u64,
+}
+
+impl Distribution {
+    pub(crate) fn add(&mut self, number: f64) {
+        match number {
+            f64::NEG_INFINITY => self.minus_infinities += 1,
+            f64::INFINITY => self.infinities += 1,
+            _ if number.is_nan() => self.nans += 1,
+            _ if self.sketch.is_none() && self.exact.len() < EXACT_VALUES => {
+                self.exact.push(number)
+            }
+            _ => self.sketched().update(number),
+        }
+    }
+
+    /// The sketch, which has all finite numbers from now on.
+    fn sketched(&mut self) -> &mut DdSketch<u64> {
+        self.sketch.get_or_insert_with(|| {
+            // The other kinds of stores lose accuracy or grow if a few values are far from the rest.
+            let sketch = DdSketchBuilder::new(RELATIVE_ERROR).store(StoreKind::Sparse).build();
+            let mut sketch = sketch.expect("the accuracy is valid");
+            std::mem::take(&mut self.exact).into_iter().for_each(|number| sketch.update(number));
+            Box::new(sketch)
+        })
+    }
+
+    pub(crate) fn merge(&mut self, other: &Self) -> Result<(), Malformed> {
+        other.exact.iter().for_each(|number| self.add(*number));
+        self.minus_infinities += other.minus_infinities;
+        self.infinities += other.infinities;
+        self.nans += other.nans;
+        match &other.sketch {
+            Some(more) => self.sketched().merge(more).map_err(|_| Malformed("sketch")),
+            None => Ok(()),
+        }
+    }
+
+    /// The number that so many millionths of the others are below, interpolated between its two neighbours. `None`: there are
+    /// no numbers.
+    pub(crate) fn percentile(mut self, millionths: u32) -> Option<f64> {
+        self.exact.sort_unstable_by(f64::total_cmp);
+        let all = self.minus_infinities + self.finite() + self.infinities + self.nans;
+        let place = u128::from(all.checked_sub(1)?) * u128::from(millionths);
+        let (rank, beyond) = ((place / u128::from(MILLION)) as u64, place % u128::from(MILLION));
+        let low = self.at(rank)?;
+        let high = if beyond == 0 { low } else { self.at(rank + 1)? };
+        let part = beyond as f64 / f64::from(MILLION);
+        Some(if low == high { low } else { low * (1.0 - part) + high * part })
+    }
+
+    fn finite(&self) -> u64 {
+        self.sketch.as_ref().map_or(self.exact.len() as u64, |sketch| sketch.total_weight())
+    }
+
+    /// The number that has so many before it.
+    fn at(&self, rank: u64) -> Option<f64> {
+        let Some(rank) = rank.checked_sub(self.minus_infinities) else {
+            return Some(f64::NEG_INFINITY);
+        };
+        if let Some(above) = rank.checked_sub(self.finite()) {
+            return Some(if above < self.infinities { f64::INFINITY } else { f64::NAN });
+        }
+        match &self.sketch {
+            None => self.exact.get(rank as usize).copied(),
+            Some(sketch) if rank == 0 => sketch.min_value(),
+            // The sketch rounds a rank down.
+            Some(sketch) => {
+                sketch.quantile(((rank as f64 + 0.5) / (self.finite() - 1) as f64).min(1.0)).ok()?
+            }
+        }
+    }
+
+    pub(crate) fn heap_bytes(&self) -> usize {
+        let sketch = self.sketch.as_ref().map_or(0, |sketch| sketch.estimated_size());
+        self.exact.len() * size_of::<f64>() + sketch
+    }
+
+    pub(crate) fn write(self) -> Result<pb::Part, Malformed> {
+        let Self { exact: numbers, sketch, minus_infinities, infinities, nans } = self;
+        let sketch = sketch.map(|sketch| sketch.serialize_compat()).transpose();
+        let sketch = sketch.map_err(|_| Malformed("sketch"))?.unwrap_or_default().into();
+        Ok(pb::Part { numbers, sketch, minus_infinities, infinities, nans, ..Default::default() })
+    }
+
+    pub(crate) fn read(part: &pb::Part) -> Result<Self, Malformed> {
+        let pb::Part { minus_infinities, infinities, nans, .. } = *part;
+        let mut read = Self { minus_infinities, infinities, nans, ..Self::default() };
+        if !part.sketch.is_empty() {
+            let sketch = DdSketch::deserialize_compat(&part.sketch, StoreKind::Sparse);
+            read.sketch = Some(Box::new(sketch.map_err(|_| Malformed("sketch"))?));
+        }
+        part.numbers.iter().for_each(|number| read.add(*number));
+        Ok(read)
+    }
+}

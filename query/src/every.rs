@@ -1,0 +1,282 @@
+//! Buckets of time.
+
+use std::ops::RangeInclusive;
+
+use chrono::{DateTime, Datelike, NaiveDate, NaiveTime, TimeDelta, TimeZone as _};
+use chrono_tz::Tz;
+use stela_types::code::Refusal;
+
+use super::wrong;
+
+pub(crate) const DAY_MS: u64 = 86_400_000;
+/// From the year 10000 on, all times are in one bucket.
+const LAST: u64 = 253_402_300_800_000;
+
+/// How times are divided into buckets. Those of days, weeks, months and years follow the calendar of a time zone with its
+/// clock changes, and so do shorter ones whose length divides a day. Others are counted from 1970 on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Every {
+    pub(crate) length: Length,
+    pub(crate) zone: Tz,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Length {
+    /// One bucket has all times.
+    Whole,
+    Millis(u64),
+    Days(u32),
+    Months(u32),
+}
+
+impl Default for Every {
+    fn default() -> Self {
+        Self { length: Length::Whole, zone: Tz::UTC }
+    }
+}
+
+impl Every {
+    /// Parses a length such as `15m`.
+    ///
+    /// # Errors
+    /// It is none.
+    pub fn parse(text: &str) -> Result<Self, Refusal> {
+        let length = length(text).ok_or_else(|| {
+            wrong(format!(
+                "'{text}' is not a length of time such as 500ms, 30s, 15m, 1h, 1d, 1w, 1mo or 1y"
+            ))
+        })?;
+        Ok(Self { length, zone: Tz::UTC })
+    }
+
+    /// The same in a time zone such as `Europe/Lisbon`.
+    ///
+    /// # Errors
+    /// There is no such time zone.
+    pub fn zone(self, name: &str) -> Result<Self, Refusal> {
+        let zone = name.parse().map_err(|_| {
+            wrong(format!("'{name}' is not a time zone such as Europe/Lisbon or UTC"))
+        })?;
+        Ok(Self { zone, ..self })
+    }
+
+    /// The first and the last time of the bucket that has this time, in ms since 1970.
+    #[must_use]
+    pub fn around(&self, time: u64) -> RangeInclusive<u64> {
+        let fixed = |length: u64| {
+            let start = time - time % length;
+            start..=start.saturating_add(length - 1)
+        };
+        match self.length {
+            Length::Whole => 0..=u64::MAX,
+            Length::Millis(length) if self.zone == Tz::UTC || !DAY_MS.is_multiple_of(length) => {
+                fixed(length)
+            }
+            _ if time >= LAST => LAST..=u64::MAX,
+            Length::Millis(length) => {
+                let date = self.date(time);
+                let (midnight, next) = (self.begin(date), self.begin(after(date, 1)));
+                let start = midnight + time.saturating_sub(midnight) / length * length;
+                start..=(start + length).min(next.max(start + 1)) - 1
+            }
+            Length::Days(days) => {
+                let (days, day) = (i64::from(days), i64::from(self.date(time).num_days_from_ce()));
+                // Weeks begin with a Monday, as the first day does; others are counted from 1970 on.
+                let origin = if days % 7 == 0 { 1 } else { 719_163 };
+                let first = origin + (day - origin).div_euclid(days) * days;
+                self.between(from_ce(first), from_ce(first + days))
+            }
+            Length::Months(months) => {
+                let month = month_of(self.date(time));
+                let first = month - month % i64::from(months);
+                self.between(of_month(first), of_month(first + i64::from(months)))
+            }
+        }
+    }
+
+    /// The first time of the bucket that is so many before the one that begins at `start`; 0 if that is before 1970.
+    pub(crate) fn back(&self, start: u64, buckets: u64) -> u64 {
+        let times =
+            |length: u32| i64::try_from(buckets.saturating_mul(length.into())).unwrap_or(i64::MAX);
+        match self.length {
+            Length::Whole => 0,
+            // Around a clock change a bucket is shorter: the border counts that is nearest to the full length.
+            Length::Millis(length) => {
+                let end = self.around(start).end().saturating_add(1);
+                let exact = end.saturating_sub((buckets + 1).saturating_mul(length));
+                let (first, last) = self.around(exact).into_inner();
+                start.min(if exact - first <= last - exact {
+                    first
+                } else {
+                    last.saturating_add(1)
+                })
+            }
+            Length::Days(days) => {
+                self.begin(from_ce(i64::from(self.date(start).num_days_from_ce()) - times(days)))
+            }
+            Length::Months(months) => {
+                self.begin(of_month((month_of(self.date(start)) - times(months)).max(0)))
+            }
+        }
+    }
+
+    fn between(&self, first: NaiveDate, next: NaiveDate) -> RangeInclusive<u64> {
+        let start = self.begin(first);
+        start..=self.begin(next).max(start + 1) - 1
+    }
+
+    /// The day of a time. A day that has begun lasts, also if clocks are put back across midnight.
+    fn date(&self, time: u64) -> NaiveDate {
+        let moment = i64::try_from(time.min(LAST)).ok().and_then(DateTime::from_timestamp_millis);
+        let date = moment.unwrap_or_default().with_timezone(&self.zone).date_naive();
+        Some(after(date, 1)).filter(|next| self.begin(*next) <= time).unwrap_or(date)
+    }
+
+    /// When a day begins: later than at midnight if clocks are put forward then. 0 if that is before 1970.
+    fn begin(&self, date: NaiveDate) -> u64 {
+        let times = (0..=24 * 4).map(|quarter| TimeDelta::minutes(15 * quarter));
+        let mut times = times.filter_map(|passed| {
+            self.zone.from_local_datetime(&(date.and_time(NaiveTime::MIN) + passed)).earliest()
+        });
+        times.next().and_then(|time| time.timestamp_millis().try_into().ok()).unwrap_or(0)
+    }
+}
+
+fn length(text: &str) -> Option<Length> {
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
+    let number: u32 = number.parse().ok().filter(|number| *number > 0)?;
+    let millis = |unit: u64| Length::Millis(u64::from(number) * unit);
+    Some(match unit {
+        "ms" => millis(1),
+        "s" => millis(1000),
+        "m" | "min" => millis(60_000),
+        "h" => millis(3_600_000),
+        "d" => Length::Days(number),
+        "w" => Length::Days(number.checked_mul(7)?),
+        "mo" => Length::Months(number),
+        "y" => Length::Months(number.checked_mul(12)?),
+        _ => return None,
+    })
+}
+
+fn after(date: NaiveDate, days: i64) -> NaiveDate {
+    from_ce(i64::from(date.num_days_from_ce()) + days)
+}
+
+/// A day by its number from 0001-01-01 on, which is a Monday and has the number 1.
+fn from_ce(day: i64) -> NaiveDate {
+    let day = i32::try_from(day.max(1)).ok().and_then(NaiveDate::from_num_days_from_ce_opt);
+    day.unwrap_or(NaiveDate::MAX)
+}
+
+/// The month of a day, counted from the year 0 on.
+fn month_of(date: NaiveDate) -> i64 {
+    i64::from(date.year()) * 12 + i64::from(date.month0())
+}
+
+/// The first day of a month, counted from the year 0 on.
+fn of_month(month: i64) -> NaiveDate {
+    let year = i32::try_from(month / 12).ok();
+    let number = u32::try_from(month % 12 + 1).unwrap_or(1);
+    year.and_then(|year| NaiveDate::from_ymd_opt(year, number, 1)).unwrap_or(NaiveDate::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn ms(text: &str) -> u64 {
+        DateTime::parse_from_rfc3339(text).unwrap().timestamp_millis().try_into().unwrap()
+    }
+
+    #[test]
+    fn buckets_follow_the_calendar_and_its_clock_changes() {
+        for (every, zone, time, first, next) in [
+            ("15m", "UTC", "2026-03-29T10:20:00Z", "2026-03-29T10:15:00Z", "2026-03-29T10:30:00Z"),
+            ("7h", "UTC", "1970-01-01T15:00:00Z", "1970-01-01T14:00:00Z", "1970-01-01T21:00:00Z"),
+            // 23 hours long.
+            (
+                "1d",
+                "Europe/Berlin",
+                "2026-03-29T10:20:00Z",
+                "2026-03-28T23:00:00Z",
+                "2026-03-29T22:00:00Z",
+            ),
+            ("1w", "UTC", "2026-12-22T00:00:00Z", "2026-12-21T00:00:00Z", "2026-12-28T00:00:00Z"),
+            (
+                "1mo",
+                "Europe/Berlin",
+                "2026-03-29T10:20:00Z",
+                "2026-02-28T23:00:00Z",
+                "2026-03-31T22:00:00Z",
+            ),
+            ("3mo", "UTC", "2026-05-29T00:00:00Z", "2026-04-01T00:00:00Z", "2026-07-01T00:00:00Z"),
+            ("1y", "UTC", "2026-05-29T00:00:00Z", "2026-01-01T00:00:00Z", "2027-01-01T00:00:00Z"),
+            (
+                "1h",
+                "Asia/Kolkata",
+                "2026-05-29T10:40:00Z",
+                "2026-05-29T10:30:00Z",
+                "2026-05-29T11:30:00Z",
+            ),
+            // The last of the day, which has 25 hours.
+            (
+                "6h",
+                "Europe/Berlin",
+                "2026-10-25T22:30:00Z",
+                "2026-10-25T22:00:00Z",
+                "2026-10-25T23:00:00Z",
+            ),
+            // Clocks were put back from 00:01 to 23:01.
+            (
+                "1d",
+                "America/St_Johns",
+                "2006-10-29T03:00:00Z",
+                "2006-10-29T02:30:00Z",
+                "2006-10-30T03:30:00Z",
+            ),
+            // Clocks were put forward at midnight.
+            (
+                "1d",
+                "America/Sao_Paulo",
+                "2018-11-04T12:00:00Z",
+                "2018-11-04T03:00:00Z",
+                "2018-11-05T02:00:00Z",
+            ),
+        ] {
+            let bucket = Every::parse(every).unwrap().zone(zone).unwrap().around(ms(time));
+            assert_eq!(bucket, ms(first)..=ms(next) - 1, "{every} in {zone}");
+        }
+        assert_eq!(Every::default().around(7), 0..=u64::MAX);
+    }
+
+    #[test]
+    fn what_is_no_length_or_zone_is_refused() {
+        for text in
+            ["", "1", "h", "0s", "-1h", "1.5h", "1 h", "1month", "99999999999s", "4294967295w"]
+        {
+            let refusal = Every::parse(text).unwrap_err();
+            assert!(refusal.text.contains("is not a length of time such as"), "{text}");
+        }
+        assert!(Every::default().zone("Berlin").unwrap_err().text.contains("is not a time zone"));
+    }
+
+    proptest! {
+        #[test]
+        fn every_time_is_in_its_bucket_and_buckets_follow_each_other(
+            time in prop_oneof![4 => 0..5_000_000_000_000u64, 1 => any::<u64>()], number in 1u32..100,
+            unit in prop::sample::select(vec!["ms", "s", "m", "h", "d", "w", "mo", "y"]),
+            zone in prop::sample::select(vec!["UTC", "Europe/Berlin", "America/New_York", "Asia/Kathmandu", "Australia/Lord_Howe"]),
+        ) {
+            let every = Every::parse(&format!("{number}{unit}")).unwrap().zone(zone).unwrap();
+            let bucket = every.around(time);
+            prop_assert!(bucket.contains(&time), "{bucket:?}");
+            prop_assert_eq!(every.around(*bucket.start()), bucket.clone());
+            if let Some(next) = bucket.end().checked_add(1) {
+                prop_assert_eq!(*every.around(next).start(), next);
+            }
+        }
+    }
+}

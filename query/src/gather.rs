@@ -1,0 +1,164 @@
+//! Gathers what rows say about a question.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use stela_types::row::{self, Field, RowError, Value};
+use stela_types::schema::{Column, ColumnType};
+
+use super::Question;
+use super::condition::compare;
+use super::filter::Fields;
+use super::part::{self, Part};
+
+/// The values that rows have in the columns by which they are grouped. Null comes last.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Group(pub(crate) Vec<Value>);
+
+fn order(one: Field<'_>, other: Field<'_>) -> Ordering {
+    compare(one, other).unwrap_or_else(|| (one == Field::Null).cmp(&(other == Field::Null)))
+}
+
+impl Ord for Group {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let mut each = self.0.iter().zip(&other.0).map(|(a, b)| order(a.into(), b.into()));
+        each.find(|ordering| ordering.is_ne()).unwrap_or(Ordering::Equal)
+    }
+}
+
+impl PartialOrd for Group {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Group {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Group {}
+
+/// About how many bytes these values have.
+pub(crate) fn bytes(values: &[Value]) -> usize {
+    let text = |value: &Value| if let Value::Varchar(text) = value { text.len() } else { 0 };
+    values.iter().map(|value| size_of::<Value>() + text(value)).sum()
+}
+
+/// A group, and the first time of one of its buckets.
+pub(crate) type BucketId = (Group, u64);
+
+/// What some rows say: the parts of each bucket.
+#[derive(Debug, Default)]
+pub struct Parts {
+    pub(crate) buckets: BTreeMap<BucketId, Vec<Part>>,
+    /// About how many bytes they have.
+    pub(crate) bytes: usize,
+}
+
+impl Parts {
+    /// Takes a bucket out, to be changed and put back.
+    pub(crate) fn take(&mut self, id: &BucketId) -> Option<Vec<Part>> {
+        let parts = self.buckets.remove(id)?;
+        self.bytes -= bytes(&id.0.0) + part::bytes(&parts);
+        Some(parts)
+    }
+
+    pub(crate) fn put(&mut self, id: BucketId, parts: Vec<Part>) {
+        self.bytes += bytes(&id.0.0) + part::bytes(&parts);
+        self.buckets.insert(id, parts);
+    }
+}
+
+/// The bucket of the last row. The next one is mostly there, too.
+struct OpenBucket {
+    group: Group,
+    times: RangeInclusive<u64>,
+    parts: Vec<Part>,
+}
+
+/// Gathers the parts of rows.
+pub struct Gathering<'a> {
+    question: &'a Question,
+    columns: &'a [Column],
+    open: Option<OpenBucket>,
+    others: Parts,
+}
+
+impl<'a> Gathering<'a> {
+    /// Of rows with these columns.
+    #[must_use]
+    pub fn new(question: &'a Question, columns: &'a [Column]) -> Self {
+        Self { question, columns, open: None, others: Parts::default() }
+    }
+
+    /// Adds a row. Of rows with the same key and time, the newest insert comes first.
+    ///
+    /// # Errors
+    /// The bytes are not a row.
+    pub fn add(&mut self, time: u64, bytes: &[u8]) -> Result<(), RowError> {
+        let mut fields = Fields::new();
+        row::first(self.columns, &self.question.wanted, bytes, |field| fields.push(field))?;
+        if self.question.condition.as_ref().is_none_or(|condition| condition.holds(&fields)) {
+            self.count(time, &fields);
+        }
+        Ok(())
+    }
+
+    /// Adds a row to a question that [is about times](Question::is_about_times).
+    pub fn add_time(&mut self, time: u64) {
+        self.count(time, &[]);
+    }
+
+    #[inline]
+    fn count(&mut self, time: u64, fields: &[Field<'_>]) {
+        let Self { question, columns, .. } = *self;
+        let is_in = |Group(values): &Group| {
+            values.iter().zip(&question.by).all(|(one, at)| order(one.into(), fields[*at]).is_eq())
+        };
+        let open = match &mut self.open {
+            Some(open) if open.times.contains(&time) && is_in(&open.group) => open,
+            _ => self.open(time, fields),
+        };
+        for (part, aggregate) in open.parts.iter_mut().zip(&question.aggregates) {
+            let (field, kind) = match aggregate.column {
+                Some(at) => (fields[at], columns[at].kind),
+                None => (Field::Bool(true), ColumnType::Bool),
+            };
+            part.add(aggregate.function, time, field, kind);
+        }
+    }
+
+    /// Opens the bucket of a row.
+    #[inline(never)]
+    fn open(&mut self, time: u64, fields: &[Field<'_>]) -> &mut OpenBucket {
+        let same = self.close().filter(|times| times.contains(&time));
+        let times = same.unwrap_or_else(|| self.question.every.around(time));
+        let value = |at: &usize| fields[*at].value(self.columns[*at].kind).unwrap_or(Value::Null);
+        let id = (Group(self.question.by.iter().map(value).collect()), *times.start());
+        let parts = self.others.take(&id).unwrap_or_else(|| self.question.none());
+        self.open.insert(OpenBucket { group: id.0, times, parts })
+    }
+
+    /// Returns the times of the bucket that was open.
+    fn close(&mut self) -> Option<RangeInclusive<u64>> {
+        let OpenBucket { group, times, parts } = self.open.take()?;
+        self.others.put((group, *times.start()), parts);
+        Some(times)
+    }
+
+    /// About how many bytes the parts have, without those of the last row's bucket.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.others.bytes
+    }
+
+    /// What all rows say.
+    #[must_use]
+    pub fn parts(mut self) -> Parts {
+        self.close();
+        self.others
+    }
+}

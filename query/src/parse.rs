@@ -1,0 +1,374 @@
+//! Conditions as users write them: `celsius > 20 and (room in ('hall', 'attic') or note is null)`.
+
+use chrono::DateTime;
+use stela_types::code::Refusal;
+use stela_types::row::Value;
+use stela_types::schema::{Column, ColumnType};
+use stela_types::time_unit;
+
+use super::condition::{Comparison, Condition, Test};
+use super::wrong;
+
+/// How deep parentheses may be.
+const DEPTH: usize = 32;
+
+#[derive(Clone, PartialEq, Debug)]
+enum Token {
+    /// A name, a keyword or a number.
+    Word(String),
+    /// A name in double quotes.
+    Name(String),
+    /// A text in single quotes.
+    Text(String),
+    /// An operator, a parenthesis or a comma.
+    Sign(&'static str),
+}
+
+/// Longer ones come first.
+const SIGNS: [&str; 12] = ["<=", ">=", "!=", "<>", "==", "<", ">", "=", "(", ")", ",", ";"];
+
+fn tokens(text: &str) -> Result<Vec<Token>, Refusal> {
+    let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
+    while let Some(first) = rest.chars().next() {
+        if let Some(sign) = SIGNS.into_iter().find(|sign| rest.starts_with(sign)) {
+            tokens.push(Token::Sign(sign));
+            rest = &rest[sign.len()..];
+        } else if matches!(first, '\'' | '"') {
+            let (quoted, after) = quoted(&rest[1..], first).ok_or_else(|| {
+                wrong(format!("the condition has an open quote before {}", &rest[1..]))
+            })?;
+            tokens.push(if first == '"' { Token::Name(quoted) } else { Token::Text(quoted) });
+            rest = after;
+        } else {
+            let ends = |c: char| c.is_whitespace() || "<>=!(),;'\"".contains(c);
+            // A single `!` is a word of its own.
+            let len = rest.find(ends).unwrap_or(rest.len()).max(first.len_utf8());
+            tokens.push(Token::Word(rest[..len].into()));
+            rest = &rest[len..];
+        }
+        rest = rest.trim_start();
+    }
+    Ok(tokens)
+}
+
+/// The text up to the next quote, and what follows it. Two quotes stand for one.
+fn quoted(text: &str, quote: char) -> Option<(String, &str)> {
+    let (mut found, mut rest) = (String::new(), text);
+    loop {
+        let (before, after) = rest.split_once(quote)?;
+        found.push_str(before);
+        match after.strip_prefix(quote) {
+            Some(more) => {
+                found.push(quote);
+                rest = more;
+            }
+            None => return Some((found, after)),
+        }
+    }
+}
+
+struct Parser<'a> {
+    columns: &'a [Column],
+    tokens: std::iter::Peekable<std::vec::IntoIter<Token>>,
+    depth: usize,
+}
+
+impl Condition {
+    /// Parses a condition on the rows of a table.
+    ///
+    /// # Errors
+    /// The refusal says what is wrong.
+    pub fn parse(text: &str, columns: &[Column]) -> Result<Self, Refusal> {
+        let tokens = tokens(text)?.into_iter().peekable();
+        let mut parser = Parser { columns, tokens, depth: 0 };
+        let condition = parser.any()?;
+        match parser.tokens.next() {
+            None => Ok(condition),
+            Some(token) => Err(wrong(format!("{} must follow 'and' or 'or'", shown(&token)))),
+        }
+    }
+
+    /// Parses conditions that must all hold; `None`: there are none.
+    ///
+    /// # Errors
+    /// The same as [`parse`](Self::parse).
+    pub fn parse_all(texts: &[String], columns: &[Column]) -> Result<Option<Self>, Refusal> {
+        let all = texts.iter().map(|text| Self::parse(text, columns));
+        let mut all = all.collect::<Result<Vec<_>, _>>()?;
+        Ok(if all.len() > 1 { Some(Self::All(all)) } else { all.pop() })
+    }
+}
+
+fn shown(token: &Token) -> String {
+    match token {
+        Token::Word(word) => format!("'{word}'"),
+        Token::Name(name) => format!("\"{name}\""),
+        Token::Text(text) => format!("the text '{text}'"),
+        Token::Sign(sign) => format!("'{sign}'"),
+    }
+}
+
+impl Parser<'_> {
+    /// Takes the next token if it is this keyword.
+    fn word(&mut self, keyword: &str) -> bool {
+        let is = |token: &Token| matches!(token, Token::Word(word) if word.eq_ignore_ascii_case(keyword));
+        self.tokens.next_if(is).is_some()
+    }
+
+    fn sign(&mut self, sign: &'static str) -> bool {
+        self.tokens.next_if_eq(&Token::Sign(sign)).is_some()
+    }
+
+    fn any(&mut self) -> Result<Condition, Refusal> {
+        let mut parts = vec![self.all()?];
+        while self.word("or") {
+            parts.push(self.all()?);
+        }
+        Ok(if parts.len() == 1 { parts.remove(0) } else { Condition::Any(parts) })
+    }
+
+    fn all(&mut self) -> Result<Condition, Refusal> {
+        let mut parts = vec![self.one()?];
+        while self.word("and") {
+            parts.push(self.one()?);
+        }
+        Ok(if parts.len() == 1 { parts.remove(0) } else { Condition::All(parts) })
+    }
+
+    fn one(&mut self) -> Result<Condition, Refusal> {
+        if self.sign("(") {
+            self.depth += 1;
+            if self.depth > DEPTH {
+                return Err(wrong(format!("more than {DEPTH} parentheses are open at once")));
+            }
+            let inner = self.any()?;
+            self.depth -= 1;
+            return if self.sign(")") { Ok(inner) } else { Err(wrong("a ')' is missing")) };
+        }
+        let name = match self.tokens.next() {
+            Some(Token::Word(name) | Token::Name(name)) => name,
+            Some(token) => {
+                return Err(wrong(format!("{} is where a column must be", shown(&token))));
+            }
+            None => return Err(wrong("a column is missing at the end of the condition")),
+        };
+        let at = column_number(&name, self.columns)?;
+        Ok(Condition::Column(at, self.test(&self.columns[at])?))
+    }
+
+    fn test(&mut self, column: &Column) -> Result<Test, Refusal> {
+        if self.word("is") {
+            let is = !self.word("not");
+            return if self.word("null") {
+                Ok(Test::Null(is))
+            } else {
+                Err(wrong(format!("'null' must follow '{} is'", column.name)))
+            };
+        }
+        let is = !self.word("not");
+        if self.word("in") {
+            return self.list(column, is);
+        }
+        if is && self.word("like") {
+            return self.pattern(column);
+        }
+        let comparison = match self.tokens.next() {
+            Some(Token::Sign("=" | "==")) if is => Comparison::Equal,
+            Some(Token::Sign("!=" | "<>")) if is => Comparison::Unequal,
+            Some(Token::Sign("<")) if is => Comparison::Less,
+            Some(Token::Sign("<=")) if is => Comparison::LessOrEqual,
+            Some(Token::Sign(">")) if is => Comparison::Greater,
+            Some(Token::Sign(">=")) if is => Comparison::GreaterOrEqual,
+            _ => {
+                let text = "=, !=, <, <=, >, >=, in, not in, like, is null or is not null";
+                return Err(wrong(format!("column {} must be followed by {text}", column.name)));
+            }
+        };
+        Ok(Test::Is(comparison, self.value(column)?))
+    }
+
+    fn list(&mut self, column: &Column, is: bool) -> Result<Test, Refusal> {
+        let mut values = Vec::new();
+        if !self.sign("(") {
+            return Err(wrong(format!("a list such as (1, 2) must follow '{} in'", column.name)));
+        }
+        loop {
+            values.push(self.value(column)?);
+            if self.sign(")") {
+                return Ok(Test::one_of(is, values));
+            }
+            if !self.sign(",") {
+                return Err(wrong("a ',' or a ')' is missing in a list"));
+            }
+        }
+    }
+
+    fn pattern(&mut self, column: &Column) -> Result<Test, Refusal> {
+        let text = match self.tokens.next() {
+            Some(Token::Text(text)) if column.kind == ColumnType::Varchar => text,
+            _ => {
+                return Err(wrong(format!(
+                    "'like' compares a text column with a text in quotes, as in {} like 'ab%'",
+                    column.name
+                )));
+            }
+        };
+        prefix_of(&text).map(Test::Begins).ok_or_else(|| {
+            wrong(format!(
+                r"'{text}': a pattern must have a single %, at its end; write \_, \% and \\ for these characters"
+            ))
+        })
+    }
+
+    fn value(&mut self, column: &Column) -> Result<Value, Refusal> {
+        let is_text = column.kind == ColumnType::Varchar;
+        let text = match self.tokens.next() {
+            Some(Token::Text(text)) => text,
+            Some(Token::Word(word)) if word.eq_ignore_ascii_case("null") => {
+                let name = &column.name;
+                return Err(wrong(format!("nothing compares with null: write '{name} is null'")));
+            }
+            Some(Token::Word(word)) if !is_text => word,
+            Some(Token::Word(word) | Token::Name(word)) => {
+                return Err(wrong(format!("a text is in single quotes: '{word}'")));
+            }
+            _ => return Err(wrong(format!("a value for column {} is missing", column.name))),
+        };
+        if is_text {
+            return Ok(Value::Varchar(text));
+        }
+        if column.kind == ColumnType::Timestamp {
+            return time(&text).map(Value::Timestamp);
+        }
+        let value = Value::parse(&text, column).map_err(|e| wrong(e.to_string()))?;
+        if value == Value::Null { Err(wrong("nothing compares with null")) } else { Ok(value) }
+    }
+}
+
+/// A value of a column of times, in ms since 1970.
+fn time(text: &str) -> Result<i64, Refusal> {
+    let refuse = |why: &str| {
+        wrong(format!("'{text}' {why}: write '2026-12-24T18:00:00Z', or ms since 1970"))
+    };
+    if let Ok(time) = DateTime::parse_from_rfc3339(text) {
+        let is_whole = time.timestamp_subsec_nanos().is_multiple_of(1_000_000);
+        return if is_whole {
+            Ok(time.timestamp_millis())
+        } else {
+            Err(refuse("has a fraction of a ms"))
+        };
+    }
+    let ms: i64 = text.parse().map_err(|_| refuse("is not a valid time"))?;
+    let unit = u64::try_from(ms).ok().and_then(time_unit::of_bound);
+    unit.map_or(Ok(ms), |unit| Err(refuse(&format!("seems to be in {unit}"))))
+}
+
+/// The text with which everything begins that is like a pattern; `None`: the pattern asks for something else.
+fn prefix_of(pattern: &str) -> Option<String> {
+    let (mut prefix, mut rest) = (String::new(), pattern.strip_suffix('%')?.chars());
+    while let Some(next) = rest.next() {
+        prefix.push(match next {
+            '%' | '_' => return None,
+            '\\' => rest.next().filter(|escaped| matches!(escaped, '%' | '_' | '\\'))?,
+            other => other,
+        });
+    }
+    Some(prefix)
+}
+
+/// The number of the column with this name.
+pub(crate) fn column_number(name: &str, columns: &[Column]) -> Result<usize, Refusal> {
+    columns.iter().position(|column| column.name == name).ok_or_else(|| {
+        let names: Vec<&str> = columns.iter().map(|column| column.name.as_str()).collect();
+        wrong(match names.len() {
+            0 => format!("there is no column '{name}', as the table has no schema"),
+            _ => format!("there is no column '{name}': the table has {}", names.join(", ")),
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use stela_types::row::Field;
+
+    use super::*;
+
+    fn columns() -> Vec<Column> {
+        let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
+        vec![
+            column("n", ColumnType::Int),
+            column("x", ColumnType::Double),
+            column("room", ColumnType::Varchar),
+            column("odd>name", ColumnType::Bool),
+            column("day", ColumnType::Date),
+        ]
+    }
+
+    #[test]
+    fn conditions_hold_as_in_sql() {
+        let day = Value::parse("2026-02-03", &columns()[4]).unwrap();
+        let rows = [
+            [
+                Field::Whole(7),
+                Field::Real(2.5),
+                Field::Text("hall"),
+                Field::Bool(true),
+                (&day).into(),
+            ],
+            [Field::Null, Field::Real(f64::NAN), Field::Text("it's"), Field::Null, Field::Null],
+        ];
+        for (text, expected) in [
+            ("n = 7", [true, false]),
+            ("n != 7", [false, false]),
+            ("n <> 8 AND x<3", [true, false]),
+            ("x > 1e300", [false, true]),
+            ("x = nan", [false, true]),
+            ("n is null or n = 7", [true, true]),
+            ("n is not null", [true, false]),
+            ("n in (9, 7, 1)", [true, false]),
+            ("n not in (9, 1)", [true, false]),
+            ("room in ('it''s')", [false, true]),
+            ("room like 'ha%'", [true, false]),
+            (r"room like 'h\_%'", [false, false]),
+            ("room like '%'", [true, true]),
+            ("\"odd>name\" = true", [true, false]),
+            ("day >= '2026-02-03' and day < 2026-02-04", [true, false]),
+            // `and` binds closer than `or`.
+            ("n = 7 or n = 8 and x > 100", [true, false]),
+            ("(n = 7 or n = 8) and x > 100", [false, false]),
+        ] {
+            let condition = Condition::parse(text, &columns()).unwrap();
+            assert_eq!(rows.each_ref().map(|row| condition.holds(row)), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn what_is_wrong_is_said() {
+        let deep = "(".repeat(DEPTH + 1);
+        for (text, expected) in [
+            ("", "a column is missing"),
+            ("m = 1", "no column 'm': the table has n, x, room, odd>name, day"),
+            ("n", "column n must be followed by =, !="),
+            ("n not = 1", "column n must be followed by"),
+            ("n = ", "a value for column n is missing"),
+            ("n = null", "write 'n is null'"),
+            ("n = 1.5", "'1.5' is not a Int"),
+            ("n = 1 2", "'2' must follow 'and' or 'or'"),
+            ("n = 1 and", "a column is missing"),
+            ("(n = 1", "a ')' is missing"),
+            ("n in 1", "a list such as (1, 2) must follow"),
+            ("n in (1 2)", "a ',' or a ')' is missing"),
+            ("room = hall", "a text is in single quotes: 'hall'"),
+            ("room = 'hall", "an open quote before hall"),
+            ("room like '%all'", "a single %, at its end"),
+            ("room like 'h_%'", r"write \_"),
+            ("n like '7%'", "'like' compares a text column"),
+            ("n ! 7", "column n must be followed by"),
+            (&deep, "more than 32 parentheses"),
+        ] {
+            let refusal = Condition::parse(text, &columns()).unwrap_err();
+            assert!(refusal.text.contains(expected), "{text}: {}", refusal.text);
+        }
+        assert!(Condition::parse("x = 1", &[]).unwrap_err().text.contains("has no schema"));
+    }
+}

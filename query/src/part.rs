@@ -1,0 +1,188 @@
+//! What is known of an aggregate from some of the rows. Parts of other rows can be merged into it.
+
+use std::cmp::Ordering;
+
+use stela_types::code::Refusal;
+use stela_types::row::{Field, Value};
+use stela_types::schema::{Column, ColumnType};
+use stela_types::wire::Malformed;
+
+use super::condition::compare;
+use super::distinct::Distinct;
+use super::distribution::Distribution;
+use super::function::MILLION;
+use super::{Aggregate, Function, wrong};
+
+/// What is known of an aggregate from some of the rows.
+#[derive(Clone, Debug)]
+pub(crate) enum Part {
+    /// How many there are.
+    Count(u64),
+    /// Their sum and number.
+    Sum(Sum),
+    /// One of the values, with the time of its row.
+    One(Option<(u64, Value)>),
+    Distinct(Distinct),
+    Distribution(Distribution),
+}
+
+/// A sum that loses nothing: of numbers with a fraction, it keeps what rounding has cut off (Neumaier).
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub(crate) struct Sum {
+    pub(crate) count: u64,
+    pub(crate) whole: i128,
+    pub(crate) real: f64,
+    pub(crate) lost: f64,
+}
+
+impl Sum {
+    fn add(&mut self, number: f64) {
+        let sum = self.real + number;
+        if sum.is_finite() {
+            self.lost += if self.real.abs() >= number.abs() {
+                (self.real - sum) + number
+            } else {
+                (number - sum) + self.real
+            };
+        }
+        self.real = sum;
+    }
+
+    fn total(&self) -> f64 {
+        if self.real.is_finite() { self.real + self.lost } else { self.real }
+    }
+}
+
+impl Part {
+    /// Of no rows.
+    pub(crate) fn of(function: Function) -> Self {
+        match function {
+            Function::Count => Self::Count(0),
+            Function::Sum | Function::Avg => Self::Sum(Sum::default()),
+            Function::Distinct => Self::Distinct(Distinct::default()),
+            Function::Median | Function::Percentile(_) => {
+                Self::Distribution(Distribution::default())
+            }
+            Function::Min | Function::Max | Function::First | Function::Last => Self::One(None),
+        }
+    }
+
+    /// About how many bytes it has.
+    pub(crate) fn bytes(&self) -> usize {
+        let heap = match self {
+            Self::One(Some((_, Value::Varchar(text)))) => text.len(),
+            Self::Distinct(distinct) => distinct.heap_bytes(),
+            Self::Distribution(numbers) => numbers.heap_bytes(),
+            _ => 0,
+        };
+        size_of::<Self>() + heap
+    }
+
+    /// Adds a value. Of rows with the same time, the newest insert comes first.
+    #[inline]
+    pub(crate) fn add(
+        &mut self,
+        function: Function,
+        time: u64,
+        field: Field<'_>,
+        kind: ColumnType,
+    ) {
+        match (self, field) {
+            (_, Field::Null) => {}
+            (Self::Count(count), _) => *count += 1,
+            (Self::Sum(sum), Field::Whole(number)) => {
+                sum.count += 1;
+                sum.whole += i128::from(number);
+            }
+            (Self::Sum(sum), Field::Real(number)) => {
+                sum.count += 1;
+                sum.add(number);
+            }
+            (Self::Distinct(distinct), field) => distinct.add(field),
+            (Self::Distribution(numbers), Field::Whole(number)) => numbers.add(number as f64),
+            (Self::Distribution(numbers), Field::Real(number)) => numbers.add(number),
+            (Self::Sum(_) | Self::Distribution(_), _) => {}
+            (Self::One(one), field) => {
+                if one.as_ref().is_none_or(|old| replaces(function, old, time, field)) {
+                    *one = field.value(kind).map(|value| (time, value));
+                }
+            }
+        }
+    }
+
+    /// Adds what other rows have given. Of rows with the same time, those of this part are newer inserts.
+    pub(crate) fn merge(&mut self, function: Function, other: &Self) -> Result<(), Malformed> {
+        match (self, other) {
+            (Self::Count(count), Self::Count(more)) => *count += more,
+            (Self::Sum(sum), Self::Sum(more)) => {
+                sum.count += more.count;
+                sum.whole += more.whole;
+                sum.add(more.real);
+                sum.lost += more.lost;
+            }
+            (Self::One(one), Self::One(Some((time, value))))
+                if one.as_ref().is_none_or(|old| replaces(function, old, *time, value.into())) =>
+            {
+                *one = Some((*time, value.clone()));
+            }
+            (Self::Distinct(distinct), Self::Distinct(more)) => distinct.merge(more),
+            (Self::Distribution(numbers), Self::Distribution(more)) => numbers.merge(more)?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// The value of the aggregate.
+    ///
+    /// # Errors
+    /// A sum does not fit into 64 bits.
+    pub(crate) fn value(
+        self,
+        aggregate: Aggregate,
+        column: Option<&Column>,
+    ) -> Result<Value, Refusal> {
+        let reals = column.is_some_and(|column| is_real(column.kind));
+        Ok(match self {
+            Self::Count(count) => Value::BigInt(i64::try_from(count).unwrap_or(i64::MAX)),
+            Self::Sum(sum) if sum.count == 0 => Value::Null,
+            #[allow(clippy::cast_precision_loss)]
+            Self::Sum(sum) if aggregate.function == Function::Avg => {
+                let total = if reals { sum.total() } else { sum.whole as f64 };
+                Value::Double(total / sum.count as f64)
+            }
+            Self::Sum(sum) if reals => Value::Double(sum.total()),
+            Self::Sum(sum) => Value::BigInt(i64::try_from(sum.whole).map_err(|_| {
+                let name = column.map_or("", |column| &column.name);
+                wrong(format!("the sum of {name} does not fit into 64 bits: ask for its average"))
+            })?),
+            Self::One(one) => one.map_or(Value::Null, |(_, value)| value),
+            Self::Distinct(distinct) => Self::Count(distinct.count()).value(aggregate, column)?,
+            Self::Distribution(numbers) => {
+                let millionths = match aggregate.function {
+                    Function::Percentile(millionths) => millionths,
+                    _ => MILLION / 2,
+                };
+                numbers.percentile(millionths).map_or(Value::Null, Value::Double)
+            }
+        })
+    }
+}
+
+/// Whether another value takes the place of the one that is kept.
+fn replaces(function: Function, (old_time, old): &(u64, Value), time: u64, new: Field<'_>) -> bool {
+    match function {
+        Function::Min => compare(new, old.into()) == Some(Ordering::Less),
+        Function::Max => compare(new, old.into()) == Some(Ordering::Greater),
+        Function::First => time <= *old_time,
+        _ => time > *old_time,
+    }
+}
+
+fn is_real(kind: ColumnType) -> bool {
+    matches!(kind, ColumnType::Float | ColumnType::Double)
+}
+
+/// About how many bytes the parts of a bucket have.
+pub(crate) fn bytes(parts: &[Part]) -> usize {
+    parts.iter().map(Part::bytes).sum()
+}

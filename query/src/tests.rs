@@ -1,0 +1,303 @@
+//! Answers agree with the definition of each aggregate, however the rows are divided among tablets and requests.
+
+use super::{Aggregate, Answer, Function, Gathering, Question, QuestionText};
+use proptest::prelude::*;
+use stela_proto::tablet as pb;
+use stela_types::row::{Value, encode};
+use stela_types::schema::{Column, ColumnType};
+
+fn columns() -> Vec<Column> {
+    let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
+    vec![
+        column("n", ColumnType::SmallInt),
+        column("x", ColumnType::Double),
+        column("room", ColumnType::Varchar),
+    ]
+}
+
+type Row = (u64, Option<i16>, Option<f64>, Option<String>);
+
+fn values(row: &Row) -> [Value; 3] {
+    [
+        row.1.map_or(Value::Null, Value::SmallInt),
+        row.2.map_or(Value::Null, Value::Double),
+        row.3.clone().map_or(Value::Null, Value::Varchar),
+    ]
+}
+
+fn rows() -> impl Strategy<Value = Vec<Row>> {
+    let row = (
+        0..40_000u64,
+        prop::option::weighted(0.8, any::<i16>()),
+        prop::option::weighted(0.8, -1e6..1e6f64),
+        prop::option::weighted(0.8, "[a-c]{0,2}"),
+    );
+    prop::collection::vec(row, 0..60).prop_map(|mut rows| {
+        // As in an index: the newest first, and of rows with the same time, the newest insert.
+        rows.sort_by_key(|row| std::cmp::Reverse(row.0));
+        rows
+    })
+}
+
+/// A question with these words, separated by `&`.
+fn text(words: &str) -> QuestionText {
+    let mut text = QuestionText::default();
+    for (word, value) in words.split('&').filter_map(|pair| pair.split_once('=')) {
+        text.set(word, value).unwrap();
+    }
+    text
+}
+
+fn every_aggregate() -> String {
+    let of_all = ["count", "min", "max", "first", "last", "distinct"]
+        .map(|f| format!("{f}=n&{f}=x&{f}=room"));
+    let of_numbers =
+        ["sum", "avg", "median", "p0", "p12.5", "p100"].map(|f| format!("{f}=n&{f}=x"));
+    format!("count=true&{}&{}", of_all.join("&"), of_numbers.join("&"))
+}
+
+fn percentile(mut numbers: Vec<f64>, part: f64) -> f64 {
+    numbers.sort_by(f64::total_cmp);
+    let place = part * (numbers.len() - 1) as f64;
+    let (low, high) = (numbers[place as usize], numbers[place.ceil() as usize]);
+    low + (high - low) * place.fract()
+}
+
+/// Asks as a client does: so many rows for each request, with question and parts as messages.
+fn ask(words: &str, rows: &[Row], at_once: usize) -> Result<Vec<(u64, Vec<Value>)>, String> {
+    let (columns, text) = (columns(), text(words));
+    let asked = || {
+        let question = text.question(&columns, None)?;
+        let sent = Question::read(&pb::Question::from(&question), &columns).unwrap();
+        let mut answer = Answer::new(&question, &columns);
+        for some in rows.chunks(at_once) {
+            let mut gathering = Gathering::new(&sent, &columns);
+            for row in some {
+                gathering.add(row.0, &encode(&columns, &values(row)).unwrap()).unwrap();
+            }
+            let buckets = Question::write_parts(gathering.parts()).unwrap();
+            answer.merge(question.read_parts(&buckets, &columns).unwrap())?;
+        }
+        answer.complete(&text, None, None)?;
+        answer.rows().collect::<Result<_, _>>()
+    };
+    asked().map_err(|refusal| refusal.text)
+}
+
+/// The value of an aggregate by its definition, from the rows of a bucket.
+fn expected(aggregate: Aggregate, rows: &[&Row]) -> Value {
+    let Some(at) = aggregate.column else { return Value::BigInt(rows.len() as i64) };
+    let values: Vec<Value> =
+        rows.iter().map(|row| values(row)[at].clone()).filter(|v| *v != Value::Null).collect();
+    let numbers: Vec<f64> = values
+        .iter()
+        .filter_map(|v| match v {
+            Value::SmallInt(n) => Some(f64::from(*n)),
+            Value::Double(x) => Some(*x),
+            _ => None,
+        })
+        .collect();
+    let sum: f64 = numbers.iter().sum();
+    let order = |a: &Value, b: &Value| match (a, b) {
+        (Value::SmallInt(a), Value::SmallInt(b)) => a.cmp(b),
+        (Value::Double(a), Value::Double(b)) => a.total_cmp(b),
+        (Value::Varchar(a), Value::Varchar(b)) => a.cmp(b),
+        _ => unreachable!(),
+    };
+    let one = match aggregate.function {
+        Function::Count => return Value::BigInt(values.len() as i64),
+        Function::Distinct => {
+            let different: std::collections::BTreeSet<String> =
+                values.iter().map(Value::text).collect();
+            return Value::BigInt(different.len() as i64);
+        }
+        _ if values.is_empty() => None,
+        Function::Median => Some(Value::Double(percentile(numbers, 0.5))),
+        Function::Percentile(at) => Some(Value::Double(percentile(numbers, f64::from(at) / 1e6))),
+        Function::Sum if at == 0 => Some(Value::BigInt(sum as i64)),
+        Function::Sum => Some(Value::Double(sum)),
+        Function::Avg => Some(Value::Double(sum / numbers.len() as f64)),
+        Function::Min => values.into_iter().min_by(order),
+        Function::Max => values.into_iter().max_by(order),
+        Function::First => values.into_iter().last(),
+        Function::Last => values.into_iter().next(),
+    };
+    one.unwrap_or(Value::Null)
+}
+
+fn are_close(a: &Value, b: &Value) -> bool {
+    match (a, b) {
+        (Value::Double(a), Value::Double(b)) => {
+            (a - b).abs() <= 1e-9 * (1.0 + a.abs().max(b.abs()))
+        }
+        _ => a == b,
+    }
+}
+
+proptest! {
+    #[test]
+    fn parts_make_the_whole(
+        rows in rows(), at_once in 1usize..70, fill in any::<bool>(), grouped in any::<bool>(), window in 1..6u64,
+        filtered in any::<bool>(),
+    ) {
+        let by = if grouped { "&by=room" } else { "" };
+        let condition = if filtered { "&where=n > -20000 or n is null" } else { "" };
+        let options = format!("every=3s&window={}s&fill={fill}{condition}{by}", 3 * window);
+        let words = format!("{}&{options}", every_aggregate());
+        let found = ask(&words, &rows, at_once).unwrap();
+
+        let meant: Vec<&Row> = rows.iter().filter(|row| !filtered || row.1.is_none_or(|n| n > -20_000)).collect();
+        let group = |row: &Row| grouped.then(|| (row.3.is_none(), row.3.clone()));
+        let mut buckets = std::collections::BTreeSet::new();
+        for row in &meant {
+            let (first, last) = if fill { (meant[meant.len() - 1].0, meant[0].0) } else { (row.0, row.0) };
+            buckets.extend((first / 3000..=last / 3000).map(|number| (group(row), number)));
+        }
+        prop_assert_eq!(found.len(), buckets.len());
+        let aggregates = text(&words).question(&columns(), None).unwrap().aggregates;
+        for ((start, mut values), (room, number)) in found.into_iter().zip(buckets) {
+            prop_assert_eq!(start, number * 3000);
+            if let Some((_, room)) = room.clone() {
+                prop_assert_eq!(values.remove(0), room.map_or(Value::Null, Value::Varchar));
+            }
+            let numbers = number.saturating_sub(window - 1)..=number;
+            let here = meant.iter().filter(|row| group(row) == room && numbers.contains(&(row.0 / 3000)));
+            let here: Vec<&Row> = here.copied().collect();
+            for (value, aggregate) in values.iter().zip(&aggregates) {
+                let expected = expected(*aggregate, &here);
+                prop_assert!(are_close(value, &expected), "{aggregate:?} at {start}: {value:?}, not {expected:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_message_from_outside_is_answered_or_refused(
+        function in -1..10, column in 0..4u32, millionths in any::<u32>(), comparison in -1..12,
+        numbers in prop::collection::vec(any::<Option<i16>>(), 0..40), length in any::<u32>(), unit in 0..3,
+        time in any::<u64>(), shift in 0..40,
+    ) {
+        let scalar = |n: Option<i16>| pb::Scalar { kind: n.map(|n| pb::scalar::Kind::Whole(n.into())) };
+        let is_valid = (0..=10).contains(&comparison) && !numbers.contains(&None);
+        let values = numbers.into_iter().map(scalar).collect();
+        let mut message = pb::Question {
+            aggregates: vec![pb::Aggregate { function, column: Some(column), millionths }],
+            condition: Some(pb::Condition { comparison, values, ..Default::default() }),
+            zone: "Pacific/Apia".into(),
+            ..Default::default()
+        };
+        prop_assert!(Question::read(&message, &columns()).is_err() || is_valid);
+        message.condition = None;
+        match unit {
+            0 => message.every_ms = length.into(),
+            1 => message.every_days = length,
+            _ => message.every_months = length,
+        }
+        if let Ok(question) = Question::read(&message, &columns()) {
+            prop_assert!(question.every.around(time >> shift).contains(&(time >> shift)));
+        }
+    }
+}
+
+/// The answer about these values of the column `x`.
+fn about(words: &str, numbers: &[f64], at_once: usize) -> Vec<f64> {
+    let rows: Vec<Row> = numbers.iter().map(|x| (1, None, Some(*x), None)).collect();
+    let values = ask(words, &rows, at_once).unwrap().remove(0).1;
+    values.iter().map(|value| value.text().parse().unwrap()).collect()
+}
+
+#[test]
+fn numbers_that_are_not_finite_follow_a_rule() {
+    let about = |numbers: &[f64]| {
+        format!("{:?}", about("sum=x&min=x&max=x&median=x&distinct=x", numbers, 2))
+    };
+    assert_eq!(about(&[1e308, f64::NAN, -1.0]), "[NaN, -1.0, NaN, 1e308, 3.0]");
+    assert_eq!(about(&[1e308, 1e308]), "[inf, 1e308, 1e308, 1e308, 1.0]");
+    assert_eq!(
+        about(&[f64::NAN, -f64::NAN, f64::INFINITY, 0.0, -0.0]),
+        "[NaN, 0.0, NaN, inf, 3.0]"
+    );
+    assert_eq!(about(&[f64::NEG_INFINITY, 2.0, 4.0, 8.0]), "[-inf, -inf, 8.0, 3.0, 4.0]");
+    // What rounding cuts off is kept.
+    assert_eq!(about(&[1e17, 1.0, -1e17]), "[1.0, -1e17, 1e17, 1.0, 3.0]");
+}
+
+#[test]
+fn sketches_keep_their_error_however_rows_are_divided() {
+    let words = "distinct=x&p0=x&p1=x&median=x&p99.9=x&p100=x";
+    for (count, of_count, of_value) in
+        [(2000, 0.0, 1e-12), (2001, 0.03, 1e-3), (30_000, 0.03, 1e-3)]
+    {
+        let mut numbers: Vec<f64> = (2..count).map(|n| f64::from(n - 500).powi(3)).collect();
+        // Their sum is not finite.
+        numbers.extend([f64::MAX, 1.7e308]);
+        let found = about(words, &numbers, usize::MAX);
+        assert!((found[0] / f64::from(count) - 1.0).abs() <= of_count, "{found:?}");
+        for (found, part) in found[1..].iter().zip([0.0, 0.01, 0.5, 0.999, 1.0]) {
+            let exact = percentile(numbers.clone(), part);
+            assert!(
+                (found / exact - 1.0).abs() <= of_value + 1e-9,
+                "{part} of {count}: {found}, not {exact}"
+            );
+        }
+        for at_once in [700, 4500] {
+            assert_eq!(about(words, &numbers, at_once), found);
+        }
+    }
+}
+
+#[test]
+fn windows_follow_the_calendar() {
+    // Noon of each day from 2026-01-01 on, across a clock change.
+    let days = (0..120).rev().map(|day| (1_767_268_800_000 + day * 86_400_000, None, None, None));
+    let days: Vec<Row> = days.collect();
+    let counts = |words: &str| {
+        let rows = ask(&format!("count=true&zone=Europe/Vienna&{words}"), &days, 50).unwrap();
+        rows.iter().map(|(_, values)| values[0].text().parse().unwrap()).collect::<Vec<u32>>()
+    };
+    assert_eq!(counts("every=1mo&window=2mo"), [31, 59, 59, 61]);
+    assert_eq!(counts("every=1mo&window=300000y"), [31, 59, 90, 120]);
+    assert_eq!(counts("every=1d&window=1w"), (1..=120).map(|day| day.min(7)).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_moving_day_has_23_to_25_hours() {
+    // Each hour of four days around the clock changes of 2026, from midnight on.
+    for (begin, hours) in [(1_774_566_000_000, 95), (1_792_706_400_000, 97)] {
+        let rows: Vec<Row> =
+            (0..hours).rev().map(|hour| (begin + hour * 3_600_000, None, None, None)).collect();
+        for (every, most_off) in [(1, 0), (6, 1), (12, 1)] {
+            let words = format!("count=true&zone=Europe/Vienna&every={every}h&window=24h");
+            for (start, values) in &ask(&words, &rows, 50).unwrap()[24 / every..] {
+                let count: u32 = values[0].text().parse().unwrap();
+                assert!(count.abs_diff(24) <= most_off, "{words}: {count} at {start}");
+            }
+        }
+    }
+}
+
+#[test]
+fn what_does_not_fit_or_would_take_too_long_is_refused() {
+    let list = |values| format!("count=true&where=n in ({})", vec!["7"; values].join(","));
+    let tests = |tests| format!("count=true&where={}", vec!["n = 1"; tests].join(" or "));
+    let rows = [2_000_000, 0].map(|time| (time, None, None, Some("x".repeat(1 << 20))));
+    for (words, expected) in [
+        ("avg=room", "avg needs a column of numbers, and room is a Varchar"),
+        ("p99.9=room", "p99_9 needs a column of numbers"),
+        ("p101=x", "a percentile must be from 0 to 100"),
+        ("min=y", "there is no column 'y'"),
+        ("count=true&count=true", "the field count twice"),
+        ("every=1h", "must have 1 to 64 aggregates"),
+        ("count=true&window=1h", "must be a multiple of 'every'"),
+        ("count=true&every=1d&window=1mo", "must be a multiple of 'every'"),
+        ("count=true&every=7m&window=1h", "must be a multiple of 'every'"),
+        ("count=true&every=1ms&fill=true", "more than 100000 buckets"),
+        ("count=true&every=1s&fill=true&by=room", "more than 64 MiB"),
+        ("max=room&every=1s&fill=true&window=1h", "more than 64 MiB"),
+        (&list(10_001), "10000 values in lists"),
+        (&tests(101), "at most 100 comparisons"),
+    ] {
+        let refusal = ask(words, &rows, 1).map(drop).unwrap_err();
+        assert!(refusal.contains(expected), "{words}: {refusal}");
+    }
+    assert!(ask(&list(10_000), &rows, 1).is_ok() && ask(&tests(100), &rows, 1).is_ok());
+}

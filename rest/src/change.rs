@@ -1,0 +1,62 @@
+//! `PATCH`: changes of a table's definition.
+
+use std::sync::Arc;
+
+use axum::extract::{Path, State};
+use serde::Deserialize;
+
+use stela_client::Ttl;
+
+use super::body::Sent;
+use super::manage::{Column, Index, done, no_write};
+use super::reply::{Failure, Result};
+use super::{Gateway, Name, body};
+
+/// The changes, in the order in which they are made. The first one that fails ends them.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Changes {
+    #[serde(default)]
+    add_columns: Vec<Column>,
+    #[serde(default)]
+    add_indexes: Vec<Index>,
+    #[serde(default)]
+    drop_indexes: Vec<String>,
+    /// Of all indexes. If one of the two is given, the other is 0 by default, which is no limit.
+    ttl_minutes: Option<u64>,
+    ttl_rows: Option<u64>,
+}
+
+/// `PATCH /dbs/{db}/tables/{table}`
+pub(super) async fn change(
+    State(gateway): State<Arc<Gateway>>,
+    Path(name): Path<Name>,
+    sent: Sent,
+) -> Result {
+    body::read(&gateway, sent, async |bytes| {
+        let changes = body::value::<Changes>(&bytes)?;
+        let table = gateway.table(&name).await?;
+        for column in &changes.add_columns {
+            if column.not_null {
+                let text = format!("column {}: rows that are there have null", column.name);
+                return Err(Failure::invalid(text));
+            }
+            table.add_column(&column.name, column.kind()?).await?;
+        }
+        for index in &changes.add_indexes {
+            let columns: Vec<&str> = index.columns.iter().map(String::as_str).collect();
+            table.add_index(&index.name(), &columns, index.time.as_deref()).await?;
+        }
+        for index in &changes.drop_indexes {
+            table.drop_index(index).await?;
+        }
+        if changes.ttl_minutes.is_some() || changes.ttl_rows.is_some() {
+            let limits = [changes.ttl_minutes, changes.ttl_rows].map(Option::unwrap_or_default);
+            table.set_ttl(Ttl::either(limits[0], limits[1]), None).await?;
+        }
+        gateway.forget_tables();
+        done()
+    })
+    .await
+    .map_err(no_write)
+}

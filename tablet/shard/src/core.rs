@@ -1,0 +1,62 @@
+//! The decisions of a replica, as those who carry them out need them: with the rules that ship, or in a test without one of
+//! them.
+
+use stela_common::clock::Millis;
+use stela_replica::core::{Admitted, Env, Replica};
+use stela_replica::message::{Input, Output, Refusal};
+use stela_replica::mutations::Mutations;
+use stela_replica::pace::Paces;
+use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
+use stela_types::schema::Ack;
+use stela_types::wire::View;
+
+/// Declares the trait, for [`Replica`] and for a core of which only the run knows the rules.
+macro_rules! core {
+    (
+        asks { $(fn $ask:ident($($a:ident: $at:ty),*) $(-> $answer:ty)?;)* }
+        changes { $(fn $change:ident($($c:ident: $ct:ty),*) $(-> $outcome:ty)?;)* }
+    ) => {
+        /// What a replica decides. Each function is described at [`Replica`].
+        #[allow(missing_docs)]
+        pub trait Core {
+            $(fn $ask(&self, $($a: $at),*) $(-> $answer)?;)*
+            $(fn $change(&mut self, $($c: $ct),*) $(-> $outcome)?;)*
+        }
+
+        impl<V: Mutations> Core for Replica<V> {
+            $(fn $ask(&self, $($a: $at),*) $(-> $answer)? { Self::$ask(self, $($a),*) })*
+            $(fn $change(&mut self, $($c: $ct),*) $(-> $outcome)? { Self::$change(self, $($c),*) })*
+        }
+
+        impl Core for Box<dyn Core> {
+            $(fn $ask(&self, $($a: $at),*) $(-> $answer)? { (**self).$ask($($a),*) })*
+            $(fn $change(&mut self, $($c: $ct),*) $(-> $outcome)? { (**self).$change($($c),*) })*
+        }
+    };
+}
+
+core! {
+    asks {
+        fn level(asked: Option<Ack>) -> Ack;
+        fn stored(now: Millis) -> Option<Offset>;
+        fn may_wait(now: Millis) -> Result<(), Refusal>;
+        fn may_acknowledge(now: Millis) -> Result<(), Refusal>;
+        fn time_followers(paces: &mut Paces, now: Millis);
+        fn may_read(since: Millis, now: Millis, env: &Env<'_>) -> Result<(), Refusal>;
+        fn leads() -> bool;
+        fn serving() -> bool;
+        fn waits_for_others() -> bool;
+        fn wants_tick(silent: bool) -> bool;
+        fn epoch() -> Epoch;
+        fn commit() -> Offset;
+        fn last() -> Offset;
+        fn view() -> Option<&View>;
+        fn leader() -> Option<(TabletId, Incarnation)>;
+    }
+    changes {
+        fn step(now: Millis, env: &Env<'_>, input: Input, outputs: &mut Vec<Output>);
+        fn admit(level: Ack, now: Millis) -> Result<Admitted, Refusal>;
+        fn revoke(admitted: Admitted);
+        fn extend_lease(until: Millis) -> bool;
+    }
+}

@@ -1,0 +1,539 @@
+//! The request ids that a partition remembers (R32). They are a function of its log alone.
+//!
+//! **Invariants**
+//! * Of a session, the numbers above its highest minus [`WINDOW`] are remembered, with their offsets. Of the partition,
+//!   the [`SESSIONS`] sessions that appended last are remembered, in log order and never by time.
+//! * Number 0 is of a session that has a single request. Those among the last [`ONCE`] entries are remembered, besides.
+//! * Truncation reverts everything that the cut entries did, including what they displaced. That is kept until the
+//!   entry is committed, since committed entries are never cut.
+//! * So a leader, a follower, and either of them after a restart have the same state for the same log.
+//! * An unknown session may be new or forgotten. Its first number counts as new, unless the client says that it sent
+//!   the request before and the partition has forgotten sessions.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::hash::{BuildHasherDefault, Hasher};
+
+use serde::{Deserialize, Serialize};
+use stela_types::ids::Offset;
+
+/// The numbers that are remembered of a session.
+pub const WINDOW: u64 = 64;
+/// The sessions that are remembered of a partition.
+pub const SESSIONS: usize = 256;
+
+/// Among how many entries requests of their own session are remembered.
+pub const ONCE: u64 = 1 << 16;
+
+/// What is known of a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    /// It was not seen: apply it.
+    New,
+    /// It may have been seen and forgotten: do not apply it.
+    Unknown,
+    /// It is in the log at that offset, and not committed yet.
+    Pending(Offset),
+    /// It is committed at that offset.
+    Committed(Offset),
+}
+
+/// The request ids of one partition.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Dedup {
+    sessions: HashMap<u64, Session, BuildHasherDefault<Mixed>>,
+    /// Sessions by their last entry.
+    order: BTreeMap<Offset, u64>,
+    /// What uncommitted entries changed, in log order.
+    undo: VecDeque<Undo>,
+    /// How many sessions were forgotten.
+    forgotten: u64,
+    committed: Offset,
+    once: Once,
+}
+
+/// Sessions of a single request, each with its entry.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+struct Once {
+    known: HashMap<u64, Offset, BuildHasherDefault<Mixed>>,
+    order: VecDeque<(Offset, u64)>,
+}
+
+impl Once {
+    fn appended(&mut self, at: Offset, session: u64) {
+        self.known.insert(session, at);
+        self.order.push_back((at, session));
+    }
+
+    fn truncated(&mut self, to: Offset) {
+        while let Some((at, session)) = self.order.back().copied().filter(|(at, _)| *at > to) {
+            self.order.pop_back();
+            self.forget(at, session);
+        }
+    }
+
+    fn committed(&mut self, to: Offset) {
+        let old = |(at, _): &(Offset, u64)| at.0 + ONCE <= to.0;
+        while let Some((at, session)) = self.order.front().copied().filter(old) {
+            self.order.pop_front();
+            self.forget(at, session);
+        }
+    }
+
+    fn forget(&mut self, at: Offset, session: u64) {
+        if self.known.get(&session) == Some(&at) {
+            self.known.remove(&session);
+        }
+    }
+}
+
+/// Hashes session numbers, which clients choose at random. If they are chosen to collide, a partition still has at most
+/// [`SESSIONS`] and [`ONCE`] of them.
+#[derive(Default)]
+struct Mixed(u64);
+
+impl Hasher for Mixed {
+    fn finish(&self) -> u64 {
+        self.0
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.write_u64((*byte).into()));
+    }
+
+    fn write_u64(&mut self, number: u64) {
+        let mixed = (self.0 ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        self.0 = mixed ^ mixed >> 32;
+    }
+}
+
+/// The request ids of one partition at a committed offset, as a snapshot keeps them.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Remembered {
+    /// Each session, in the order of the numbers that clients gave them.
+    sessions: BTreeMap<u64, Session>,
+    /// How many sessions were forgotten.
+    forgotten: u64,
+    /// The last committed entry.
+    committed: Offset,
+    /// Sessions of a single request, each after its entry. There are none below level 2.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    once: Vec<(Offset, u64)>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Session {
+    /// The first entry of the session.
+    since: Offset,
+    /// Its last entry.
+    last: Offset,
+    /// Its highest number.
+    highest: u64,
+    /// Numbers and their offsets, ascending. Those outside the window are removed when the entry that moved it is
+    /// committed.
+    seen: VecDeque<(u64, Offset)>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Undo {
+    at: Offset,
+    session: u64,
+    seq: u64,
+    /// The session's last entry and highest number before; `None`: it was unknown.
+    before: Option<(Offset, u64)>,
+    /// The session that was forgotten for it.
+    evicted: Option<Box<(u64, Session)>>,
+}
+
+impl Session {
+    fn position(&self, seq: u64, at: Offset) -> usize {
+        match self.seen.back() {
+            Some(back) if *back >= (seq, at) => self.seen.partition_point(|s| *s < (seq, at)),
+            _ => self.seen.len(),
+        }
+    }
+
+    fn find(&self, seq: u64) -> Option<Offset> {
+        if seq > self.highest {
+            return None;
+        }
+        let behind = self.seen.partition_point(|(s, _)| *s <= seq);
+        self.seen.get(behind.checked_sub(1)?).filter(|(s, _)| *s == seq).map(|(_, at)| *at)
+    }
+}
+
+impl Remembered {
+    /// Nothing is known of the requests up to that entry.
+    #[must_use]
+    pub fn nothing(committed: Offset) -> Self {
+        Self { committed, ..Self::default() }
+    }
+
+    /// Checks that these can be the request ids of a partition at that offset.
+    ///
+    /// # Errors
+    /// What is wrong.
+    pub fn check(&self, at: Offset) -> Result<(), &'static str> {
+        let mut lasts: Vec<Offset> = self.sessions.values().map(|s| s.last).collect();
+        lasts.sort_unstable();
+        let known = |s: &Session| {
+            s.since <= s.last && s.last <= at && s.seen.iter().is_sorted_by(|a, b| a < b)
+        };
+        if self.committed != at || self.sessions.len() > SESSIONS {
+            return Err("the request ids are not those of the last entry");
+        }
+        if !lasts.is_sorted_by(|a, b| a < b) || !self.sessions.values().all(known) {
+            return Err("the request ids are not in order");
+        }
+        let in_order = self.once.is_sorted_by(|a, b| a.0 < b.0);
+        if !in_order || self.once.last().is_some_and(|(last, _)| *last > at) {
+            return Err("the ids of single requests are not in order");
+        }
+        Ok(())
+    }
+}
+
+impl From<&Remembered> for Dedup {
+    fn from(remembered: &Remembered) -> Self {
+        let Remembered { sessions, forgotten, committed, once } = remembered;
+        let known = once.iter().map(|(at, session)| (*session, *at)).collect();
+        Self {
+            once: Once { known, order: once.iter().copied().collect() },
+            sessions: sessions.clone().into_iter().collect(),
+            order: sessions.iter().map(|(session, known)| (known.last, *session)).collect(),
+            undo: VecDeque::new(),
+            forgotten: *forgotten,
+            committed: *committed,
+        }
+    }
+}
+
+impl Dedup {
+    /// The state to store when everything that it has seen is committed.
+    #[must_use]
+    pub fn remembered(&self) -> Remembered {
+        debug_assert!(self.undo.is_empty(), "all is committed");
+        Remembered {
+            sessions: self.sessions.iter().map(|(s, known)| (*s, known.clone())).collect(),
+            forgotten: self.forgotten,
+            committed: self.committed,
+            once: self.once.order.iter().copied().collect(),
+        }
+    }
+
+    /// Looks up a request. `again` is whether the client may have sent it before. Session 0 means "no id": always new.
+    #[must_use]
+    pub fn look(&self, session: u64, seq: u64, again: bool) -> Verdict {
+        if session == 0 {
+            return Verdict::New;
+        }
+        if seq == 0 {
+            return match self.once.known.get(&session) {
+                None => Verdict::New,
+                Some(at) if *at <= self.committed => Verdict::Committed(*at),
+                Some(at) => Verdict::Pending(*at),
+            };
+        }
+        let Some(known) = self.sessions.get(&session) else {
+            let new = seq == 1 && !(again && self.forgotten > 0);
+            return if new { Verdict::New } else { Verdict::Unknown };
+        };
+        if seq.saturating_add(WINDOW) <= known.highest {
+            return Verdict::Unknown;
+        }
+        match known.find(seq) {
+            None => Verdict::New,
+            Some(at) if at <= self.committed => Verdict::Committed(at),
+            Some(at) => Verdict::Pending(at),
+        }
+    }
+
+    /// An entry with that request id was appended, at an offset above all before.
+    pub fn appended(&mut self, at: Offset, session: u64, seq: u64) {
+        if session == 0 {
+            return;
+        }
+        if seq == 0 {
+            return self.once.appended(at, session);
+        }
+        let known = self.sessions.get(&session).map(|s| (s.last, s.highest));
+        let evicted =
+            if known.is_none() && self.sessions.len() >= SESSIONS { self.evict() } else { None };
+        if let Some((last, _)) = known {
+            self.order.remove(&last);
+        }
+        self.order.insert(at, session);
+        let entry = self.sessions.entry(session).or_insert_with(|| Session {
+            since: at,
+            last: at,
+            highest: 0,
+            seen: VecDeque::new(),
+        });
+        entry.last = at;
+        entry.highest = entry.highest.max(seq);
+        let position = entry.position(seq, at);
+        entry.seen.insert(position, (seq, at));
+        self.undo.push_back(Undo { at, session, seq, before: known, evicted });
+    }
+
+    fn evict(&mut self) -> Option<Box<(u64, Session)>> {
+        let (_, session) = self.order.pop_first()?;
+        self.forgotten += 1;
+        self.sessions.remove(&session).map(|known| Box::new((session, known)))
+    }
+
+    /// Entries above `to` are void.
+    pub fn truncated(&mut self, to: Offset) {
+        while self.undo.back().is_some_and(|u| u.at > to) {
+            let Some(undo) = self.undo.pop_back() else { break };
+            self.order.remove(&undo.at);
+            match undo.before {
+                None => drop(self.sessions.remove(&undo.session)),
+                Some((last, highest)) => {
+                    self.order.insert(last, undo.session);
+                    if let Some(known) = self.sessions.get_mut(&undo.session) {
+                        known.last = last;
+                        known.highest = highest;
+                        known.seen.retain(|seen| *seen != (undo.seq, undo.at));
+                    }
+                }
+            }
+            if let Some((session, known)) = undo.evicted.map(|e| *e) {
+                self.forgotten -= 1;
+                self.order.insert(known.last, session);
+                self.sessions.insert(session, known);
+            }
+        }
+        self.committed = self.committed.min(to);
+        self.once.truncated(to);
+    }
+
+    /// Entries up to `to` are committed.
+    pub fn committed(&mut self, to: Offset) {
+        self.committed = self.committed.max(to);
+        self.once.committed(to);
+        while self.undo.front().is_some_and(|u| u.at <= to) {
+            let Some(undo) = self.undo.pop_front() else { break };
+            // If the session was forgotten and has come back since, this is another one.
+            let Some(known) = self.sessions.get_mut(&undo.session).filter(|s| s.since <= undo.at)
+            else {
+                continue;
+            };
+            let highest = undo.before.map_or(undo.seq, |(_, highest)| highest.max(undo.seq));
+            while known.seen.front().is_some_and(|(seq, _)| seq.saturating_add(WINDOW) <= highest) {
+                known.seen.pop_front();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// The definition: the state is what reading the log from its start gives.
+    #[derive(Default)]
+    struct Naive {
+        log: Vec<(u64, u64)>,
+        committed: usize,
+    }
+
+    /// The sessions that a log leaves, and whether one was forgotten.
+    struct Sessions {
+        /// Session -> (last entry, numbers).
+        known: BTreeMap<u64, (usize, BTreeMap<u64, usize>)>,
+        forgotten: bool,
+    }
+
+    impl Naive {
+        fn sessions(&self) -> Sessions {
+            let (mut known, mut forgotten) =
+                (BTreeMap::<u64, (usize, BTreeMap<u64, usize>)>::new(), false);
+            for (i, (session, seq)) in
+                self.log.iter().enumerate().filter(|(_, (s, n))| *s != 0 && *n != 0)
+            {
+                if !known.contains_key(session) && known.len() == SESSIONS {
+                    forgotten = true;
+                    let oldest =
+                        known.iter().min_by_key(|(_, (last, _))| *last).map(|(s, _)| *s).unwrap();
+                    known.remove(&oldest);
+                }
+                let entry = known.entry(*session).or_default();
+                entry.0 = i + 1;
+                entry.1.insert(*seq, i + 1);
+            }
+            Sessions { known, forgotten }
+        }
+
+        fn look(&self, sessions: &Sessions, session: u64, seq: u64, again: bool) -> Verdict {
+            let verdict = |at: usize| match at {
+                at if at <= self.committed => Verdict::Committed(Offset(at as u64)),
+                at => Verdict::Pending(Offset(at as u64)),
+            };
+            if session == 0 {
+                return Verdict::New;
+            }
+            if seq == 0 {
+                let found = self.log.iter().rposition(|entry| *entry == (session, 0));
+                return found.map_or(Verdict::New, |at| verdict(at + 1));
+            }
+            let Some((_, seqs)) = sessions.known.get(&session) else {
+                let new = seq == 1 && !(again && sessions.forgotten);
+                return if new { Verdict::New } else { Verdict::Unknown };
+            };
+            if seq + WINDOW <= *seqs.last_key_value().unwrap().0 {
+                return Verdict::Unknown;
+            }
+            match seqs.get(&seq) {
+                None => Verdict::New,
+                Some(at) => verdict(*at),
+            }
+        }
+    }
+
+    #[derive(Clone, Debug)]
+    enum Do {
+        Append(u64, u64),
+        Many(u64, u64),
+        Truncate(usize),
+        Commit(usize),
+    }
+
+    fn steps() -> impl Strategy<Value = Vec<Do>> {
+        let step = prop_oneof![
+            12 => (0u64..4, prop_oneof![9 => 1u64..200, 1 => Just(0)]).prop_map(|(session, seq)| Do::Append(session, seq)),
+            // Many other sessions, so that some are forgotten.
+            2 => (100u64..500, 1u64..150).prop_map(|(from, count)| Do::Many(from, count)),
+            3 => (0usize..120).prop_map(Do::Truncate),
+            3 => (0usize..200).prop_map(Do::Commit),
+        ];
+        prop::collection::vec(step, 0..40)
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(128))]
+        #[test]
+        fn is_a_function_of_the_log(steps in steps(), asked in prop::collection::vec((0u64..6, prop_oneof![3 => 1u64..200, 1 => Just(0)]), 20)) {
+            let (mut dedup, mut naive) = (Dedup::default(), Naive::default());
+            let append = |dedup: &mut Dedup, naive: &mut Naive, session, seq| {
+                naive.log.push((session, seq));
+                dedup.appended(Offset(naive.log.len() as u64), session, seq);
+            };
+            for step in steps {
+                match step {
+                    Do::Append(session, seq) => {
+                        if dedup.look(session, seq, false) == Verdict::New {
+                            append(&mut dedup, &mut naive, session, seq);
+                        }
+                    }
+                    Do::Many(from, count) => {
+                        (from..from + count).for_each(|session| append(&mut dedup, &mut naive, session, 1));
+                    }
+                    Do::Truncate(back) => {
+                        let to = (naive.log.len() - back.min(naive.log.len())).max(naive.committed);
+                        naive.log.truncate(to);
+                        dedup.truncated(Offset(to as u64));
+                    }
+                    Do::Commit(ahead) => {
+                        naive.committed = (naive.committed + ahead).min(naive.log.len());
+                        dedup.committed(Offset(naive.committed as u64));
+                    }
+                }
+                let sessions = naive.sessions();
+                for (session, seq) in asked.iter().copied().chain([(120, 1), (300, 1), (300, 2)]) {
+                    for again in [false, true] {
+                        let (found, expected) = (dedup.look(session, seq, again), naive.look(&sessions, session, seq, again));
+                        prop_assert_eq!(found, expected, "{} {} {}", session, seq, again);
+                    }
+                }
+            }
+            // Reading the same log again gives the same state.
+            let mut replayed = Dedup::default();
+            for (i, (session, seq)) in naive.log.iter().enumerate() {
+                replayed.appended(Offset(i as u64 + 1), *session, *seq);
+            }
+            replayed.committed(Offset(naive.committed as u64));
+            for (session, seq) in &asked {
+                prop_assert_eq!(replayed.look(*session, *seq, true), dedup.look(*session, *seq, true));
+            }
+            // So does reading the rest of it behind a snapshot.
+            let mut early = Dedup::default();
+            let (before, behind) = naive.log.split_at(naive.committed);
+            for (i, (session, seq)) in before.iter().enumerate() {
+                early.appended(Offset(i as u64 + 1), *session, *seq);
+            }
+            early.committed(Offset(naive.committed as u64));
+            let kept = serde_json::to_vec(&early.remembered()).unwrap();
+            let kept: Remembered = serde_json::from_slice(&kept).unwrap();
+            prop_assert_eq!(kept.check(Offset(naive.committed as u64)), Ok(()));
+            let mut later = Dedup::from(&kept);
+            for (i, (session, seq)) in behind.iter().enumerate() {
+                later.appended(Offset((before.len() + i) as u64 + 1), *session, *seq);
+            }
+            for (session, seq) in asked {
+                prop_assert_eq!(later.look(session, seq, true), dedup.look(session, seq, true));
+            }
+        }
+    }
+
+    #[test]
+    fn a_session_is_known_from_its_first_number_on() {
+        let mut dedup = Dedup::default();
+        assert_eq!(dedup.look(5, 2, false), Verdict::Unknown);
+        assert_eq!(dedup.look(5, 1, false), Verdict::New);
+        dedup.appended(Offset(1), 5, 1);
+        assert_eq!(dedup.look(5, 1, false), Verdict::Pending(Offset(1)));
+        assert_eq!(dedup.look(5, 2, false), Verdict::New);
+        dedup.committed(Offset(1));
+        assert_eq!(dedup.look(5, 1, false), Verdict::Committed(Offset(1)));
+        assert_eq!(dedup.look(0, 1, false), Verdict::New);
+    }
+
+    #[test]
+    fn a_repeated_first_request_of_a_forgotten_session_is_not_applied_again() {
+        let mut dedup = Dedup::default();
+        dedup.appended(Offset(1), 7, 1);
+        for n in 2..=1 + SESSIONS as u64 {
+            assert_eq!(
+                dedup.look(9, 1, true),
+                Verdict::New,
+                "nothing was forgotten: it never came"
+            );
+            dedup.appended(Offset(n), 1000 + n, 1);
+        }
+        assert_eq!(dedup.look(7, 1, true), Verdict::Unknown);
+        assert_eq!(dedup.look(9, 1, false), Verdict::New, "a new session says that it is new");
+        dedup.truncated(Offset(SESSIONS as u64));
+        assert_eq!(dedup.look(7, 1, true), Verdict::Pending(Offset(1)));
+    }
+
+    #[test]
+    fn a_single_request_is_remembered_for_as_many_entries() {
+        let mut dedup = Dedup::default();
+        dedup.appended(Offset(1), 7, 0);
+        dedup.appended(Offset(2), 8, 0);
+        dedup.committed(Offset(ONCE));
+        assert_eq!(dedup.look(7, 0, false), Verdict::Committed(Offset(1)));
+        dedup.committed(Offset(ONCE + 1));
+        assert_eq!(dedup.look(7, 0, true), Verdict::New);
+        assert_eq!(dedup.look(8, 0, true), Verdict::Committed(Offset(2)));
+        assert_eq!((dedup.once.known.len(), dedup.once.order.len()), (1, 1));
+    }
+
+    #[test]
+    fn what_is_committed_takes_no_more_room_than_the_window() {
+        let mut dedup = Dedup::default();
+        for n in 1..=1000 {
+            dedup.appended(Offset(n), 1 + n % 3, 1 + n / 3);
+            dedup.committed(Offset(n));
+        }
+        for n in 1001..=2000 {
+            dedup.appended(Offset(n), n, 1);
+            dedup.committed(Offset(n));
+        }
+        assert!(dedup.undo.is_empty());
+        assert_eq!((dedup.sessions.len(), dedup.order.len()), (SESSIONS, SESSIONS));
+        assert!(dedup.sessions.values().all(|s| s.seen.len() <= 64));
+    }
+}

@@ -1,0 +1,288 @@
+//! Messages to other tablets, of many partitions, that wait until the stream takes them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use stela_proto::replication as pb;
+use stela_replica::message::{ToFollower, ToLeader};
+use stela_types::ids::{Epoch, Offset, PartitionKey};
+use stela_types::level::Level;
+
+use super::core::Core;
+use super::wire::starts;
+
+/// The most epochs in the Hellos of one message: about a megabyte. A partition has up to 64, a tablet thousands of
+/// partitions, and all join when a leader comes back.
+const EPOCHS: usize = 65_536;
+
+/// The next message to a follower tablet.
+#[derive(Default, Debug)]
+pub struct FollowerBox {
+    /// The stream's first message.
+    pub open: Option<pb::Open>,
+    leads: BTreeMap<PartitionKey, pb::Lead>,
+    common_points: BTreeMap<PartitionKey, pb::CommonPoint>,
+    need_snapshots: BTreeMap<PartitionKey, pb::NeedSnapshot>,
+    commits: BTreeMap<PartitionKey, pb::Commit>,
+    /// Commit offsets alone do not make a message: they wait for something else to go with.
+    pub commits_wait: bool,
+    /// Partitions with records to ship.
+    pub dirty: BTreeSet<PartitionKey>,
+    /// The time of a request for a permit (R11); 0: none.
+    pub asked_at: u64,
+}
+
+impl FollowerBox {
+    /// Whether there is nothing to send.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.open.is_none()
+            && self.leads.is_empty()
+            && self.common_points.is_empty()
+            && self.need_snapshots.is_empty()
+            && (self.commits.is_empty() || self.commits_wait)
+            && self.dirty.is_empty()
+            && self.asked_at == 0
+    }
+
+    /// Takes out the contents of one message, and the commit offsets go with it. Later ones wait as before.
+    #[must_use]
+    pub fn cut(&mut self) -> Self {
+        let wait = std::mem::take(&mut self.commits_wait);
+        std::mem::replace(self, Self { commits_wait: wait, ..Self::default() })
+    }
+
+    /// Adds what concerns the partitions of another shard.
+    pub fn add(&mut self, mut other: Self) {
+        self.open = self.open.take().or(other.open);
+        self.leads.append(&mut other.leads);
+        self.common_points.append(&mut other.common_points);
+        self.need_snapshots.append(&mut other.need_snapshots);
+        self.commits.append(&mut other.commits);
+        self.dirty.append(&mut other.dirty);
+        self.asked_at = self.asked_at.max(other.asked_at);
+    }
+
+    /// There are records to ship.
+    pub fn dirty(&mut self, key: PartitionKey) {
+        self.dirty.insert(key);
+    }
+
+    /// Adds a core's message about a partition of the table that was created at `created_index`. It replaces an earlier
+    /// message of its kind, as each has the full state.
+    pub fn message(&mut self, key: PartitionKey, created_index: u64, message: ToFollower) {
+        let (tid, pid) = (key.tid.0, key.pid.0);
+        match message {
+            ToFollower::Lead { epoch } => {
+                self.leads.insert(key, pb::Lead { tid, pid, epoch: epoch.0, created_index });
+            }
+            ToFollower::CommonPoint { epoch, nonce, offset, unclean } => {
+                let point =
+                    pb::CommonPoint { tid, pid, epoch: epoch.0, nonce, offset: offset.0, unclean };
+                // Both answer a Hello, and the last one holds.
+                self.need_snapshots.remove(&key);
+                self.common_points.insert(key, point);
+            }
+            ToFollower::NeedSnapshot { epoch, nonce, common, offset, unclean } => {
+                let need = pb::NeedSnapshot {
+                    tid,
+                    pid,
+                    epoch: epoch.0,
+                    nonce,
+                    common: common.0,
+                    offset: offset.0,
+                    unclean,
+                };
+                self.common_points.remove(&key);
+                self.need_snapshots.insert(key, need);
+            }
+            ToFollower::Commit { epoch, commit } => {
+                self.commits.insert(key, pb::Commit { tid, pid, epoch: epoch.0, commit: commit.0 });
+            }
+            // Records are shipped from the log.
+            ToFollower::Records { .. } => debug_assert!(false, "records are shipped from the log"),
+        }
+    }
+
+    /// The message for the wire, with records and the format level of this tablet.
+    #[must_use]
+    pub fn into_message(self, runs: Vec<pb::Run>, level: Level) -> pb::ToFollower {
+        pb::ToFollower {
+            open: self.open,
+            leads: self.leads.into_values().collect(),
+            common_points: self.common_points.into_values().collect(),
+            need_snapshots: self.need_snapshots.into_values().collect(),
+            runs,
+            commits: self.commits.into_values().collect(),
+            asked_at: self.asked_at,
+            level: level.0,
+        }
+    }
+}
+
+/// The next message to a leader tablet.
+#[derive(Default, Debug)]
+pub struct LeaderBox {
+    /// The stream's first answer.
+    pub open: Option<pb::Open>,
+    hellos: BTreeMap<PartitionKey, pb::Hello>,
+    acks: BTreeMap<PartitionKey, pb::Ack>,
+    lefts: BTreeMap<PartitionKey, pb::Left>,
+    /// Grants the permit that was requested at that time (R11). It is sent with or after every `Left` that was added
+    /// before.
+    pub granted: u64,
+}
+
+impl LeaderBox {
+    /// Whether there is nothing to send.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.open.is_none()
+            && self.hellos.is_empty()
+            && self.acks.is_empty()
+            && self.lefts.is_empty()
+            && self.granted == 0
+    }
+
+    /// Takes out what goes into one message. Hellos beyond the limit wait for the next one, and so does everything that
+    /// depends on them. All `Left` go at once, and so may the grant (R11).
+    #[must_use]
+    pub fn cut(&mut self) -> Self {
+        let mut epochs = 0;
+        let too_many = self.hellos.iter().find(|(_, hello)| {
+            epochs += hello.history.len() + 2;
+            epochs > EPOCHS
+        });
+        let later = match too_many.map(|(key, _)| *key) {
+            Some(key) => self.hellos.split_off(&key),
+            None => BTreeMap::new(),
+        };
+        std::mem::replace(self, Self { hellos: later, ..Self::default() })
+    }
+
+    /// Adds a core's message, which replaces an earlier one of its kind.
+    pub fn message(&mut self, key: PartitionKey, message: ToLeader) {
+        let (tid, pid) = (key.tid.0, key.pid.0);
+        match message {
+            ToLeader::Hello { epoch, nonce, history, last, rebuild } => {
+                let history = starts(&history);
+                // An acknowledgement of an earlier joining must not follow the new Hello.
+                self.acks.remove(&key);
+                self.hellos.insert(
+                    key,
+                    pb::Hello { tid, pid, epoch: epoch.0, nonce, history, last: last.0, rebuild },
+                );
+            }
+            ToLeader::Ack { epoch, nonce, offset } => {
+                self.acks
+                    .insert(key, pb::Ack { tid, pid, epoch: epoch.0, nonce, offset: offset.0 });
+            }
+            ToLeader::Left { epoch } => {
+                self.lefts.insert(key, pb::Left { tid, pid, epoch: epoch.0 });
+            }
+        }
+    }
+
+    /// The message for the wire.
+    #[must_use]
+    pub fn into_message(self) -> pb::ToLeader {
+        pb::ToLeader {
+            open: self.open,
+            hellos: self.hellos.into_values().collect(),
+            acks: self.acks.into_values().collect(),
+            lefts: self.lefts.into_values().collect(),
+            granted: self.granted,
+        }
+    }
+}
+
+/// How far a partition has been shipped over a connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Ship {
+    /// The next entry.
+    pub next: Offset,
+    /// Offset and epoch of the one before (R5).
+    pub prev: (Offset, Epoch),
+}
+
+impl Ship {
+    /// A run of entries from the next one on, without their bytes. `last` is the last one in it.
+    pub fn run<C: Core>(
+        &mut self,
+        key: PartitionKey,
+        core: &C,
+        last: Option<(Offset, Epoch)>,
+    ) -> pb::Run {
+        let run = pb::Run {
+            tid: key.tid.0,
+            pid: key.pid.0,
+            epoch: core.epoch().0,
+            prev_offset: self.prev.0.0,
+            prev_epoch: self.prev.1.0,
+            commit: core.commit().0,
+            ..pb::Run::default()
+        };
+        if let Some(last) = last {
+            *self = Self { next: last.0.next(), prev: last };
+        }
+        run
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+    use stela_replica::epochs::Epochs;
+
+    use super::*;
+
+    #[test]
+    fn a_commit_offset_waits_for_something_to_go_with_and_is_never_left_behind() {
+        let key = PartitionKey::new(7, 1);
+        let mut queue = FollowerBox { commits_wait: true, ..FollowerBox::default() };
+        let commits = |at| ToFollower::Commit { epoch: Epoch(1), commit: Offset(at) };
+        queue.message(key, 3, commits(5));
+        assert!(queue.is_empty(), "it waits");
+        queue.dirty(key);
+        let mut taken = queue.cut();
+        // The records may have gone already.
+        taken.dirty.clear();
+        assert!(!taken.is_empty(), "it goes alone then");
+        assert_eq!(taken.into_message(Vec::new(), Level::FIRST).commits[0].commit, 5);
+        queue.message(key, 3, commits(6));
+        assert!(queue.is_empty(), "the next one waits, too");
+        queue.commits_wait = false;
+        assert!(!queue.is_empty());
+    }
+
+    #[test]
+    fn hellos_of_many_partitions_go_in_several_messages_and_the_rest_at_once() {
+        const MANY: u32 = 12_000;
+        let mut history = Epochs::default();
+        (1..=64).for_each(|n| history.push(Epoch(n << 20), Offset(n << 40)));
+        let mut gathered = LeaderBox { granted: 9, ..LeaderBox::default() };
+        for pid in 0..MANY {
+            let hello = ToLeader::Hello {
+                epoch: Epoch(64 << 20),
+                nonce: u64::MAX,
+                history: history.clone(),
+                last: Offset(65 << 40),
+                rebuild: false,
+            };
+            gathered.message(PartitionKey::new(7, pid), hello);
+            gathered.message(PartitionKey::new(8, pid), ToLeader::Left { epoch: Epoch(1) });
+        }
+        let mut said = Vec::new();
+        while !gathered.is_empty() {
+            said.push(gathered.cut().into_message());
+        }
+        let (first, others) = said.split_first().unwrap();
+        assert_eq!((first.lefts.len(), first.granted), (MANY as usize, 9));
+        assert!(
+            others.iter().all(|m| m.lefts.is_empty() && m.granted == 0 && !m.hellos.is_empty())
+        );
+        let joins: Vec<u32> = said.iter().flat_map(|m| &m.hellos).map(|h| h.pid).collect();
+        assert!(joins.into_iter().eq(0..MANY), "each once, in order");
+        let largest = said.iter().map(|m| m.encoded_len()).max().unwrap();
+        assert!(largest < 4 << 20, "{largest} bytes");
+    }
+}

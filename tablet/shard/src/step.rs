@@ -1,0 +1,124 @@
+//! The critical sections of a shard. Each begins with inputs for the cores, and ends with [`finish`].
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use stela_common::clock::Millis;
+use stela_common::log::Position;
+use stela_replica::core::Env;
+use stela_replica::message::{Input, Write};
+use stela_types::ids::PartitionKey;
+
+use super::batch::flush;
+use super::core::Core as _;
+use super::host::{Host, Received};
+use super::outputs::{acknowledge_early, gather, perform};
+use super::shard::Shard;
+
+/// Gives an input to the core of one replica. `frame` has the entries that came with it.
+pub fn step<H: Host>(host: &mut H, key: PartitionKey, input: Input, frame: &[Received<H>]) {
+    let now = host.now();
+    let shard = host.shard();
+    let Some(p) = shard.partitions.get_mut(&key) else { return };
+    if p.health.is_suspended() {
+        // Its core is rebuilt later, and its connections join again: only decisions of the meta group matter.
+        if let Input::View(view) = input {
+            p.health.decided(view);
+        }
+        return;
+    }
+    if !matches!(input, Input::Tick | Input::MetaLease(_)) {
+        shard.wake(key);
+    }
+    let Shard { partitions, permits, grants, paces, .. } = shard;
+    let Some(p) = partitions.get_mut(&key) else { return };
+    let mut outputs = Vec::new();
+    p.core.step(now, &Env { permits, grants, paces }, input, &mut outputs);
+    if !outputs.is_empty() {
+        host.changed(key);
+    }
+    for output in outputs {
+        gather(host, key, output, frame);
+        // One of its writes failed: the remaining outputs are void.
+        if host.shard().is_suspended(key) {
+            break;
+        }
+    }
+}
+
+/// Gives an input to every replica that `wants` it.
+pub fn step_all<H: Host>(
+    host: &mut H,
+    wants: impl Fn(&H::Replica) -> bool,
+    input: impl Fn() -> Input,
+) {
+    let wanting = host.shard().partitions.iter().filter(|(_, p)| wants(p));
+    for key in wanting.map(|(key, _)| *key).collect::<Vec<_>>() {
+        step(host, key, input(), &[]);
+    }
+}
+
+/// Ends a critical section: writes its records, and then does everything else that the cores want.
+pub fn finish<H: Host>(host: &mut H) {
+    loop {
+        flush(host);
+        let Some((key, output)) = host.work().later.pop_front() else { break };
+        perform(host, key, output);
+    }
+    acknowledge_early(host);
+}
+
+/// The log is synced up to `to`.
+pub fn synced<H: Host>(host: &mut H, to: Position) {
+    let unsynced = &mut host.shard().unsynced;
+    let count = unsynced.partition_point(|u| u.end <= to);
+    let done: BTreeMap<PartitionKey, Write> =
+        unsynced.drain(..count).map(|u| (u.key, u.write)).collect();
+    let last = done.keys().next_back().copied();
+    for (key, write) in done {
+        step(host, key, Input::Synced(write), &[]);
+    }
+    let now = host.now();
+    let Shard { partitions, paces, .. } = host.shard();
+    if let Some(p) = last.and_then(|key| partitions.get(&key)) {
+        p.core.time_followers(paces, now);
+    }
+}
+
+/// Gives a tick to each replica to which something has happened. Those at rest need one only while a follower may have
+/// fallen silent. Then all of them get one in a quarter of the time for which it may be. This is called
+/// in intervals of `every`.
+pub fn tick<H: Host>(host: &mut H, every: Duration) {
+    let (now, timing) = (host.now(), host.timing());
+    let shard = host.shard();
+    shard.permits.tick(now, &timing);
+    for key in std::mem::take(&mut shard.awake) {
+        step(host, key, Input::Tick, &[]);
+        let shard = host.shard();
+        let Some(p) = shard.partitions.get_mut(&key) else { continue };
+        p.awake = p.core.wants_tick(false);
+        if p.awake {
+            shard.awake.push(key);
+        }
+    }
+    let shard = host.shard();
+    if !shard.permits.is_any_old(shard.outgoing.keys().copied(), &timing) {
+        return;
+    }
+    let parts = (timing.replica_lag / 4).as_millis() / every.as_millis().max(1);
+    for key in shard.next_part(usize::try_from(parts).unwrap_or(1).max(1)) {
+        let replica = host.shard().partitions.get(&key);
+        if replica.is_some_and(|p| !p.awake && p.core.wants_tick(true)) {
+            step(host, key, Input::Tick, &[]);
+        }
+    }
+}
+
+/// Extends the lease of partitions (R17).
+pub fn renew<H: Host>(host: &mut H, until: Millis, which: impl Fn(PartitionKey) -> bool) {
+    let all = host.shard().partitions.iter_mut().filter(|(key, _)| which(**key));
+    let waiting = all.filter_map(|(key, p)| p.core.extend_lease(until).then_some(*key));
+    for key in waiting.collect::<Vec<_>>() {
+        step(host, key, Input::MetaLease(until), &[]);
+    }
+}

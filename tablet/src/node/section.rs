@@ -1,0 +1,328 @@
+//! A critical section of a shard: what [`stela_shard`] needs of the tablet to carry out what the cores decide.
+
+use std::time::{Duration, Instant};
+
+use stela_common::clock::Millis;
+use stela_common::log::{AppendError, Appended, Kind, NewRecord, Piece, Position, RECORD_HEADER};
+use stela_replica::message::{Conn, Output, Timing, Write};
+use stela_shard::batch::{Record, Work};
+use stela_shard::host::{Host, Unanswered, Uncut};
+use stela_shard::replica::{Queue, Unapplied};
+use stela_shard::shard as common;
+use stela_types::code::Code;
+use stela_types::ids::{Epoch, Offset, PartitionKey};
+use stela_types::schema::Sync;
+
+use super::discard::Kept;
+use super::{Incoming, Node, Received, Shard};
+use crate::batch_queue::{BatchQueue, Gather};
+use crate::callers::{Waiter, existed, not_written, refuse};
+use crate::replica::LocalReplica;
+use crate::store::places;
+use crate::transfer::Want;
+
+/// The most bytes in one append, unless a single record is longer.
+const APPEND: usize = 8 << 20;
+
+/// A critical section.
+pub struct Section<'a> {
+    /// The tablet.
+    pub node: &'a Node,
+    /// The shard, whose lock is held.
+    pub shard: &'a mut Shard,
+    /// What it has gathered.
+    pub work: Work<LocalReplica>,
+}
+
+impl<T: Gather> Queue<T> for BatchQueue<T> {
+    fn fill(&mut self, add: impl FnOnce(&mut T)) {
+        Self::fill(self, add);
+    }
+}
+
+impl stela_shard::replica::Received for Received {
+    fn offset(&self) -> Offset {
+        self.offset
+    }
+
+    fn epoch(&self) -> Epoch {
+        self.epoch
+    }
+
+    fn request(&self) -> (u64, u64) {
+        self.request
+    }
+}
+
+type Unwritten = (PartitionKey, Record<LocalReplica>);
+
+fn len(record: &Record<LocalReplica>) -> usize {
+    match record {
+        Record::New { body, .. } => RECORD_HEADER + body.len(),
+        Record::Received { entry, .. } => entry.raw.len(),
+        Record::Epoch { .. } | Record::Truncate { .. } | Record::Purge => RECORD_HEADER + 1,
+    }
+}
+
+impl Section<'_> {
+    /// Records for one append: as many as fit, and at least one.
+    fn batch<'r>(&self, records: &'r [Unwritten]) -> &'r [Unwritten] {
+        // Much less than a segment takes.
+        let most = APPEND.min(self.node.config.segment_bytes as usize / 4);
+        let mut bytes = 0;
+        let fit = records.iter().take_while(|(_, record)| {
+            bytes += len(record);
+            bytes <= most
+        });
+        &records[..fit.count().max(1)]
+    }
+
+    /// How long the sync of these records may wait: the shortest `sync=interval` of their tables. A record that is not
+    /// an entry is synced without delay.
+    fn patience(&self, records: &[Unwritten]) -> Duration {
+        let mut least = u32::MAX;
+        let mut known: Option<(PartitionKey, u32)> = None;
+        for (key, record) in records {
+            if !matches!(record, Record::New { .. } | Record::Received { .. }) {
+                return Duration::ZERO;
+            }
+            let ms = match known.filter(|(same, _)| same == key) {
+                Some((_, ms)) => ms,
+                None => {
+                    match self.shard.partitions.get(key).map(|p| p.store.table().options.sync) {
+                        Some(Sync::Interval(ms)) => ms,
+                        _ => return Duration::ZERO,
+                    }
+                }
+            };
+            known = Some((*key, ms));
+            least = least.min(ms);
+        }
+        Duration::from_millis(least.into())
+    }
+
+    /// A record as the log takes it. `body` has its content.
+    fn piece<'r>(&self, (key, record): &'r Unwritten, body: &'r [&'r [u8]]) -> Piece<'r> {
+        let new = |kind, offset, epoch, commit_lag| {
+            Piece::New(NewRecord { kind, partition: *key, offset, epoch, commit_lag, body })
+        };
+        match record {
+            Record::New { admitted, .. } => {
+                let lag = admitted.offset.0.saturating_sub(admitted.commit.0);
+                let lag = u32::try_from(lag).unwrap_or(u32::MAX);
+                new(Kind::Entry, admitted.offset, admitted.epoch, lag)
+            }
+            Record::Received { entry, .. } => Piece::Raw(&entry.raw),
+            Record::Epoch { epoch, first, .. } => new(Kind::EpochStart, *first, *epoch, 0),
+            Record::Truncate { to, .. } => {
+                let p = self.shard.partitions.get(key);
+                let epoch = p.map_or(Epoch(0), |p| p.entries.epochs.epoch_at(*to));
+                new(Kind::Truncate, *to, epoch, 0)
+            }
+            Record::Purge => new(Kind::Purge, Offset(0), Epoch(0), 0),
+        }
+    }
+
+    /// Saves the entries behind `to`. Returns the last one that is saved, or up to which there was nothing to save.
+    fn save(&self, key: PartitionKey, to: Offset) -> std::io::Result<Offset> {
+        let Some(p) = self.shard.partitions.get(&key) else { return Ok(to) };
+        let last = p.last();
+        if last <= to {
+            return Ok(to);
+        }
+        let (log, places) = (&self.node.log, &p.entries.places);
+        let records = places::read_entries(log, places, key, to.next(), last, usize::MAX)
+            .map_err(std::io::Error::other)?;
+        let raw: Vec<u8> = records.iter().flat_map(|r| r.raw().iter().copied()).collect();
+        let path = self.node.files.save_tail(key, p.entries.epoch, to.next(), last, &raw)?;
+        tracing::warn!(%key, from = %to.next(), to = %last, file = %path.display(), "a divergent tail was set aside");
+        Ok(last)
+    }
+}
+
+impl Host for Section<'_> {
+    type Replica = LocalReplica;
+
+    fn shard(&mut self) -> &mut common::Shard<LocalReplica> {
+        self.shard
+    }
+
+    fn work(&mut self) -> &mut Work<LocalReplica> {
+        &mut self.work
+    }
+
+    fn now(&self) -> Millis {
+        Millis::now()
+    }
+
+    fn timing(&self) -> Timing {
+        self.node.config.timing
+    }
+
+    fn lease_until(&self) -> Millis {
+        self.node.lease_until()
+    }
+
+    fn append(&mut self, records: &[Unwritten]) -> Result<Appended, AppendError> {
+        let records = self.batch(records);
+        let bodies: Vec<[&[u8]; 1]> = records
+            .iter()
+            .map(|(_, record)| match record {
+                Record::New { body, .. } => [&body[..]],
+                Record::Epoch { leads, .. } => [if *leads { &[1][..] } else { &[0] }],
+                _ => [&[][..]],
+            })
+            .collect();
+        let pieces = records.iter().zip(&bodies).map(|(record, body)| self.piece(record, body));
+        let pieces: Vec<Piece<'_>> = pieces.collect();
+        let appended = self.node.log.append_within(&pieces, self.patience(records));
+        match &appended {
+            Ok(_) if std::mem::take(&mut self.shard.refused) => {
+                tracing::info!("the log takes writes again");
+            }
+            Err(error) if !std::mem::replace(&mut self.shard.refused, true) => {
+                tracing::error!(%error, "the log refuses writes");
+            }
+            _ => {}
+        }
+        appended
+    }
+
+    fn save_tail(&mut self, key: PartitionKey, to: Offset) -> Result<(), Uncut> {
+        if let Some(p) = self.shard.partitions.get(&key) {
+            let base = p.store.base();
+            if to < base {
+                // Only an unclean election asks for that (R16).
+                return Err(Uncut::Never(format!(
+                    "its leader has entries up to {to} only, and its snapshot those up to {base}: it must be rebuilt"
+                )));
+            }
+            if p.snapshots.forbids_cut(to) {
+                tracing::warn!(%key, %to, "entries cannot be cut while a snapshot is made of them: tries again");
+                return Err(Uncut::NotNow);
+            }
+        }
+        let saved = self.save(key, to).map_err(|error| {
+            tracing::error!(%key, %error, "cannot save a divergent tail: it is not cut");
+            Uncut::NotNow
+        })?;
+        Kept::Upto(saved).check(self.shard, key);
+        Ok(())
+    }
+
+    fn truncated(&mut self, key: PartitionKey, to: Offset, at: Position) {
+        let Some(p) = self.shard.partitions.get_mut(&key) else { return };
+        p.truncated(&self.node.log, key, to, at);
+        if p.loading().is_some() {
+            self.shard.void.insert(key);
+        }
+    }
+
+    fn purged(&mut self, key: PartitionKey, end: Position) {
+        if let Some(written) = self.shard.purging.get_mut(&key) {
+            written.get_or_insert(end);
+        }
+    }
+
+    fn apply(&mut self, key: PartitionKey) -> Result<(), Unapplied> {
+        let until = self.shard.until;
+        let replica = self.shard.partitions.get_mut(&key);
+        replica.map_or(Ok(()), |p| p.apply(&self.node.log, key, until))
+    }
+
+    fn acknowledge(&mut self, key: PartitionKey, done: Vec<(Offset, Vec<Waiter>)>) {
+        let Shard { common, writes, .. } = &mut *self.shard;
+        let Some(p) = common.partitions.get(&key) else { return };
+        let (mut answer, now) = (p.answer(), Instant::now());
+        for (offset, waiters) in done {
+            answer.offset = offset.0;
+            let Some(ignored) = p.refused.look(offset) else {
+                refuse(waiters, &Code::UnknownOutcome.into(), "", p.core.epoch());
+                continue;
+            };
+            let existed = ignored.then(|| existed(&answer));
+            for waiter in waiters {
+                writes.add(now.saturating_duration_since(waiter.since));
+                waiter.caller.answer(existed.as_ref().unwrap_or(&answer));
+            }
+        }
+    }
+
+    fn refuse(&mut self, key: PartitionKey, waiters: Vec<Waiter>, why: Unanswered<'_>) {
+        let Some(p) = self.shard.partitions.get(&key) else { return };
+        let epoch = p.core.epoch();
+        match why {
+            Unanswered::NotWritten(error) => not_written(waiters, error),
+            Unanswered::NoLease => refuse(waiters, &Code::LeaseExpired.into(), "", epoch),
+            Unanswered::NotLeading => {
+                let leader = self.node.leader_hint(self.shard, key);
+                refuse(waiters, &Code::TableIsFollower.into(), &leader, epoch);
+                p.wake_waiting();
+            }
+        }
+    }
+
+    fn performs(&mut self, key: PartitionKey, output: &Output) {
+        let (node, shard) = (self.node, &mut *self.shard);
+        match output {
+            Output::Ship { conn, .. } => {
+                if let Some(outgoing) = shard.outgoing.get(conn) {
+                    node.transfers.joined(key, outgoing.peer);
+                }
+                return;
+            }
+            Output::FetchSnapshot { peer, incarnation, common, offset } => {
+                let (peer, incarnation) = (*peer, *incarnation);
+                let want = Want { peer, incarnation, common: *common, offset: *offset };
+                return node.transfers.want(key, want);
+            }
+            Output::Propose { .. } => return node.propose.notify_one(),
+            Output::Serving { epoch, start } => {
+                tracing::info!(%key, %epoch, %start, "serves as leader");
+                if let Some(p) = shard.partitions.get(&key) {
+                    p.parked.notify_waiters();
+                }
+            }
+            Output::SteppedDown => {
+                let epoch = shard.partitions.get(&key).map(|p| p.core.epoch().0);
+                tracing::info!(%key, epoch, "steps down");
+            }
+            Output::Surrendered(epoch) => tracing::info!(%key, %epoch, "surrendered"),
+            Output::Quarantined(why) => {
+                tracing::error!(%key, %why, "replica is set aside: it is kept as it is, and stela ops elect --unclean can let it lead");
+                if let Some(p) = shard.partitions.get(&key) {
+                    p.parked.notify_waiters();
+                }
+            }
+            Output::TakesPart => {
+                tracing::info!(%key, "replica takes part again: a new epoch has begun");
+            }
+            _ => return,
+        }
+        node.report.notify_one();
+    }
+
+    fn changed(&mut self, key: PartitionKey) {
+        self.shard.touch(key);
+    }
+
+    fn damaged(&mut self, key: PartitionKey, why: &str) {
+        if self.shard.partitions.contains_key(&key) {
+            tracing::error!(%key, %why, "replica is quarantined");
+            self.node.report.notify_one();
+        }
+    }
+
+    fn restart(&mut self, key: PartitionKey, written: Write) -> bool {
+        // One that is to be deleted takes no part any more.
+        let leaves = self.shard.leaving.contains_key(&key);
+        let Some(p) = self.shard.partitions.get_mut(&key).filter(|_| !leaves) else { return false };
+        let identity = self.node.identity(key, p.store.table());
+        p.restart(identity, written, Millis::now());
+        true
+    }
+
+    fn close(&mut self, _: Conn, stream: Incoming) {
+        stream.queue.close();
+    }
+}

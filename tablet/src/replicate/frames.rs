@@ -1,0 +1,158 @@
+//! What a leader sends to a follower: what the cores say, and the records that the follower lacks.
+//!
+//! Records are read by offset. The place of a recent entry is in memory, an older one is found through the sparse
+//! table, and neither ever returns a record that a truncation made void (R26, R27). So a follower that is far behind
+//! and one that keeps up use the same path, without a hand-over (H37).
+
+use std::collections::BTreeSet;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+
+use futures::Stream;
+use stela_common::log::{self, Log, RecordRef};
+use stela_proto::replication as pb;
+use stela_replica::message::Conn;
+use stela_shard::outbox::FollowerBox;
+use stela_shard::restart::quarantine;
+use stela_types::ids::PartitionKey;
+
+use super::FRAME;
+use crate::batch_queue::{BatchQueue, Taker};
+use crate::node::Node;
+use crate::replica::LocalReplica;
+
+/// The outgoing messages of a stream. Each is built, and its records are read, when the transport asks for it.
+pub struct Frames {
+    node: Weak<Node>,
+    conn: Conn,
+    /// What each shard has to say.
+    takers: Vec<Taker<FollowerBox>>,
+    /// The shard that is asked first, since a message has limited room: another one each time.
+    first: usize,
+}
+
+impl Frames {
+    /// The messages of a connection. `queues` has what each shard has to say.
+    pub fn new(node: &Arc<Node>, conn: Conn, queues: &[BatchQueue<FollowerBox>]) -> Self {
+        let takers = queues.iter().map(BatchQueue::stream).collect();
+        Self { node: Arc::downgrade(node), conn, takers, first: 0 }
+    }
+}
+
+impl Stream for Frames {
+    type Item = pb::ToFollower;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<pb::ToFollower>> {
+        let this = &mut *self;
+        loop {
+            let Some(node) = this.node.upgrade() else { return Poll::Ready(None) };
+            let (mut gathered, mut found) = (FollowerBox::default(), Vec::new());
+            let (mut room, mut idle) = (FRAME, true);
+            let shards = this.takers.len();
+            this.first = (this.first + 1) % shards;
+            for at in (this.first..this.first + shards).map(|at| at % shards) {
+                let taker = &mut this.takers[at];
+                if !taker.is_ready(cx) {
+                    continue;
+                }
+                idle = false;
+                // The outbox is emptied under the shard's lock. Otherwise a Hello could add its CommonPoint to the next
+                // message and restart shipping, and records would arrive before the point from which they are counted.
+                let mut shard = node.shard_at(at);
+                let Poll::Ready(some) = Pin::new(taker).poll_next(cx) else { continue };
+                let Some(mut some) = some else { return Poll::Ready(None) };
+                let dirty = std::mem::take(&mut some.dirty);
+                found.extend(due(&node.log, &mut shard, this.conn, dirty, &mut room));
+                gathered.add(some);
+            }
+            if idle {
+                return Poll::Pending;
+            }
+            let runs = runs(&node, found);
+            if !runs.is_empty() || !gathered.is_empty() {
+                return Poll::Ready(Some(gathered.into_message(runs, node.level())));
+            }
+        }
+    }
+}
+
+/// The records to send, and the run that will contain them.
+struct Due {
+    key: PartitionKey,
+    run: pb::Run,
+    records: Result<Vec<RecordRef>, String>,
+}
+
+/// The records to send on a connection, at most about `room` bytes. Partitions with more stay dirty.
+fn due(
+    log: &Log,
+    shard: &mut stela_shard::shard::Shard<LocalReplica>,
+    conn: Conn,
+    dirty: BTreeSet<PartitionKey>,
+    room: &mut usize,
+) -> Vec<Due> {
+    let Some(outgoing) = shard.outgoing.get_mut(&conn) else { return Vec::new() };
+    let (mut found, mut left) = (Vec::new(), Vec::new());
+    for key in dirty {
+        let ship = outgoing.ships.get_mut(&key);
+        let (Some(ship), Some(p)) = (ship, shard.partitions.get(&key)) else { continue };
+        // Entries that the log has deleted cannot be shipped: that follower joins again, and learns that it needs a
+        // snapshot.
+        if ship.next > p.last() || ship.next < p.entries.floor() {
+            continue;
+        }
+        if *room == 0 {
+            left.push(key);
+            continue;
+        }
+        let records = p.entries.read(log, key, ship.next, *room);
+        let sent = records.as_deref().unwrap_or_default();
+        *room = room.saturating_sub(sent.iter().map(|r| r.raw().len()).sum());
+        let run = ship.run(key, &p.core, sent.last().map(|last| (last.offset(), last.epoch())));
+        if !sent.is_empty() && ship.next <= p.last() {
+            left.push(key);
+        }
+        found.push(Due { key, run, records });
+    }
+    if !left.is_empty() {
+        outgoing.queue.fill(|b| b.dirty.extend(left));
+    }
+    found
+}
+
+/// Copies the records for the wire and checks them. This runs without a lock, so that a follower that is far
+/// behind delays no other.
+fn runs(node: &Node, due: Vec<Due>) -> Vec<pb::Run> {
+    let mut runs = Vec::with_capacity(due.len());
+    for Due { key, run, records } in due {
+        let copied = records.and_then(|records| {
+            let mut raw = Vec::with_capacity(records.iter().map(|r| r.raw().len()).sum());
+            for record in &records {
+                whole(record)?;
+                raw.extend_from_slice(record.raw());
+            }
+            Ok(raw)
+        });
+        match copied {
+            Ok(raw) if raw.is_empty() => {}
+            Ok(raw) => runs.push(pb::Run { records: raw.into(), ..run }),
+            // It would be as damaged at the next attempt: this copy is not whole, and another one has to lead.
+            Err(e) => {
+                let why = format!("what a follower needs cannot be read: {e}");
+                node.act(key, |section| quarantine(section, key, why));
+            }
+        }
+    }
+    runs
+}
+
+/// Verifies a record before it is sent. It was verified when it was written or the log was opened, but may have been
+/// corrupted since, and every follower would refuse it.
+fn whole(record: &RecordRef) -> Result<(), String> {
+    match log::parse(record.raw()).next() {
+        Some(Ok(_)) => Ok(()),
+        Some(Err(e)) => Err(format!("entry at {}: {e}", record.position())),
+        None => Err(format!("entry at {}: it is not there", record.position())),
+    }
+}

@@ -1,0 +1,201 @@
+//! The messages of a link, as a stream of what arrives. Whoever polls it sends, too.
+//!
+//! One task owns a link. It handles everything that has arrived, and then sends everything that there is to say with one
+//! call. With gRPC three tasks would wake each other for that.
+
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf as _, BytesMut};
+use futures::Stream;
+use prost::Message;
+use stela_shard::frame;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::io::poll_read_buf;
+use tonic::Status;
+
+use super::{FRAME, MAX_MESSAGE};
+
+/// The least room for what arrives, bytes. After so much of it, this side sends what it has to say meanwhile.
+const ROOM: usize = 64 << 10;
+
+/// A connection on which this side sends what `out` yields, and receives messages of the type `In`.
+pub struct Link<Io, Out, In> {
+    io: Io,
+    out: Out,
+    /// `out` has ended: so does the link when everything is sent.
+    is_over: bool,
+    arrived: BytesMut,
+    /// The bytes that have arrived since this side had its last turn to send.
+    unanswered: usize,
+    leaving: BytesMut,
+    is_flushed: bool,
+    _in: PhantomData<fn() -> In>,
+}
+
+impl<Io, Out, In> Link<Io, Out, In> {
+    pub fn new(io: Io, out: Out) -> Self {
+        Self {
+            io,
+            out,
+            is_over: false,
+            arrived: BytesMut::new(),
+            unanswered: 0,
+            leaving: BytesMut::new(),
+            is_flushed: true,
+            _in: PhantomData,
+        }
+    }
+}
+
+impl<Io, Out, In> Link<Io, Out, In>
+where
+    Io: AsyncRead + AsyncWrite + Unpin,
+    Out: Stream<Item: Message> + Unpin,
+    In: Message + Default,
+{
+    /// Sends what there is. Ready when the link is over.
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        loop {
+            while !self.is_over && self.leaving.len() < FRAME {
+                match Pin::new(&mut self.out).poll_next(cx) {
+                    Poll::Ready(Some(message)) => frame::put(&message, &mut self.leaving),
+                    Poll::Ready(None) => self.is_over = true,
+                    Poll::Pending => break,
+                }
+            }
+            if self.leaving.is_empty() {
+                if !self.is_flushed {
+                    ready!(Pin::new(&mut self.io).poll_flush(cx))?;
+                    self.is_flushed = true;
+                }
+                return if self.is_over { Poll::Ready(Ok(())) } else { Poll::Pending };
+            }
+            let sent = ready!(Pin::new(&mut self.io).poll_write(cx, &self.leaving))?;
+            if sent == 0 {
+                return Poll::Ready(Err(std::io::ErrorKind::WriteZero.into()));
+            }
+            self.leaving.advance(sent);
+            self.is_flushed = false;
+        }
+    }
+
+    /// The next message. `None`: the other side has closed the connection.
+    fn poll_arrived(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<In, Status>>> {
+        loop {
+            let message = frame::take(&mut self.arrived, MAX_MESSAGE);
+            if let Some(message) = message.map_err(|e| Status::aborted(e.to_string())).transpose() {
+                return Poll::Ready(Some(message));
+            }
+            self.arrived.reserve(ROOM);
+            let read = ready!(poll_read_buf(Pin::new(&mut self.io), cx, &mut self.arrived))?;
+            if read == 0 {
+                return Poll::Ready(None);
+            }
+            self.unanswered += read;
+        }
+    }
+}
+
+impl<Io, Out, In> Stream for Link<Io, Out, In>
+where
+    Io: AsyncRead + AsyncWrite + Unpin,
+    Out: Stream<Item: Message> + Unpin,
+    In: Message + Default,
+{
+    type Item = Result<In, Status>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let this = self.get_mut();
+        // Who sends all the time gets answers, too.
+        let has_turn = this.unanswered >= ROOM;
+        if !has_turn && let Poll::Ready(arrived) = this.poll_arrived(cx) {
+            return Poll::Ready(arrived);
+        }
+        this.unanswered = 0;
+        if this.poll_send(cx)?.is_ready() {
+            return Poll::Ready(None);
+        }
+        if has_turn { this.poll_arrived(cx) } else { Poll::Pending }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use futures::{StreamExt as _, future, stream};
+    use stela_proto::replication::{ToFollower, ToLeader};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+    use tokio::sync::Notify;
+
+    use super::*;
+
+    type ToFollowers<Io, Out> = Link<Io, Out, ToLeader>;
+    type ToLeaders<Io, Out> = Link<Io, Out, ToFollower>;
+
+    fn asked(at: u64) -> ToFollower {
+        ToFollower { asked_at: at, ..ToFollower::default() }
+    }
+
+    fn granted(at: u64) -> ToLeader {
+        ToLeader { granted: at, ..ToLeader::default() }
+    }
+
+    #[tokio::test]
+    async fn both_sides_hear_everything_in_order() {
+        const MANY: u64 = 20_000;
+        let (one, other) = duplex(1000);
+        let leader =
+            ToFollowers::new(one, stream::iter((0..MANY).map(asked)).chain(stream::pending()));
+        let follower =
+            ToLeaders::new(other, stream::iter((0..MANY).map(granted)).chain(stream::pending()));
+        let (left, all) = (Cell::new(2 * MANY), Notify::new());
+        let hear = |at: u64, next: &mut u64| {
+            assert_eq!(at, *next);
+            *next += 1;
+            left.set(left.get() - 1);
+            if left.get() == 0 {
+                all.notify_one();
+            }
+            future::ready(())
+        };
+        let (mut up, mut down) = (0, 0);
+        tokio::select! {
+            () = leader.for_each(|m| hear(m.unwrap().granted, &mut up)) => panic!("it has ended"),
+            () = follower.for_each(|m| hear(m.unwrap().asked_at, &mut down)) => panic!("it has ended"),
+            () = all.notified() => {}
+        }
+    }
+
+    #[tokio::test]
+    async fn who_never_stops_sending_gets_an_answer() {
+        let (mut peer, own) = duplex(1000);
+        // Zeros are empty messages.
+        let io = tokio::io::join(tokio::io::repeat(0), own);
+        let mut link = ToLeaders::new(io, stream::iter([granted(7)]).chain(stream::pending()));
+        for _ in 0..FRAME {
+            assert_eq!(link.next().await.unwrap().unwrap(), ToFollower::default());
+        }
+        let mut answer = [0; 7];
+        peer.read_exact(&mut answer).await.unwrap();
+        assert_eq!(answer, [0, 0, 0, 0, 2, 5 << 3, 7]);
+    }
+
+    #[tokio::test]
+    async fn it_ends_with_what_this_side_has_to_say_with_the_connection_and_with_nonsense() {
+        let (one, other) = duplex(1000);
+        let mut leader = ToFollowers::new(one, stream::iter([asked(7)]));
+        assert!(leader.next().await.is_none());
+        drop(leader);
+        let mut follower = ToLeaders::new(other, stream::pending::<ToLeader>());
+        assert_eq!(follower.next().await.unwrap().unwrap(), asked(7));
+        assert!(follower.next().await.is_none());
+
+        let (mut one, other) = duplex(1000);
+        one.write_all(b"HTTP/1.1 404 Not Found\r\n").await.unwrap();
+        let mut follower = ToLeaders::new(other, stream::pending::<ToLeader>());
+        assert!(follower.next().await.unwrap().is_err());
+    }
+}

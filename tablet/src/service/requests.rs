@@ -1,0 +1,342 @@
+//! What each kind of read finds, reads and replies. [`read`](super::read) decides who may answer, and when.
+
+use std::time::Instant;
+
+use stela_proto::tablet::{self as pb, answer};
+use stela_query::RowFilter;
+use stela_types::code::Refusal;
+use stela_types::ids::Offset;
+use stela_types::wire::{self, Malformed};
+
+use super::read::{About, InSession, Read, check_key, split};
+use crate::metrics::ReadKind;
+use crate::node::Node;
+use crate::replica::LocalReplica;
+use crate::store::aggregate::{Asked, FoundForQuestion};
+use crate::store::query::{Filter, FoundRows, Get, Match, Range, Rest};
+use crate::store::traverse::{FoundPage, Pages};
+use crate::store::values::Damaged;
+use crate::workers::with_pause;
+
+/// The most bytes in the reply to one scan; the client fetches the rest with the next.
+const SCAN_BYTES: usize = 4 << 20;
+
+fn at_any(from: i32, at_least: u64, uncleans: u64) -> Option<(u64, Offset)> {
+    (from == pb::ReadFrom::Any as i32).then_some((uncleans, Offset(at_least)))
+}
+
+impl Read for pb::GetRequest {
+    const KIND: ReadKind = ReadKind::Get;
+    type Reply = pb::GetReply;
+    type Found = FoundRows;
+
+    fn target(&self) -> pb::Target {
+        self.target.unwrap_or_default()
+    }
+
+    fn at_any(&self) -> Option<(u64, Offset)> {
+        at_any(self.from, self.at_least, self.at_least_uncleans)
+    }
+
+    fn find(&self, node: &Node, p: &LocalReplica) -> Result<FoundRows, Refusal> {
+        check_key(p, self.target(), self.index, &self.key)?;
+        let kind = |kind, default| kind_of(kind).map(|kind| kind.unwrap_or(default));
+        let get = Get {
+            ts: self.ts,
+            kind: kind(self.r#type, Match::Eq)?,
+            oldest: self.et,
+            oldest_kind: kind(self.et_type, Match::Ge)?,
+        };
+        p.store.find(&node.log, self.index, &self.key, &get, node.time.now())
+    }
+
+    fn read(found: FoundRows) -> Result<pb::GetReply, Damaged> {
+        let (ts, value) = found.read()?.rows.pop().unwrap_or_default();
+        Ok(pb::GetReply { ts, value, ..Default::default() })
+    }
+
+    fn reply(outcome: Result<pb::GetReply, Refusal>, about: About) -> pb::GetReply {
+        let (reply, status) = split(outcome);
+        pb::GetReply {
+            status,
+            leader: about.leader,
+            epoch: about.epoch.0,
+            commit: about.commit.0,
+            ..reply
+        }
+    }
+}
+
+impl InSession for pb::GetRequest {
+    fn answer(id: u64, reply: pb::GetReply, to: &mut pb::SessionAnswer) {
+        to.push(&pb::Answer { id, kind: Some(answer::Kind::Get(reply)) });
+    }
+}
+
+/// The reply to a scan. Its rows are encoded from where they are stored.
+#[derive(Default)]
+pub(super) struct Scanned {
+    reply: pb::ScanReply,
+    rows: pb::EncodedRows,
+}
+
+impl From<Scanned> for pb::ScanReply {
+    fn from(Scanned { mut reply, rows }: Scanned) -> Self {
+        let decoded = rows.decode_into(&mut reply);
+        debug_assert!(decoded.is_ok(), "the rows were encoded here");
+        reply
+    }
+}
+
+impl Read for pb::ScanRequest {
+    const KIND: ReadKind = ReadKind::Scan;
+    type Reply = Scanned;
+    /// With a filter, also the most rows that may pass it; 0: all.
+    type Found = (FoundRows, Option<(RowFilter, u32)>);
+
+    fn target(&self) -> pb::Target {
+        self.target.unwrap_or_default()
+    }
+
+    fn at_any(&self) -> Option<(u64, Offset)> {
+        at_any(self.from, self.at_least, self.at_least_uncleans)
+    }
+
+    fn is_long(&self) -> bool {
+        self.filter.is_some()
+    }
+
+    fn find(&self, node: &Node, p: &LocalReplica) -> Result<Self::Found, Refusal> {
+        check_key(p, self.target(), self.index, &self.key)?;
+        let mut range = Range {
+            newest: self.st,
+            oldest: self.et,
+            limit: self.limit,
+            at_least: self.min_rows,
+            skip: self.skip,
+            left: self.left,
+            oldest_first: self.oldest_first,
+            distinct: self.distinct,
+            bytes: SCAN_BYTES,
+        };
+        let filter = p.store.filter(self.filter.as_deref())?;
+        if filter.is_some() {
+            // It is not known yet which rows count.
+            range.limit = 0;
+            range.at_least = if self.et == 0 && self.min_rows > 0 { u32::MAX } else { 0 };
+        }
+        let found = p.store.find_range(&node.log, self.index, &self.key, range, node.time.now())?;
+        Ok((found, filter.map(|filter| (filter, self.limit))))
+    }
+
+    fn read((found, filter): Self::Found) -> Result<Scanned, Damaged> {
+        let (oldest_first, mut last_examined) = (found.oldest_first(), None::<pb::Examined>);
+        let (mut rows, mut passed) = (pb::EncodedRows::default(), 0);
+        let Rest { finished, left } = match filter {
+            None => {
+                rows = pb::EncodedRows::with_room(found.len(), found.fetch());
+                found.see(|ts, value| rows.push(ts, value))?
+            }
+            Some((filter, limit)) => found.see_while(|ts, value| {
+                let before = last_examined.filter(|last| last.ts == ts).map_or(0, |last| last.same);
+                last_examined = Some(pb::Examined { ts, same: before + 1 });
+                if filter.passes(value) {
+                    rows.push(ts, value);
+                    passed += 1;
+                }
+                limit == 0 || passed < limit
+            })?,
+        };
+        let left = u32::try_from(left).ok();
+        let reply =
+            pb::ScanReply { finished, left, oldest_first, last_examined, ..Default::default() };
+        Ok(Scanned { reply, rows })
+    }
+
+    fn reply(outcome: Result<Scanned, Refusal>, about: About) -> Scanned {
+        let (Scanned { reply, rows }, status) = split(outcome);
+        let (epoch, commit) = (about.epoch.0, about.commit.0);
+        let reply = pb::ScanReply { status, leader: about.leader, epoch, commit, ..reply };
+        Scanned { reply, rows }
+    }
+}
+
+impl InSession for pb::ScanRequest {
+    fn answer(id: u64, reply: Scanned, to: &mut pb::SessionAnswer) {
+        to.push_scan(id, &reply.reply, &reply.rows);
+    }
+}
+
+impl Read for pb::CountRequest {
+    const KIND: ReadKind = ReadKind::Count;
+    type Reply = pb::CountReply;
+    type Found = u64;
+
+    fn target(&self) -> pb::Target {
+        self.target.unwrap_or_default()
+    }
+
+    fn at_any(&self) -> Option<(u64, Offset)> {
+        at_any(self.from, self.at_least, self.at_least_uncleans)
+    }
+
+    fn find(&self, node: &Node, p: &LocalReplica) -> Result<u64, Refusal> {
+        check_key(p, self.target(), self.index, &self.key)?;
+        let kind = |kind, default| kind_of(kind).map(|kind| kind.unwrap_or(default));
+        let filter = Filter {
+            newest: self.st,
+            newest_kind: match kind(self.st_type, Match::Le)? {
+                Match::Eq => Match::Le,
+                kind => kind,
+            },
+            oldest: self.et,
+            oldest_kind: kind(self.et_type, Match::Gt)?,
+            distinct: self.distinct,
+        };
+        let filter = self.filter_expired.then_some(&filter);
+        p.store.count(self.index, &self.key, filter, node.time.now())
+    }
+
+    fn read(count: u64) -> Result<pb::CountReply, Damaged> {
+        Ok(pb::CountReply { count, ..Default::default() })
+    }
+
+    fn reply(outcome: Result<pb::CountReply, Refusal>, about: About) -> pb::CountReply {
+        let (reply, status) = split(outcome);
+        pb::CountReply { status, leader: about.leader, epoch: about.epoch.0, ..reply }
+    }
+}
+
+impl InSession for pb::CountRequest {
+    fn answer(id: u64, reply: pb::CountReply, to: &mut pb::SessionAnswer) {
+        to.push(&pb::Answer { id, kind: Some(answer::Kind::Count(reply)) });
+    }
+}
+
+impl Read for pb::TraverseRequest {
+    const KIND: ReadKind = ReadKind::Traverse;
+    type Reply = pb::TraverseReply;
+    type Found = (FoundPage, Option<RowFilter>);
+
+    fn target(&self) -> pb::Target {
+        self.target.unwrap_or_default()
+    }
+
+    fn find(&self, node: &Node, p: &LocalReplica) -> Result<Self::Found, Refusal> {
+        let pages = Pages {
+            limit: self.limit as usize,
+            cursor: &self.cursor,
+            skip_key: self.skip_key,
+            distinct: self.distinct,
+            newest: self.newest,
+        };
+        let filter = p.store.filter(self.filter.as_deref())?;
+        Ok((p.store.find_page(&node.log, self.index, pages, node.time.now())?, filter))
+    }
+
+    fn read((found, filter): Self::Found) -> Result<pb::TraverseReply, Damaged> {
+        let mut page = found.read()?;
+        if let Some(filter) = filter {
+            page.rows.retain(|(_, _, value)| filter.passes(value));
+        }
+        let row = |(key, ts, value)| pb::TraverseRow { key, ts, value };
+        Ok(pb::TraverseReply {
+            rows: page.rows.into_iter().map(row).collect(),
+            finished: page.next.is_none(),
+            cursor: page.next.unwrap_or_default(),
+            ..Default::default()
+        })
+    }
+
+    fn reply(outcome: Result<pb::TraverseReply, Refusal>, about: About) -> pb::TraverseReply {
+        let (reply, status) = split(outcome);
+        pb::TraverseReply {
+            status,
+            leader: about.leader,
+            epoch: about.epoch.0,
+            commit: about.commit.0,
+            ..reply
+        }
+    }
+}
+
+impl InSession for pb::TraverseRequest {
+    fn answer(id: u64, reply: pb::TraverseReply, to: &mut pb::SessionAnswer) {
+        to.push(&pb::Answer { id, kind: Some(answer::Kind::Traverse(reply)) });
+    }
+}
+
+impl Read for pb::AggregateRequest {
+    const KIND: ReadKind = ReadKind::Aggregate;
+    type Reply = pb::AggregateReply;
+    /// Also whether a pause follows: a question about a whole table would keep every processor busy.
+    type Found = (FoundForQuestion, bool);
+
+    fn target(&self) -> pb::Target {
+        self.target.unwrap_or_default()
+    }
+
+    fn at_any(&self) -> Option<(u64, Offset)> {
+        at_any(self.from, self.at_least, self.at_least_uncleans)
+    }
+
+    fn is_long(&self) -> bool {
+        true
+    }
+
+    fn find(&self, node: &Node, p: &LocalReplica) -> Result<Self::Found, Refusal> {
+        if let Some(key) = &self.key {
+            check_key(p, self.target(), self.index, key)?;
+        }
+        p.store.knows_columns(self.columns)?;
+        let question = self.question.as_ref().ok_or(Malformed("question"))?;
+        let asked = Asked {
+            key: self.key.as_deref(),
+            start: self.start,
+            end: self.end,
+            beside_writes: node.recent_writes.are_expected(node.log.end(), Instant::now()),
+            cursor: &self.cursor,
+        };
+        let found =
+            p.store.find_for_question(&node.log, self.index, question, asked, node.time.now())?;
+        Ok((found, asked.beside_writes && asked.key.is_none()))
+    }
+
+    fn read((found, pauses): Self::Found) -> Result<pb::AggregateReply, Damaged> {
+        let refused =
+            |refusal| pb::AggregateReply { status: wire::refused(&refusal), ..Default::default() };
+        let answer = if pauses { with_pause(|| found.answer()) } else { found.answer() };
+        Ok(answer?.unwrap_or_else(refused))
+    }
+
+    fn reply(outcome: Result<pb::AggregateReply, Refusal>, about: About) -> pb::AggregateReply {
+        let (reply, status) = split(outcome);
+        pb::AggregateReply {
+            // It may be about a row.
+            status: reply.status.or(status),
+            leader: about.leader,
+            epoch: about.epoch.0,
+            commit: about.commit.0,
+            ..reply
+        }
+    }
+}
+
+impl InSession for pb::AggregateRequest {
+    fn answer(id: u64, reply: pb::AggregateReply, to: &mut pb::SessionAnswer) {
+        to.push(&pb::Answer { id, kind: Some(answer::Kind::Aggregate(reply)) });
+    }
+}
+
+/// How times are compared; `None`: the request does not say.
+fn kind_of(kind: i32) -> Result<Option<Match>, Refusal> {
+    Ok(match pb::TimeMatch::try_from(kind) {
+        Ok(pb::TimeMatch::Default) => None,
+        Ok(pb::TimeMatch::Eq) => Some(Match::Eq),
+        Ok(pb::TimeMatch::Le) => Some(Match::Le),
+        Ok(pb::TimeMatch::Lt) => Some(Match::Lt),
+        Ok(pb::TimeMatch::Gt) => Some(Match::Gt),
+        Ok(pb::TimeMatch::Ge) => Some(Match::Ge),
+        Err(_) => return Err(Malformed("type").into()),
+    })
+}

@@ -1,0 +1,127 @@
+//! Puts of a table in which a row takes the place of the earlier one with its key and time.
+//!
+//! ```text
+//! put (kind 9): now u64 | when u8, ts u64, hash u64 | times to live: count u16, each as in a deletion, by index
+//!               | as kind 3
+//! when: 0 always, 1 if absent, 2 if there is no newest row, 3 if it has this time and hash
+//! ```
+//!
+//! It has the time to live of every index, as a deletion has, since the earlier row is removed from all of them. From
+//! level 3 on.
+
+use stela_types::schema::Ttl;
+
+use super::{Cursor, Expected, REPLACING, Rows, When, Writer};
+
+/// The times to live that count when earlier rows are removed, one for each index.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Terms<'a> {
+    /// When it was admitted, wall time in ms.
+    pub now: u64,
+    ttls: Cursor<'a>,
+}
+
+impl<'a> Terms<'a> {
+    /// The times to live, in the order of the indexes.
+    pub fn ttls(self) -> impl Iterator<Item = Ttl> + use<'a> {
+        let mut cursor = self.ttls;
+        (0..self.ttls.left).map_while(move |_| cursor.ttl())
+    }
+}
+
+impl Writer {
+    /// A put, at wall time `now` (ms), of rows that take the place of earlier ones. `ttls`: the time to live of each
+    /// index.
+    #[must_use]
+    pub fn replacing(
+        (session, seq): (u64, u64),
+        bytes: usize,
+        now: u64,
+        when: &When,
+        ttls: impl ExactSizeIterator<Item = Ttl>,
+    ) -> Self {
+        let mut writer = Self::new(REPLACING, session, seq, bytes);
+        let (when, ts, hash) = match *when {
+            When::Always => (0, 0, 0),
+            When::Absent(_) => (1, 0, 0),
+            When::Newest(_, Expected::Nothing) => (2, 0, 0),
+            When::Newest(_, Expected::Row { ts, hash }) => (3, ts, hash),
+        };
+        writer.bytes.extend(now.to_le_bytes());
+        writer.bytes.push(when);
+        writer.bytes.extend(ts.to_le_bytes());
+        writer.bytes.extend(hash.to_le_bytes());
+        // A table has at most 200 indexes.
+        writer.bytes.extend(u16::try_from(ttls.len()).unwrap_or(u16::MAX).to_le_bytes());
+        ttls.for_each(|ttl| writer.ttl(&ttl));
+        writer
+    }
+}
+
+/// The rows of an entry whose head was read.
+pub(super) fn parse(mut cursor: Cursor<'_>) -> Option<Rows<'_>> {
+    let now = cursor.u64()?;
+    let [when] = cursor.array()?;
+    let (ts, hash) = (cursor.u64()?, cursor.u64()?);
+    let when = match when {
+        0 => When::Always,
+        1 => When::Absent(now),
+        2 => When::Newest(now, Expected::Nothing),
+        3 => When::Newest(now, Expected::Row { ts, hash }),
+        _ => return None,
+    };
+    let count = cursor.u16()?;
+    let ttls = Cursor { left: count.into(), ..cursor };
+    for _ in 0..count {
+        cursor.ttl()?;
+    }
+    Some(Rows { cursor, summed: true, when, terms: Some(Terms { now, ttls }) })
+}
+
+impl<'a> Rows<'a> {
+    /// What counts when earlier rows are removed; `None`: these rows replace none.
+    #[must_use]
+    pub fn terms(&self) -> Option<Terms<'a>> {
+        self.terms
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use stela_types::schema::TtlKind;
+
+    use super::*;
+    use crate::store::entry::{Content, Entry, Malformed, admitted_at};
+
+    #[test]
+    fn rows_and_terms_come_back() {
+        let ttl = |lat| Ttl { kind: TtlKind::Latest, abs: 0, lat };
+        let row = Expected::Row { ts: 5, hash: 6 };
+        for when in [
+            When::Always,
+            When::Absent(77),
+            When::Newest(77, Expected::Nothing),
+            When::Newest(77, row),
+        ] {
+            let ttls = [ttl(3), ttl(9)];
+            let mut writer = Writer::replacing((7, 9), 0, 77, &when, ttls.into_iter());
+            for value in [b"v", b"w"] {
+                writer.row(1, &Ttl::default());
+                writer.dimension(1, 4, b"k");
+                writer.value(value);
+            }
+            let body = writer.finish();
+            let entry = Entry::parse(&body).unwrap();
+            assert_eq!((entry.session(), entry.seq(), admitted_at(&body)), (7, 9, 77));
+            let Content::Rows(rows) = entry.content() else { panic!("not a put") };
+            let terms = rows.terms().unwrap();
+            assert_eq!((rows.when(), terms.now), (when, 77));
+            assert!(terms.ttls().eq(ttls));
+            let rows: Vec<_> = rows.map(|r| (r.ttl, r.value)).collect();
+            assert_eq!(rows, [(Some(ttl(9)), &b"v"[..]), (Some(ttl(9)), b"w")]);
+            for cut in 0..body.len() {
+                assert_eq!(Entry::parse(&body[..cut]), Err(Malformed("shorter than it says")));
+            }
+        }
+    }
+}

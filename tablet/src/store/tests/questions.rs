@@ -1,0 +1,68 @@
+//! Questions that take several requests.
+
+use stela_query::{Aggregate, Answer, Every, Function, Question};
+
+use super::*;
+use crate::store::aggregate::Asked;
+
+/// Asks until there is nothing more to ask. Returns the number of rows in each bucket, and that of requests.
+fn ask(store: &Store, log: &Log, key: Option<&[u8]>) -> (Vec<(u64, i64)>, usize) {
+    let columns = store.table().columns.clone();
+    let rows = Aggregate { function: Function::Count, column: None };
+    let least = Aggregate { function: Function::Min, column: Some(0) };
+    let every = Every::parse("1ms").unwrap();
+    let question = Question::new(&columns, vec![rows, least], vec![], every, None).unwrap();
+    let (mut answer, mut cursor, mut requests) =
+        (Answer::new(&question, &columns), Bytes::new(), 0);
+    loop {
+        let asked = Asked { key, cursor: &cursor, ..Asked::default() };
+        let found = store.find_for_question(log, 0, &(&question).into(), asked, 0).unwrap();
+        let reply = found.answer().unwrap().unwrap();
+        assert!(reply.buckets.len() < 50, "a reply is bounded");
+        answer.merge(question.read_parts(&reply.buckets, &columns).unwrap()).unwrap();
+        requests += 1;
+        cursor = reply.cursor;
+        if cursor.is_empty() {
+            break;
+        }
+    }
+    let rows = answer.rows().map(Result::unwrap).map(|(time, values)| match values[0] {
+        Value::BigInt(count) => (time, count),
+        _ => panic!("{values:?}"),
+    });
+    (rows.collect(), requests)
+}
+
+#[test]
+fn a_question_goes_on_among_rows_of_one_time() {
+    let mut scene = Scene::new();
+    let text = "x".repeat(100 << 10);
+    for n in 0..180u64 {
+        let values = [Value::Varchar(text.clone()), Value::Null];
+        let mut writer = entry::Writer::put(0, 0, 0);
+        writer.row(1, &Ttl::default());
+        writer.dimension(0, 1 + n / 3, if n < 150 { b"a" } else { b"b" });
+        writer.value(&row::encode(&with_times().columns, &values).unwrap());
+        scene.entry(1, 0, writer.finish());
+    }
+    let store = scene.store(with_times());
+    let times =
+        |times: std::ops::RangeInclusive<u64>| times.map(|time| (time, 3)).collect::<Vec<_>>();
+    assert_eq!(ask(&store, &scene.log, Some(b"a")), (times(1..=50), 2));
+    assert_eq!(ask(&store, &scene.log, Some(b"b")), (times(51..=60), 1));
+    assert_eq!(ask(&store, &scene.log, Some(b"c")), (Vec::new(), 1));
+    assert_eq!(ask(&store, &scene.log, None).0, times(1..=60));
+}
+
+#[test]
+fn a_replica_that_has_not_heard_of_a_column_lets_the_client_try_again() {
+    let store = Scene::new().store(with_times());
+    let comparison = stela_proto::tablet::Comparison::Null.into();
+    let code = |column| {
+        let condition =
+            Some(stela_proto::tablet::Condition { column, comparison, ..Default::default() });
+        let sent = stela_proto::tablet::RowFilter { condition, columns: column + 1 };
+        store.filter(Some(&sent)).err().map(|refusal| refusal.code)
+    };
+    assert_eq!([code(1), code(2)], [None, Some(Code::Behind)]);
+}

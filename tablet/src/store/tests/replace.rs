@@ -1,0 +1,194 @@
+//! Rows that take the place of earlier ones.
+
+use stela_types::schema::{Added, Replace};
+
+use super::*;
+
+/// Readings of sensors, which are found by sensor, by city and, if `added`, by their number.
+fn readings(latest: u64, added: bool) -> Table {
+    let column = |name: &str, kind| Column { name: name.into(), kind, not_null: true };
+    let index = |name: &str, lat| {
+        let ttl = Ttl { kind: TtlKind::Latest, abs: 0, lat };
+        schema::Index { ttl, ..schema::Index::new(name, &[name]) }
+    };
+    let mut indexes = vec![index("sensor", 0), index("city", latest)];
+    if added {
+        let added = Added { version: 1, filling: true };
+        indexes.push(schema::Index { added, ..index("n", 0) });
+    }
+    Table {
+        columns: vec![
+            column("sensor", ColumnType::Varchar),
+            column("city", ColumnType::Varchar),
+            column("n", ColumnType::BigInt),
+        ],
+        indexes,
+        partition_num: 1,
+        options: schema::Options { replace: Replace::Time, ..schema::Options::default() },
+        ..plain()
+    }
+}
+
+/// A reading with its keys in these indexes.
+fn reading(table: &Table, (sensor, city, n): (&str, &str, i64), time: u64, of: &[u32]) -> pb::Row {
+    let values = [Value::Varchar(sensor.into()), Value::Varchar(city.into()), Value::BigInt(n)];
+    let dimension = |index: &u32| {
+        let key = table.key(&table.indexes[*index as usize], &values);
+        pb::Dimension { index: *index, key }
+    };
+    let value = row::encode(&table.columns, &values).unwrap().into();
+    pb::Row { time, dimensions: of.iter().map(dimension).collect(), value }
+}
+
+struct Readings {
+    scene: Scene,
+    table: Table,
+    store: Store,
+}
+
+impl Readings {
+    fn new(table: Table) -> Self {
+        Self { scene: Scene::new(), store: Store::new(Arc::new(table.clone())), table }
+    }
+
+    fn say(&mut self, request: &pb::PutRequest) -> Applied {
+        let body = self.store.put(request, None, Format::Summed, 0, Level::KNOWN).unwrap();
+        let at = self.scene.entry(1, 0, body.clone());
+        self.store.apply(&self.scene.log, at, &body).unwrap()
+    }
+
+    fn put(&mut self, rows: &[((&str, &str, i64), u64)]) -> Applied {
+        let row = |(row, time): &(_, u64)| reading(&self.table, *row, *time, &[0, 1]);
+        let rows = rows.iter().map(row).collect();
+        self.say(&pb::PutRequest { rows, ..Default::default() })
+    }
+
+    /// The times and numbers of the rows of a key, newest first.
+    fn rows(&self, index: u32, key: &str) -> Vec<(u64, i64)> {
+        let range = Range { bytes: 1 << 20, ..Range::default() };
+        let found = self.store.scan(&self.scene.log, index, key.as_bytes(), range, 0).unwrap();
+        let number = |value: &[u8]| match row::decode(&self.table.columns, value).unwrap()[2] {
+            Value::BigInt(n) => n,
+            _ => panic!("not a reading"),
+        };
+        found.rows.into_iter().map(|(ts, value)| (ts, number(&value))).collect()
+    }
+
+    /// The same entries lead to the same rows in a store that is made of the log alone.
+    fn same_from_the_log(&self) {
+        let again = self.scene.store(self.table.clone());
+        let mut loaded = self.scene.loaded();
+        let pending = vec![Pending::new(KEY, Arc::new(self.table.clone()), &mut loaded)];
+        let mut made = None;
+        make(pending, &self.scene.log, || true, |_, _, ready: Ready| made = Some(ready.store));
+        let others = [again, made.unwrap()];
+        for at in 0..u32::try_from(self.table.indexes.len()).unwrap() {
+            if self.store.check_index(at).is_err() {
+                continue;
+            }
+            let all = |store: &Store| store.traverse(&self.scene.log, at, 0, b"", 0).unwrap();
+            others.iter().for_each(|other| assert_eq!(all(other), all(&self.store)));
+        }
+    }
+}
+
+#[test]
+fn a_corrected_reading_is_there_once() {
+    let mut readings = Readings::new(readings(0, false));
+    readings.put(&[(("a", "Rome", 1), 5), (("b", "Rome", 2), 5), (("a", "Rome", 3), 6)]);
+    // Another sensor of the city that measured at the same time stays.
+    readings.put(&[(("a", "Rome", 4), 5)]);
+    assert_eq!(readings.rows(0, "a"), [(6, 3), (5, 4)]);
+    assert_eq!(readings.rows(1, "Rome"), [(6, 3), (5, 4), (5, 2)]);
+    // The sensor was in another city.
+    readings.put(&[(("a", "Oslo", 5), 5)]);
+    assert_eq!(readings.rows(1, "Rome"), [(6, 3), (5, 2)]);
+    assert_eq!(readings.rows(1, "Oslo"), [(5, 5)]);
+    // Rows of one request replace each other as well.
+    readings.put(&[(("a", "Rome", 6), 5), (("a", "Oslo", 7), 5), (("c", "Oslo", 8), 5)]);
+    assert_eq!(
+        (readings.rows(0, "a"), readings.rows(0, "c")),
+        (vec![(6, 3), (5, 7)], vec![(5, 8)])
+    );
+    assert_eq!(readings.rows(1, "Rome"), [(6, 3), (5, 2)]);
+    assert_eq!(readings.rows(1, "Oslo"), [(5, 8), (5, 7)]);
+    assert_eq!((readings.store.records(), readings.store.keys()), (4, 3));
+    readings.same_from_the_log();
+}
+
+#[test]
+fn a_row_that_goes_to_another_key_brings_no_expired_one_back() {
+    let mut readings = Readings::new(readings(2, false));
+    for ts in 1..=4 {
+        readings.put(&[(("a", "Rome", 0), ts)]);
+    }
+    readings.put(&[(("a", "Oslo", 1), 4)]);
+    assert_eq!(readings.rows(1, "Rome"), [(3, 0)]);
+    assert_eq!(readings.rows(0, "a"), [(4, 1), (3, 0), (2, 0), (1, 0)]);
+    readings.same_from_the_log();
+}
+
+#[test]
+fn many_rows_are_replaced_step_by_step() {
+    let mut readings = Readings::new(readings(0, false));
+    let rows: Vec<_> = (0..1000).map(|n| (("a", "Rome", n), 1 + n as u64 % 500)).collect();
+    let rows = rows.iter().map(|(row, time)| reading(&readings.table, *row, *time, &[0, 1]));
+    let request = pb::PutRequest { rows: rows.collect(), ..Default::default() };
+    let body = readings.store.put(&request, None, Format::Summed, 0, Level::KNOWN).unwrap();
+    let at = readings.scene.entry(1, 0, body.clone());
+    assert_eq!(readings.store.apply_step(&readings.scene.log, at, &body), Ok(Applied::Partly));
+    assert_eq!(readings.store.apply(&readings.scene.log, at, &body), Ok(Applied::Done));
+    assert_eq!(readings.rows(1, "Rome").len(), 500);
+    assert_eq!(readings.rows(0, "a")[..2], [(500, 999), (499, 998)]);
+    readings.same_from_the_log();
+}
+
+#[test]
+fn conditions_are_about_the_row_that_is_there() {
+    let mut readings = Readings::new(readings(0, false));
+    let table = readings.table.clone();
+    let row = |n| reading(&table, ("a", "Rome", n), 5, &[0, 1]);
+    readings.put(&[(("a", "Rome", 4), 5)]);
+    // With the newest row as the condition, it is replaced too.
+    let newest = entry::Expected::Row { ts: 5, hash: entry::hash(&row(4).value) };
+    let request = pb::PutRequest { rows: vec![row(6)], ..Default::default() };
+    for (applied, n) in [(Applied::Done, 6), (Applied::Existed, 6)] {
+        let body =
+            readings.store.put(&request, Some(&newest), Format::Summed, 0, Level::KNOWN).unwrap();
+        let at = readings.scene.entry(1, 0, body.clone());
+        assert_eq!(readings.store.apply(&readings.scene.log, at, &body), Ok(applied));
+        assert_eq!(readings.rows(0, "a"), [(5, n)]);
+    }
+    // What is there already is not stored again; a row with other bytes takes its place.
+    let absent = |n| pb::PutRequest { rows: vec![row(n)], if_absent: true, ..Default::default() };
+    assert_eq!(readings.say(&absent(6)), Applied::Existed);
+    assert_eq!(readings.say(&absent(7)), Applied::Done);
+    assert_eq!(readings.rows(1, "Rome"), [(5, 7)]);
+    readings.same_from_the_log();
+}
+
+/// What fills an index reads a row, which is replaced before it puts it there.
+#[test]
+fn a_replaced_row_does_not_come_back_through_an_added_index() {
+    let mut readings = Readings::new(readings(0, true));
+    let table = readings.table.clone();
+    let filled = |n, filling| pb::PutRequest {
+        rows: vec![reading(&table, ("a", "Rome", n), 5, &[2])],
+        if_absent: true,
+        filling,
+        ..Default::default()
+    };
+    // Some clients send the new key on its own, and it may come first: the leader adds it to the others.
+    assert_eq!(readings.say(&filled(1, false)), Applied::Existed);
+    readings.put(&[(("a", "Rome", 1), 5)]);
+    assert_eq!(readings.say(&filled(1, true)), Applied::Existed);
+    readings.put(&[(("a", "Rome", 2), 5)]);
+    for filling in [true, false] {
+        assert_eq!(readings.say(&filled(1, filling)), Applied::Existed);
+        assert_eq!(readings.say(&filled(2, filling)), Applied::Existed);
+    }
+    readings.table.indexes[2].added.filling = false;
+    readings.store.set_table(Arc::new(readings.table.clone()));
+    assert_eq!((readings.rows(2, "1"), readings.rows(2, "2")), (vec![], vec![(5, 2)]));
+    readings.same_from_the_log();
+}

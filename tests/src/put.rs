@@ -1,0 +1,93 @@
+//! What a put costs in the code of a leader and of a follower: the check of the request, its id, the log, the index, the
+//! frames between both, and the acknowledgement. Without sockets, tasks and clocks, each run does exactly the same.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::{Bytes, BytesMut};
+use stela_common::log::{self, Log, Piece, Position};
+use stela_proto::replication as pb;
+use stela_replica::message::ToLeader;
+use stela_shard::outbox::{FollowerBox, LeaderBox};
+use stela_shard::{frame, wire};
+use stela_types::ids::{Epoch, Offset};
+use stela_types::level::Level;
+
+use self::parts::{Costs, PARTITIONS, Parts, Shape, open, table};
+
+#[path = "../../tablet/benches/engine/parts.rs"]
+#[allow(dead_code, clippy::unwrap_used)]
+// the benchmark uses all of it, and what fails there ends it
+mod parts;
+
+/// The puts that arrive together.
+const BATCH: u64 = 8;
+/// How long the follower's sync may wait.
+const SYNC: Duration = Duration::from_millis(10);
+/// More than any message has, in bytes.
+const LONGEST: usize = 64 << 20;
+
+pub fn run(puts: u64) -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (leader, _) = open(&dir.path().join("leader"));
+    let (follower, _) = open(&dir.path().join("follower"));
+    let (table, mut parts, mut costs) = (table(), Parts::new(), Costs::default());
+    let shape = Shape { keys: 100, per_key: puts.div_ceil(100) };
+    for first in (0..puts).step_by(BATCH as usize) {
+        let rows = first..puts.min(first + BATCH);
+        let requests: Vec<_> = rows.map(|n| parts.request(shape.row(&table, n))).collect();
+        let at = parts.put(&leader, &requests, &mut costs);
+        let acked = replicate(&leader, &follower, &at)?;
+        ensure!(acked == requests.len(), "{acked} of {} puts are acknowledged", requests.len());
+    }
+    let stored: u64 = parts.offsets.iter().sum();
+    ensure!(stored == puts, "{stored} of {puts} rows are stored");
+    Ok(())
+}
+
+/// Sends the records there to a follower, which appends and acknowledges them. Returns how many it did.
+fn replicate(leader: &Log, follower: &Log, at: &[Position]) -> Result<usize> {
+    let mut sent = vec![BytesMut::new(); PARTITIONS as usize];
+    for at in at {
+        let record = leader.read(*at).context("a record that was just written")?;
+        sent[record.partition().pid.0 as usize].extend_from_slice(record.raw());
+    }
+    let runs = (0..PARTITIONS).zip(sent).filter(|(_, records)| !records.is_empty());
+    let runs = runs.map(|(pid, records)| pb::Run {
+        tid: 7,
+        pid,
+        epoch: 1,
+        records: records.freeze(),
+        ..Default::default()
+    });
+    let message = FollowerBox::default().into_message(runs.collect(), Level::KNOWN);
+    let arrived: pb::ToFollower = carried(&message)?;
+
+    let (mut pieces, mut acks) = (Vec::<Bytes>::new(), LeaderBox::default());
+    for run in &arrived.runs {
+        for record in log::parse(&run.records) {
+            let record = record?;
+            let (epoch, offset) = (Epoch(1), record.offset);
+            pieces.push(run.records.slice_ref(record.raw));
+            acks.message(record.partition, ToLeader::Ack { epoch, nonce: 1, offset });
+        }
+    }
+    let raw: Vec<Piece<'_>> = pieces.iter().map(|raw| Piece::Raw(raw)).collect();
+    follower.append_within(&raw, SYNC)?;
+    let answer: pb::ToLeader = carried(&acks.into_message())?;
+    let acked = wire::from_follower(&answer).context("what a follower says can be read")?;
+    ensure!(acked.len() == arrived.runs.len(), "each partition is acknowledged once");
+    ensure!(
+        acked
+            .iter()
+            .all(|(_, ack)| matches!(ack, ToLeader::Ack { offset, .. } if *offset > Offset(0)))
+    );
+    Ok(pieces.len())
+}
+
+/// A message as it arrives over a link.
+fn carried<M: prost::Message + Default>(message: &M) -> Result<M> {
+    let mut bytes = BytesMut::new();
+    frame::put(message, &mut bytes);
+    frame::take(&mut bytes, LONGEST)?.context("a message is whole")
+}

@@ -1,0 +1,68 @@
+//! The links of the documents: files, headings, and functions in the code.
+
+use std::path::Path;
+
+use stela_common::fs;
+
+/// A heading as links name it.
+fn anchor(heading: &str) -> String {
+    let kept = heading.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
+    kept.collect::<String>().trim().to_lowercase().replace(' ', "-")
+}
+
+/// Links of a document as text and target, without those to other sites.
+fn links(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    text.match_indices("](").filter_map(|(at, _)| {
+        let (before, behind) = (&text[..at], &text[at + 2..]);
+        let target = &behind[..behind.find(')')?];
+        let name = &before[before.rfind('[')? + 1..];
+        (!target.contains("://") && !target.contains(char::is_whitespace)).then_some((name, target))
+    })
+}
+
+/// Why a link leads nowhere. A link to code whose text is a name in quotes leads to the function of that name.
+fn broken(from: &Path, (name, target): (&str, &str)) -> Option<String> {
+    let (file, heading) = target.split_once('#').unwrap_or((target, ""));
+    let path = if file.is_empty() { from.to_owned() } else { from.with_file_name(file) };
+    if !fs::exists(&path) {
+        return Some(format!("{target}: there is no such file"));
+    }
+    let text =
+        if path.is_file() { fs::read_to_string(&path).unwrap_or_default() } else { String::new() };
+    if !heading.is_empty() {
+        let mut headings = text.lines().filter_map(|line| line.strip_prefix('#'));
+        let has = headings.any(|line| anchor(line.trim_start_matches('#')) == heading)
+            || text.contains(&format!("id=\"{heading}\""));
+        return (!has).then(|| format!("{target}: there is no such heading"));
+    }
+    let function = name.strip_prefix('`').and_then(|name| name.strip_suffix('`'));
+    let function = function.filter(|name| target.ends_with(".rs") && !name.contains('.'))?;
+    let has = ["(", "<"].iter().any(|next| text.contains(&format!("fn {function}{next}")));
+    (!has).then(|| format!("{target}: there is no function {function}"))
+}
+
+#[test]
+fn every_link_leads_somewhere() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let mut documents = fs::read_dir(root.join("docs")).unwrap();
+    documents.retain(|path| path.extension().is_some_and(|e| e == "md"));
+    documents.push(root.join("README.md"));
+    let mut wrong = Vec::new();
+    for path in documents {
+        let text = fs::read_to_string(&path).unwrap();
+        let found = links(&text).filter_map(|link| broken(&path, link));
+        wrong.extend(found.map(|why| format!("{}: {why}", path.display())));
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn a_function_that_is_gone_is_noticed() {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/architecture.md");
+    let of = |name| broken(&page, (name, "../tablet/src/write.rs"));
+    assert_eq!((of("`drain`"), of("the write path")), (None, None));
+    assert!(of("`drains`").is_some());
+    assert!(
+        broken(&page, ("put", "#a-put")).is_none() && broken(&page, ("put", "#puts")).is_some()
+    );
+}

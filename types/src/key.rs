@@ -1,0 +1,390 @@
+//! Keys: the values of the columns of an index, as one text.
+//!
+//! As in OpenMLDB they are joined by `|`, and null is `-`. So `("a", "b|c")` and `("a|b", "c")` have the same key, and
+//! the text `-` has that of null. An index that [is escaped](Index::escaped) tells them apart with a `\`.
+//!
+//! **Invariants** of an index that is escaped:
+//! * Rows with other key columns have other keys.
+//! * A key without `|`, `\` and the text `-` in its columns has the bytes that it would have without escapes. So clients
+//!   that know of none go on working with such keys.
+//! * A key is not empty. Without escapes, the only column of a key may not be an empty text.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+
+use crate::code::{Code, Refusal};
+use crate::row::Value;
+use crate::schema::{ColumnType, Index, Table};
+
+const NULL: &[u8] = b"-";
+
+/// The texts that need escapes in a column of a key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Escapes {
+    /// None.
+    Off,
+    /// In the only column, the empty text and what could be taken for null: `-`, and what both become. A key is never
+    /// empty.
+    Null,
+    /// In one of several columns, `-` and texts with `|` or `\`.
+    All,
+}
+
+impl Escapes {
+    fn of(columns: usize) -> Self {
+        if columns == 1 { Self::Null } else { Self::All }
+    }
+
+    fn are_needed(self, text: &[u8]) -> bool {
+        match self {
+            Self::Off => false,
+            Self::Null => text.strip_suffix(NULL).unwrap_or(text).iter().all(|b| *b == b'\\'),
+            Self::All => text == NULL || text.iter().any(|b| matches!(b, b'|' | b'\\')),
+        }
+    }
+
+    fn write(self, text: &[u8], key: &mut Vec<u8>) {
+        if !self.are_needed(text) {
+            return key.extend_from_slice(text);
+        }
+        if self == Self::Null || text == NULL {
+            key.push(b'\\');
+            return key.extend_from_slice(text);
+        }
+        for byte in text {
+            if matches!(byte, b'|' | b'\\') {
+                key.push(b'\\');
+            }
+            key.push(*byte);
+        }
+    }
+
+    /// The key of columns with these texts. `None`: the column is null.
+    fn join<T: AsRef<[u8]>>(self, texts: impl Iterator<Item = Option<T>>) -> Bytes {
+        let mut key = Vec::new();
+        for (at, text) in texts.enumerate() {
+            if at > 0 {
+                key.push(b'|');
+            }
+            match text {
+                Some(text) => self.write(text.as_ref(), &mut key),
+                None => key.extend_from_slice(NULL),
+            }
+        }
+        key.into()
+    }
+}
+
+/// The key of columns with these texts in an index without escapes. `None`: the column is null.
+pub fn join<T: AsRef<[u8]>>(texts: impl IntoIterator<Item = Option<T>>) -> Bytes {
+    Escapes::Off.join(texts.into_iter())
+}
+
+fn text(value: &Value) -> Option<Cow<'_, [u8]>> {
+    match value {
+        Value::Null => None,
+        Value::Varchar(text) => Some(text.as_bytes().into()),
+        other => Some(other.text().into_bytes().into()),
+    }
+}
+
+impl Index {
+    fn escapes(&self) -> Escapes {
+        if self.escaped { Escapes::of(self.columns.len()) } else { Escapes::Off }
+    }
+
+    /// Whether a key may be another one than that of the same columns without escapes. It is certain only for the row.
+    #[must_use]
+    pub fn may_have_escapes(&self, key: &[u8]) -> bool {
+        match self.escapes() {
+            Escapes::Off => false,
+            Escapes::Null => Escapes::Null.are_needed(key),
+            Escapes::All => {
+                let (mut columns, mut null) = (0, false);
+                for text in key.split(|b| *b == b'|') {
+                    columns += 1;
+                    null |= text == NULL;
+                }
+                null || columns != self.columns.len() || key.contains(&b'\\')
+            }
+        }
+    }
+
+    /// The key whose columns have the text `-` where this one has null; `None`: it has none, or they are the same.
+    #[must_use]
+    pub fn with_dashes(&self, key: &[u8]) -> Option<Bytes> {
+        if !self.may_have_escapes(key) {
+            return None;
+        }
+        let (mut dashes, mut begins) = (Vec::with_capacity(key.len() + 1), true);
+        let mut bytes = key.iter().peekable();
+        while let Some(byte) = bytes.next() {
+            let ends = bytes.peek().is_none_or(|next| **next == b'|');
+            if begins && ends && *byte == b'-' {
+                dashes.push(b'\\');
+            }
+            dashes.push(*byte);
+            dashes.extend(bytes.next_if(|_| *byte == b'\\'));
+            begins = *byte == b'|';
+        }
+        (dashes != key).then(|| dashes.into())
+    }
+
+    /// Refuses a key that no row can have. Clients that do not know of escapes send such keys.
+    ///
+    /// # Errors
+    /// How the key is written.
+    pub fn check_key(&self, key: &[u8]) -> Result<(), Refusal> {
+        if self.escapes() != Escapes::All
+            || !self.may_have_escapes(key)
+            || columns_of(key) == Some(self.columns.len())
+        {
+            return Ok(());
+        }
+        let text = format!(
+            r"'{}' is not a key of index {}, which has the columns {}: give their values one by one, or write \| for | in a value, \\ for \, and \- for the text -",
+            String::from_utf8_lossy(key),
+            self.name,
+            self.columns.join(" and "),
+        );
+        Err(Refusal::new(Code::InvalidDimension, text))
+    }
+}
+
+/// The number of columns of a key with escapes; `None`: one of them is none.
+fn columns_of(key: &[u8]) -> Option<usize> {
+    let (mut columns, mut begins, mut bytes) = (1, true, key.iter().peekable());
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'|' => columns += 1,
+            b'\\' => match bytes.next() {
+                Some(b'|' | b'\\') => {}
+                Some(b'-') if begins && bytes.peek().is_none_or(|next| **next == b'|') => {}
+                _ => return None,
+            },
+            _ => {}
+        }
+        begins = *byte == b'|';
+    }
+    Some(columns)
+}
+
+impl Table {
+    /// The key of a row in an index.
+    #[must_use]
+    pub fn key(&self, index: &Index, values: &[Value]) -> Bytes {
+        index.escapes().join(self.key_columns(index, values).map(text))
+    }
+
+    /// The key of a row with escapes, also if the index has none: rows with other key columns have another one.
+    #[must_use]
+    pub fn exact_key(&self, index: &Index, values: &[Value]) -> Bytes {
+        Escapes::of(index.columns.len()).join(self.key_columns(index, values).map(text))
+    }
+
+    /// Whether the row has another key in the index than it would have without escapes.
+    #[must_use]
+    pub fn needs_escapes(&self, index: &Index, values: &[Value]) -> bool {
+        let escapes = index.escapes();
+        let needs = |value: &Value| match value {
+            Value::Varchar(text) => escapes.are_needed(text.as_bytes()),
+            _ => false,
+        };
+        escapes != Escapes::Off && self.key_columns(index, values).any(needs)
+    }
+
+    /// The key of rows whose key columns have these texts; `None`: null. If rows with other columns can have it too,
+    /// also the [exact](Self::exact_key) one, which tells them apart.
+    pub fn key_of<T: AsRef<[u8]>>(
+        &self,
+        index: &Index,
+        texts: &[Option<T>],
+    ) -> (Bytes, Option<Bytes>) {
+        let is_text = |column: &String| {
+            self.column(column).is_some_and(|at| self.columns[at].kind == ColumnType::Varchar)
+        };
+        let are_text: Vec<bool> = index.columns.iter().map(is_text).collect();
+        // Where no text can be, `-` is null.
+        let texts = || {
+            let given = texts.iter().map(|text| text.as_ref().map(AsRef::as_ref));
+            given.zip(&are_text).map(|(text, is)| text.filter(|text| *is || *text != NULL))
+        };
+        let several = are_text.iter().filter(|is| **is).count() > 1;
+        let shared = |(text, is): (Option<&[u8]>, &bool)| {
+            *is && text.is_none_or(|text| text == NULL || (several && text.contains(&b'|')))
+        };
+        let shared = !index.escaped && texts().zip(&are_text).any(shared);
+        let exact = shared.then(|| Escapes::of(index.columns.len()).join(texts()));
+        (index.escapes().join(texts()), exact)
+    }
+
+    /// The texts of a row's key columns in an index; `None`: null.
+    #[must_use]
+    pub fn key_texts<'a>(
+        &'a self,
+        index: &'a Index,
+        row: &'a [Value],
+    ) -> Vec<Option<Cow<'a, [u8]>>> {
+        self.key_columns(index, row).map(text).collect()
+    }
+
+    fn key_columns<'a>(
+        &'a self,
+        index: &'a Index,
+        values: &'a [Value],
+    ) -> impl Iterator<Item = &'a Value> {
+        index.columns.iter().filter_map(|column| values.get(self.column(column)?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::schema::Column;
+
+    /// A table with an index of all these columns.
+    fn table(kinds: &[ColumnType], escaped: bool) -> Table {
+        let names: Vec<String> = (0..kinds.len()).map(|at| format!("c{at}")).collect();
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        let column = |(name, kind): (&&str, &_)| Column {
+            name: (*name).into(),
+            kind: *kind,
+            not_null: false,
+        };
+        Table {
+            columns: names.iter().zip(kinds).map(column).collect(),
+            indexes: vec![Index { escaped, ..Index::new("i", &names) }],
+            ..Table::new("t", 1, 1)
+        }
+    }
+
+    fn keys(texts: &[Option<&str>]) -> [String; 2] {
+        let kinds = vec![ColumnType::Varchar; texts.len()];
+        let value = |text: &Option<&str>| text.map_or(Value::Null, |it| Value::Varchar(it.into()));
+        let values: Vec<Value> = texts.iter().map(value).collect();
+        [false, true].map(|escaped| {
+            let table = table(&kinds, escaped);
+            let key = table.key(&table.indexes[0], &values);
+            assert_eq!(table.key_of(&table.indexes[0], texts).0, key);
+            String::from_utf8(key.to_vec()).unwrap()
+        })
+    }
+
+    #[test]
+    fn what_was_one_key_is_two_in_an_escaped_index() {
+        assert_eq!(keys(&[Some("a"), Some("b|c")]), ["a|b|c", r"a|b\|c"]);
+        assert_eq!(keys(&[Some("a|b"), Some("c")]), ["a|b|c", r"a\|b|c"]);
+        assert_eq!(keys(&[Some("-"), None]), ["-|-", r"\-|-"]);
+        assert_eq!(keys(&[Some(r"\"), Some("-7")]), [r"\|-7", r"\\|-7"]);
+        // In an index of one column, only null has to be told apart.
+        assert_eq!(keys(&[Some(r"C:\a|b-")]), [r"C:\a|b-", r"C:\a|b-"]);
+        assert_eq!(keys(&[Some("-")]), ["-", r"\-"]);
+        assert_eq!(keys(&[Some(r"\-")]), [r"\-", r"\\-"]);
+        assert_eq!(keys(&[None]), ["-", "-"]);
+        assert_eq!(keys(&[Some("")]), ["", r"\"]);
+        assert_eq!(keys(&[Some(r"\")]), [r"\", r"\\"]);
+    }
+
+    #[test]
+    fn a_key_without_its_escapes_is_refused_with_how_it_is_written() {
+        let two = &table(&[ColumnType::Varchar; 2], true).indexes[0];
+        for good in ["a|b", "|", "-|-", r"a\|b|c", r"\-|\\", r"a|\-"] {
+            assert_eq!(two.check_key(good.as_bytes()), Ok(()), "{good}");
+        }
+        for bad in ["a|b|c", "ab", r"a\b|c", r"a|b\", r"a\-|b", r"\-a|b", r"a\|b"] {
+            let refusal = two.check_key(bad.as_bytes()).unwrap_err();
+            assert_eq!(refusal.code, Code::InvalidDimension);
+            assert!(refusal.text.contains(r"write \| for |"), "{}", refusal.text);
+        }
+        let (one, old) =
+            (table(&[ColumnType::Varchar], true), table(&[ColumnType::Varchar; 2], false));
+        assert_eq!(one.indexes[0].check_key(br"a|b\"), Ok(()));
+        assert_eq!(old.indexes[0].check_key(b"a|b|c"), Ok(()));
+    }
+
+    #[test]
+    fn the_text_that_looks_like_null_has_a_key_of_its_own() {
+        let (two, one) =
+            (table(&[ColumnType::Varchar; 2], true), table(&[ColumnType::Varchar], true));
+        let dashes = |table: &Table, key: &str| {
+            let key = table.indexes[0].with_dashes(key.as_bytes());
+            key.map(|key| String::from_utf8(key.to_vec()).unwrap())
+        };
+        assert_eq!(dashes(&two, "-|x"), Some(r"\-|x".into()));
+        assert_eq!(dashes(&two, "-|-"), Some(r"\-|\-".into()));
+        for same in ["a|b", r"\-|b", r"a\|-|b", "-7|a-", r"\\|x"] {
+            assert_eq!(dashes(&two, same), None, "{same}");
+        }
+        assert_eq!((dashes(&one, "-"), dashes(&one, r"\-")), (Some(r"\-".into()), None));
+        assert_eq!(dashes(&table(&[ColumnType::Varchar], false), "-"), None);
+    }
+
+    #[test]
+    fn only_a_key_that_others_may_have_is_compared() {
+        let (text, int) = (ColumnType::Varchar, ColumnType::Int);
+        let exact = |kinds: &[ColumnType], texts: &[Option<&str>]| {
+            let table = table(kinds, false);
+            let exact = table.key_of(&table.indexes[0], texts).1;
+            exact.map(|key| String::from_utf8(key.to_vec()).unwrap())
+        };
+        assert_eq!(exact(&[text, text], &[Some("a|b"), Some("c")]), Some(r"a\|b|c".into()));
+        assert_eq!(exact(&[text, text], &[Some(r"C:\a"), Some("c")]), None);
+        // The bars of the text are all that do not belong to the numbers.
+        assert_eq!(exact(&[text, int], &[Some("a|b"), Some("7")]), None);
+        assert_eq!(exact(&[text, int], &[Some("a"), None]), None);
+        assert_eq!(exact(&[text, int], &[Some("a"), Some("-")]), None);
+        assert_eq!(exact(&[text, int], &[None, Some("7")]), Some("-|7".into()));
+        assert_eq!(exact(&[text], &[Some("-")]), Some(r"\-".into()));
+    }
+
+    /// Columns, and two rows of them that are often alike.
+    fn rows() -> impl Strategy<Value = (Vec<ColumnType>, [Vec<Value>; 2])> {
+        let text = || r"[-|\\a]{0,3}".prop_map(Value::Varchar);
+        let number = || prop_oneof![Just(Value::Null), (-2..2i32).prop_map(Value::Int)];
+        let column = prop_oneof![
+            3 => (prop_oneof![Just(Value::Null), text()], prop_oneof![Just(Value::Null), text()])
+                .prop_map(|both| (ColumnType::Varchar, both)),
+            1 => (number(), number()).prop_map(|both| (ColumnType::Int, both)),
+        ];
+        proptest::collection::vec(column, 1..4).prop_map(|columns| {
+            let (kinds, both): (Vec<_>, Vec<(Value, Value)>) = columns.into_iter().unzip();
+            let (one, other) = both.into_iter().unzip();
+            (kinds, [one, other])
+        })
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(4096))]
+
+        #[test]
+        fn rows_with_other_columns_have_other_keys((kinds, [one, other]) in rows()) {
+            let (old, new) = (table(&kinds, false), table(&kinds, true));
+            let (old_index, index) = (&old.indexes[0], &new.indexes[0]);
+            let (key, plain) = (new.key(index, &one), old.key(old_index, &one));
+            prop_assert_eq!(key == new.key(index, &other), one == other);
+            prop_assert_eq!(old.exact_key(old_index, &one), key.clone());
+            prop_assert_eq!(new.needs_escapes(index, &one), key != plain);
+            // Ordinary keys keep their bytes, and servers see which are not.
+            let escapes = |text: &str| text == "-" || text.contains(['|', '\\']) && kinds.len() > 1;
+            let special = one.iter().any(|v| matches!(v, Value::Varchar(text) if escapes(text)));
+            prop_assert!(!key.is_empty());
+            prop_assert!(special || key == plain || kinds.len() == 1);
+            prop_assert!(key == plain || index.may_have_escapes(&plain) && index.may_have_escapes(&key));
+            prop_assert_eq!(index.check_key(&key), Ok(()));
+            // Without escapes, whoever shares a key knows it.
+            let texts = |row: &[Value]| -> Vec<Option<String>> {
+                row.iter().map(|v| (*v != Value::Null).then(|| v.text())).collect()
+            };
+            prop_assert_eq!(new.key_of(index, &texts(&one)), (key.clone(), None));
+            let (given, exact) = old.key_of(old_index, &texts(&one));
+            prop_assert_eq!(&given, &plain);
+            prop_assert!(exact.is_none_or(|exact| exact == key));
+            if one != other && plain == old.key(old_index, &other) {
+                prop_assert!(old.key_of(old_index, &texts(&one)).1.is_some());
+            }
+        }
+    }
+}
