@@ -1,0 +1,104 @@
+package stela;
+
+import com.fasterxml.jackson.databind.node.ArrayNode;
+import com.fasterxml.jackson.databind.node.JsonNodeFactory;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.time.Duration;
+import java.util.List;
+import java.util.Objects;
+
+/** Builds the definition for {@link Client#createTable}. */
+public final class NewTable<R extends Record> {
+    final String name;
+    final RowType<R> rows;
+    final ObjectNode json = JsonNodeFactory.instance.objectNode();
+    String database = "";
+    private final ArrayNode columns = json.putArray("columns");
+    private final ArrayNode indexes = json.putArray("indexes");
+
+    private NewTable(String name, Class<R> rowClass) {
+        this.name = Objects.requireNonNull(name, "name");
+        rows = new RowType<>(rowClass);
+        json.put("name", name);
+    }
+
+    /** A table with a column for each component of the record. Those of primitive types may not be null. */
+    public static <R extends Record> NewTable<R> of(String name, Class<R> rowClass) {
+        NewTable<R> table = new NewTable<>(name, rowClass);
+        for (RowType.Field field : table.rows.fields) {
+            if (field.type() == Type.BYTES) {
+                throw new IllegalArgumentException(
+                        "column " + field.column() + " cannot be byte[]: use String, or NewTable.withoutColumns");
+            }
+            table.columns.addObject()
+                    .put("name", field.column())
+                    .put("type", field.type().columnType)
+                    .put("not_null", field.required());
+        }
+        return table;
+    }
+
+    /** A table whose rows have {@code key} and {@code value}, as String or byte[], and may have {@code time}. */
+    public static <R extends Record> NewTable<R> withoutColumns(String name, Class<R> rowClass) {
+        NewTable<R> table = new NewTable<>(name, rowClass);
+        Schema.withoutColumns(name).check(table.rows);
+        return table;
+    }
+
+    /** Adds an index that has the name of its only column. */
+    public NewTable<R> index(String column, String timeColumn) {
+        return index(column, List.of(column), timeColumn);
+    }
+
+    /** Adds an index. If the time column is null, the time of a row is its field {@code time}, or the present. */
+    public NewTable<R> index(String indexName, List<String> keyColumns, String timeColumn) {
+        ArrayNode names = indexes.addObject().put("name", indexName).put("time", timeColumn).putArray("columns");
+        keyColumns.forEach(names::add);
+        return this;
+    }
+
+    /** Its database; by default it is in none. */
+    public NewTable<R> inDatabase(String databaseName) {
+        database = Objects.requireNonNull(databaseName, "database");
+        return this;
+    }
+
+    /** Rows expire at this age, which must be whole minutes. */
+    public NewTable<R> ttl(Duration age) {
+        if (age.toMinutes() < 1 || !age.equals(Duration.ofMinutes(age.toMinutes()))) {
+            throw new IllegalArgumentException("a ttl is one or more whole minutes, not " + age);
+        }
+        json.put("ttl_minutes", age.toMinutes());
+        return this;
+    }
+
+    /** Only this many of the newest rows of a key stay. */
+    public NewTable<R> ttlRows(long count) {
+        json.put("ttl_rows", count);
+        return this;
+    }
+
+    /** The default is 8. */
+    public NewTable<R> partitions(int count) {
+        json.put("partitions", count);
+        return this;
+    }
+
+    /** The default is 3, or the number of tablets if there are fewer. */
+    public NewTable<R> replicas(int count) {
+        json.put("replicas", count);
+        return this;
+    }
+
+    /** A row replaces one with the same time and the same key in the first index. */
+    public NewTable<R> replaceByTime() {
+        json.put("replace", "time");
+        return this;
+    }
+
+    /** The table may exist already, if it has these columns and indexes. */
+    public NewTable<R> existOk() {
+        json.put("exist_ok", true);
+        return this;
+    }
+}
