@@ -42,6 +42,9 @@ pub(super) async fn run(_: Plan) -> Result<Outcome> {
     let client = cluster.client().await?;
     create_table(&client, "flow", 2, 3).await?;
     await_whole(&client, Duration::from_secs(30)).await?;
+    // A tablet whose disk was slow to create its replicas has left their in-sync sets and returned.
+    await_ops(&client).await?;
+    client.admin().delete_ops("done", "").await?;
     let shown = client.admin().show_table("drill", "flow", false).await?;
     let partition = shown
         .tables
