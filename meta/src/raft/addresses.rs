@@ -6,9 +6,12 @@
 //! * The leader writes new addresses into the membership. Until then the members find each other by asking the
 //!   addresses of their lists, of the membership, and those from which members have asked. So a group also finds itself
 //!   if all of its addresses have changed at once.
+//! * A name may lead to another nameserver than the one that runs under it, until it is resolved anew. Such an answer does
+//!   not count.
 //! * Of two processes with the same directory, the one that answers where the group knows the directory stays.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -115,7 +118,14 @@ impl RaftNode {
             version: version::with_commit(),
             ..Default::default()
         };
-        let answers = ask(self.channels(), asked, &question).await;
+        let mut answers = ask(self.channels(), asked.clone(), &question).await;
+        asked.insert(self.endpoint().to_owned());
+        for (endpoint, answer) in &mut answers {
+            let Some(own) = answer.as_ref().map(|answer| &answer.endpoint) else { continue };
+            let is_right = !misleads(endpoint, own, &asked);
+            self.channels().answered(endpoint, is_right);
+            answer.take_if(|_| !is_right);
+        }
         for answer in answers.values().flatten() {
             self.addresses().runs(&answer.dir_uuid, &answer.version);
         }
@@ -177,6 +187,11 @@ impl RaftNode {
     }
 }
 
+/// Whether a name has led to a nameserver that runs under another one of the `known` endpoints.
+fn misleads(asked: &str, its_own: &str, known: &BTreeSet<String>) -> bool {
+    asked.parse::<SocketAddr>().is_err() && asked != its_own && known.contains(its_own)
+}
+
 /// Where each directory answers. Of two processes with the same directory, the one at the stored address counts.
 fn found(answers: &Answers, cluster: &str, members: Vec<Peer>) -> BTreeMap<String, String> {
     let ours = |(endpoint, answer): (&String, &Option<pb::IntroduceReply>)| {
@@ -219,6 +234,16 @@ mod tests {
         // The second takes the address of the first, which is nowhere to be found now.
         addresses.learn("b", "new:1");
         assert_eq!((addresses.of(&a), addresses.of(&b)), ("old:1".into(), "new:1".into()));
+    }
+
+    #[test]
+    fn a_name_misleads_if_a_nameserver_with_another_name_answers() {
+        let known = ["a:1", "b:1", "127.0.0.1:1"].map(String::from).into();
+        assert!(misleads("a:1", "b:1", &known));
+        assert!(!misleads("a:1", "a:1", &known));
+        assert!(!misleads("a:1", "", &known), "an earlier version does not say its name");
+        assert!(!misleads("a:1", "inside:1", &known), "this may be the only way to it");
+        assert!(!misleads("127.0.0.1:1", "b:1", &known), "an address leads where it leads");
     }
 
     #[test]

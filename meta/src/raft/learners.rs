@@ -90,6 +90,7 @@ impl RaftNode {
             members_at: self.store().membership().log_id().map_or(0, |id| id.index),
             last: self.log().ends().last.as_ref().map(codec::log_id),
             committed: self.committed().as_ref().map(codec::log_id),
+            endpoint: self.endpoint().to_owned(),
         }
     }
 
