@@ -148,9 +148,9 @@ impl Client {
     /// [`TableExists`](Code::TableExists), [`DatabaseNotFound`](Code::DatabaseNotFound), or what is wrong with the
     /// definition: then nothing was created. [`SetFailed`](Code::SetFailed): it may have been created.
     pub async fn create_table(&self, table: NewTable) -> Result<(), Refusal> {
-        let tablets = if table.table.replica_num == 0 { self.tablets().await?.len() } else { 0 };
+        let tablets = if table.table.replica_num == 0 { self.count_tablets().await? } else { 0 };
         let exist_ok = table.exist_ok;
-        let table = table.finish(|| u32::try_from(tablets).unwrap_or(u32::MAX));
+        let table = table.finish(|| tablets);
         let refusal = match self.admin().create(&table).await {
             Err(e) if exist_ok && e.code == Code::TableExists => e,
             done => return done.map(drop),
@@ -165,6 +165,17 @@ impl Client {
             let text = format!("table {} exists, but {other}", table.full_name());
             Err(Refusal::new(Code::TableExists, text))
         })
+    }
+
+    async fn count_tablets(&self) -> Result<u32, Refusal> {
+        match self.tablets().await {
+            Ok(tablets) => Ok(u32::try_from(tablets.len()).unwrap_or(u32::MAX)),
+            // The operator of a single database may create tables, but may not list the tablets.
+            Err(e) if e.code == Code::NotAllowed => {
+                Some(self.admin().cluster().await?.tablets).filter(|count| *count > 0).ok_or(e)
+            }
+            Err(e) => Err(e),
+        }
     }
 
     /// Drops a table with all its rows. An empty `db` means a table of no database.

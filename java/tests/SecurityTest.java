@@ -30,6 +30,7 @@ final class SecurityTest {
         String at = " --tls_ca ca.pem --nameservers " + cluster.nameserver;
         cluster.stela(PASSWORD + "\n", "user add root --role admin" + at);
         cluster.stela("", "user add ann --role shop=reader --no-password" + at);
+        cluster.stela(PASSWORD + "\n", "user add bob --role shop=operator" + at);
         String token = cluster.stela("", "user token ann test" + at).lines()
                 .filter(line -> line.matches("\\S+")).findFirst().orElseThrow();
         Check.eventually("the cluster is closed", () -> cluster.tryStela("", "access on --tls" + at).status() == 0);
@@ -40,7 +41,7 @@ final class SecurityTest {
         Client root = tls.get().login("root", PASSWORD).connect();
         root.createDatabase("shop");
         Reading row = Reading.of("a", 1);
-        root.createTable(Reading.table("t").inDatabase("shop")).put(row);
+        tls.get().login("bob", PASSWORD).connect().createTable(Reading.table("t").inDatabase("shop")).put(row);
         for (var reader : List.of(tls.get().token(token + "\n"), tls.get().tls(withCertificate(cluster.dir)))) {
             var table = reader.connect().table("shop", "t", Reading.class);
             Check.equal(188, Check.fails(NotStoredException.class, "ann", () -> table.put(row)).code());

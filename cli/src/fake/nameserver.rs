@@ -61,8 +61,8 @@ impl Nameserver for Service {
             cluster: "test".into(),
             leader,
             nameservers,
-            version: String::new(),
             build: "1.2+a".into(),
+            ..Default::default()
         }))
     }
 

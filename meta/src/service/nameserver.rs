@@ -336,6 +336,7 @@ impl Nameserver for NameserverService {
     ) -> Result<Response<pb::ClusterReply>, Status> {
         let leader = self.group.leadership().borrow().leader.clone().unwrap_or_default();
         let voters = self.group.voters();
+        let tablets = self.group.store().read(|state| state.tablets.len());
         let row = |(id, endpoint): (stela_types::ids::NodeId, String)| pb::NameserverRow {
             id: id.0,
             voter: voters.contains(&id.0),
@@ -348,6 +349,7 @@ impl Nameserver for NameserverService {
             leader: leader.clone(),
             version: version::VERSION.to_owned(),
             build: version::with_commit(),
+            tablets: u32::try_from(tablets).unwrap_or(u32::MAX),
         }))
     }
 
