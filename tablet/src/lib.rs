@@ -29,6 +29,7 @@ pub mod config;
 mod decisions;
 pub mod disk;
 pub mod expiry;
+mod first_contact;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 pub mod heartbeat;

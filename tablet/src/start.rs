@@ -15,12 +15,9 @@ use futures::future::{BoxFuture, FusedFuture as _};
 
 use stela_client::Options;
 use stela_client::secure::{self, SendsSecret};
-use stela_common::clock::Millis;
 use stela_common::fs::{self, Disk};
 use stela_common::log::{self, Log};
 use stela_common::{discovery, listen};
-use stela_proto::nameserver as ns;
-use stela_proto::nameserver::nameserver_client::NameserverClient;
 use stela_rest::Gateway;
 use stela_shard::step::synced;
 use stela_types::ids::PartitionKey;
@@ -29,11 +26,12 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
-use tonic::transport::{Endpoint, Server};
+use tonic::transport::Server;
 
 use crate::config::Config;
 use crate::disk::{Files, Identity};
 use crate::expiry;
+use crate::first_contact::{await_cluster, refused_by};
 use crate::heartbeat::{self, Outcast};
 use crate::http;
 use crate::leaderless;
@@ -188,7 +186,7 @@ async fn run_all(
         )));
     } else {
         fs::check_writable(&config.dir)?;
-        if !await_cluster(&config, &stop).await? {
+        if !await_cluster(&config, &listener, &stop).await? {
             return Ok(());
         }
     }
@@ -271,68 +269,6 @@ fn check_identity(config: &Config, identity: Option<&Identity>) -> Result<(), St
         });
     }
     Ok(())
-}
-
-/// Waits until a nameserver confirms the cluster's name. Returns `false` if the tablet is stopped before.
-async fn await_cluster(config: &Config, stop: &CancellationToken) -> Result<bool, StartError> {
-    let mut warned = Millis::default();
-    while let Some(why) = refused_by(config).await? {
-        if Millis::now().since(warned) > heartbeat::WARNS_AGAIN {
-            warned = Millis::now();
-            let nameservers = config.nameservers.join(",");
-            tracing::warn!(nameservers, why, "waits for a nameserver");
-        }
-        tokio::select! {
-            () = stop.cancelled() => return Ok(false),
-            () = tokio::time::sleep(Duration::from_millis(100)) => {}
-        }
-    }
-    Ok(true)
-}
-
-/// Asks the nameservers for their cluster's name. Returns why none answers; `None`: one does.
-async fn refused_by(config: &Config) -> Result<Option<String>, StartError> {
-    let names =
-        futures::future::join_all(config.nameservers.iter().map(|endpoint| cluster_of(endpoint)))
-            .await;
-    let mut why = String::new();
-    let mut answered = false;
-    for (endpoint, found) in config.nameservers.iter().zip(names) {
-        let found = match found {
-            Ok(found) => found,
-            Err(text) => {
-                why = format!("{endpoint}: {text}");
-                continue;
-            }
-        };
-        if found != config.cluster {
-            let text = format!(
-                "nameserver {endpoint} is of cluster {found}, not {}; give --cluster={found} or other --nameservers",
-                config.cluster
-            );
-            return Err(Outcast::WrongCluster(text).into());
-        }
-        answered = true;
-    }
-    Ok((!answered).then_some(why))
-}
-
-async fn cluster_of(endpoint: &str) -> Result<String, String> {
-    let address = Endpoint::from_shared(format!("http://{endpoint}")).map_err(|e| e.to_string())?;
-    let address = address.connect_timeout(Duration::from_millis(300));
-    let channel = secure::connect(&address).await.map_err(|_| "nobody answers".to_owned())?;
-    let mut request = tonic::Request::new(ns::ClusterRequest {});
-    request.set_timeout(Duration::from_millis(500));
-    let answer = NameserverClient::new(channel).cluster(request).await;
-    let refused = |status: tonic::Status| match status.code() {
-        tonic::Code::Unauthenticated | tonic::Code::PermissionDenied => format!(
-            "it does not know this server: --peer_secrets or the certificate is missing or wrong ({})",
-            status.message()
-        ),
-        _ => status.message().to_owned(),
-    };
-    let cluster = answer.map_err(refused)?.into_inner().cluster;
-    if cluster.is_empty() { Err("it is in no cluster yet".into()) } else { Ok(cluster) }
 }
 
 /// Opens the tablet in a directory. Returns the replicas that are still to be loaded.

@@ -20,4 +20,5 @@ mod set_aside;
 mod slow;
 mod telling;
 mod two;
+mod waiting;
 mod watch;

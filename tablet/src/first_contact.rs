@@ -1,0 +1,111 @@
+//! Asks the nameservers for the name of their cluster, before a tablet writes to its directory.
+
+use std::convert::Infallible;
+use std::io;
+use std::os::fd::AsFd as _;
+use std::time::Duration;
+
+use axum::Router;
+use axum::routing::get;
+use stela_client::secure;
+use stela_common::clock::Millis;
+use stela_common::{http, listen};
+use stela_proto::nameserver as ns;
+use stela_proto::nameserver::nameserver_client::NameserverClient;
+use tokio::net::TcpListener;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::{Endpoint, Server};
+
+use crate::config::Config;
+use crate::heartbeat::{self, Outcast};
+use crate::start::StartError;
+
+/// At a usual start, connections wait until the tablet serves them. After this time they get an answer meanwhile.
+const ANSWERS_AFTER: Duration = Duration::from_secs(3);
+
+/// Waits until a nameserver confirms the cluster's name. Returns `false` if the tablet is stopped before.
+pub(crate) async fn await_cluster(
+    config: &Config,
+    listener: &TcpListener,
+    stop: &CancellationToken,
+) -> Result<bool, StartError> {
+    let ask = async {
+        let mut warned = Millis::default();
+        while let Some(why) = refused_by(config).await? {
+            if Millis::now().since(warned) > heartbeat::WARNS_AGAIN {
+                warned = Millis::now();
+                let nameservers = config.nameservers.join(",");
+                tracing::warn!(nameservers, why, "waits for a nameserver");
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+        Ok(true)
+    };
+    tokio::select! {
+        confirmed = ask => confirmed,
+        () = stop.cancelled() => Ok(false),
+        Err(source) = answer_probes(config, listener) => {
+            Err(StartError::Listen { endpoint: config.listen().to_owned(), source })
+        }
+    }
+}
+
+/// Says that the tablet lives and is not ready, so that a supervisor does not restart it again and again. Its connections
+/// end when this is dropped.
+async fn answer_probes(config: &Config, listener: &TcpListener) -> io::Result<Infallible> {
+    sleep(ANSWERS_AFTER).await;
+    let listener = TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())?;
+    let probes = Router::new()
+        .route("/livez", get(async || http::readiness(Ok(()))))
+        .fallback(async || http::readiness(Err("this tablet waits for a nameserver")));
+    let connections = listen::incoming(listener, config.guard.clone(), None);
+    let server = Server::builder().accept_http1(true).add_routes(probes.into());
+    let served = server.serve_with_incoming_shutdown(connections, std::future::pending()).await;
+    Err(served.map_or_else(io::Error::other, |()| io::Error::other("the server has ended")))
+}
+
+/// Asks the nameservers for their cluster's name. Returns why none answers; `None`: one does.
+pub(crate) async fn refused_by(config: &Config) -> Result<Option<String>, StartError> {
+    let names =
+        futures::future::join_all(config.nameservers.iter().map(|endpoint| cluster_of(endpoint)))
+            .await;
+    let mut why = String::new();
+    let mut answered = false;
+    for (endpoint, found) in config.nameservers.iter().zip(names) {
+        let found = match found {
+            Ok(found) => found,
+            Err(text) => {
+                why = format!("{endpoint}: {text}");
+                continue;
+            }
+        };
+        if found != config.cluster {
+            let text = format!(
+                "nameserver {endpoint} is of cluster {found}, not {}; give --cluster={found} or other --nameservers",
+                config.cluster
+            );
+            return Err(Outcast::WrongCluster(text).into());
+        }
+        answered = true;
+    }
+    Ok((!answered).then_some(why))
+}
+
+async fn cluster_of(endpoint: &str) -> Result<String, String> {
+    let address = Endpoint::from_shared(format!("http://{endpoint}")).map_err(|e| e.to_string())?;
+    let address = address.connect_timeout(Duration::from_millis(300));
+    let channel = secure::connect(&address).await.map_err(|_| "nobody answers".to_owned())?;
+    let mut request = tonic::Request::new(ns::ClusterRequest {});
+    request.set_timeout(Duration::from_millis(500));
+    let answer = NameserverClient::new(channel).cluster(request).await;
+    let refused = |status: tonic::Status| match status.code() {
+        tonic::Code::Unauthenticated | tonic::Code::PermissionDenied => format!(
+            "it does not know this server: --peer_secrets or the certificate is missing or wrong ({})",
+            status.message()
+        ),
+        _ => status.message().to_owned(),
+    };
+    let cluster = answer.map_err(refused)?.into_inner().cluster;
+    if cluster.is_empty() { Err("it is in no cluster yet".into()) } else { Ok(cluster) }
+}
