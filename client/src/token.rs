@@ -1,5 +1,6 @@
 //! The tokens of watches. Each event over HTTP has one, and a client that reconnects sends it in a header, so those of
-//! tables with many partitions are packed: about two bytes for each partition.
+//! tables with many partitions are packed: about two bytes for each partition, and none for one
+//! that has had as many requests as the one before it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,6 +9,7 @@ use std::str::FromStr;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use stela_types::code::{Code, Refusal};
+use stela_types::schema::limits;
 
 /// With more partitions, the tokens of new tables are packed. Earlier versions only know the long form.
 const MANY: usize = 64;
@@ -79,15 +81,21 @@ impl FromStr for WatchToken {
 impl WatchToken {
     /// Each number in groups of seven bits: the number of the partition less that of the one before, and the difference
     /// of the offsets, as partitions of a table have about as many requests. Its last bit says whether the other numbers
-    /// follow, which are mostly 0.
+    /// follow, which are mostly 0. Where all of that is 0, the number of such partitions in a row follows.
     fn pack(&self) -> Vec<u8> {
-        let (mut packed, mut next, mut last) = (Vec::new(), 0, 0);
+        let (mut packed, mut next, mut last, mut same) = (Vec::new(), 0, 0, 0);
         for (pid, Position { offset, rows, uncleans }) in &self.positions {
             let more = *rows != 0 || *uncleans != 0 || *pid != next;
             let change = offset.wrapping_sub(last).cast_signed();
             // Small differences in both directions are small numbers.
             let change = (i128::from(change) << 1) ^ (i128::from(change) >> 127);
-            write(&mut packed, change.cast_unsigned() << 1 | u128::from(more));
+            let first = change.cast_unsigned() << 1 | u128::from(more);
+            if first == 0 {
+                same += 1;
+            } else {
+                write_same(&mut packed, std::mem::take(&mut same));
+                write(&mut packed, first);
+            }
             if more {
                 write(&mut packed, (pid - next).into());
                 write(&mut packed, (*rows).into());
@@ -95,7 +103,15 @@ impl WatchToken {
             }
             (next, last) = (pid + 1, *offset);
         }
+        write_same(&mut packed, same);
         packed
+    }
+}
+
+fn write_same(to: &mut Vec<u8>, partitions: u128) {
+    if partitions > 0 {
+        to.push(0);
+        write(to, partitions);
     }
 }
 
@@ -133,8 +149,12 @@ fn unpack(mut packed: &[u8]) -> Option<BTreeMap<u32, Position>> {
             pid = next.checked_add(u32::try_from(number()?).ok()?)?;
             (position.rows, position.uncleans) = (number()?, number()?);
         }
-        positions.insert(pid, position);
-        (next, last) = (pid.checked_add(1)?, offset);
+        let count = if first == 0 { u32::try_from(read(&mut packed)?).ok()? } else { 1 };
+        if count as usize > limits::PARTITIONS as usize - positions.len() {
+            return None;
+        }
+        (next, last) = (pid.checked_add(count)?, offset);
+        positions.extend((pid..next).map(|pid| (pid, position)));
     }
     Some(positions)
 }
@@ -162,15 +182,29 @@ mod tests {
             assert!(text.len() < most, "{count}: {}", text.len());
             assert_eq!(text.parse::<WatchToken>().unwrap(), token(count, true));
         }
-        for wrong in ["7~", "~AA", "7~!", "7~gA", "7~AQ"] {
+        for wrong in ["7~", "~AA", "7~!", "7~gA", "7~AQ", "7~AA", "7~AP___38"] {
             assert!(wrong == "7~" || wrong.parse::<WatchToken>().is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn partitions_without_new_rows_take_no_room() {
+        let position =
+            |pid| (pid, Position { offset: 1 + u64::from(pid % 20 == 7), ..Position::default() });
+        let token =
+            WatchToken { tid: 7, positions: (0..2000).map(position).collect(), packed: true };
+        let text = token.to_string();
+        assert!(text.len() < 600, "{}", text.len());
+        assert_eq!(text.parse::<WatchToken>().unwrap(), token);
     }
 
     proptest! {
         #[test]
         fn every_token_is_read_again(
-            places in prop::collection::btree_map(any::<u32>(), any::<(u64, u8, u8)>(), 1..200)
+            places in prop_oneof![
+                prop::collection::btree_map(any::<u32>(), any::<(u64, u8, u8)>(), 1..200),
+                prop::collection::btree_map(0..220u32, (0..2u64, 0..1u8, 0..1u8), 1..200),
+            ]
         ) {
             let position = |(pid, (offset, rows, uncleans)): (u32, (u64, u8, u8))| {
                 (pid.min(u32::MAX - 1), Position { offset, rows: rows.into(), uncleans: uncleans.into() })
