@@ -416,6 +416,7 @@ fn message(node: &Node) -> pb::HeartbeatUp {
         progress: node.progress(),
         slow: slow.into_iter().collect(),
         load: node.load.load(Ordering::Relaxed),
+        threads: u32::try_from(node.config.threads).unwrap_or(u32::MAX),
         known_term: if Some(known_index) > control.fences.foreign { control.known_term } else { 0 },
     }
 }

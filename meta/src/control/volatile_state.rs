@@ -215,8 +215,14 @@ impl VolatileState {
         true
     }
 
-    /// A tablet reports its load. Returns whether leaders may have to move.
-    pub fn set_load(&mut self, state: &State, tablet: TabletId, load: u32, now: Millis) -> bool {
+    /// A tablet reports its load and the number of its threads. Returns whether leaders may have to move.
+    pub fn set_load(
+        &mut self,
+        state: &State,
+        tablet: TabletId,
+        (load, threads): (u32, u32),
+        now: Millis,
+    ) -> bool {
         if !state.leaders_together() || now < self.loads_from {
             return false;
         }
@@ -224,6 +230,7 @@ impl VolatileState {
         let is_new = before.is_none_or(|before| before.abs_diff(load) >= NEW_LOAD);
         if is_new {
             self.observed.loads.insert(tablet, load);
+            self.observed.threads.insert(tablet, threads);
             self.revision += 1;
         }
         is_new
@@ -351,6 +358,7 @@ impl VolatileState {
         };
         if commands.iter().any(moves_leaders) {
             self.observed.loads.clear();
+            self.observed.threads.clear();
             self.loads_from = now.plus(LOADS_AGAIN);
         }
         self.drains = plan::drains(state, &self.observed);
@@ -653,13 +661,13 @@ pub(crate) mod tests {
             let serves =
                 Report { incarnation, epoch, leading: true, serving: true, ..Report::default() };
             volatile.report(&state, TabletId(n), [(key, serves)]);
-            assert!(!volatile.set_load(&state, TabletId(n), 5, later), "nobody asks for that");
+            assert!(!volatile.set_load(&state, TabletId(n), (5, 2), later), "nobody asks for that");
         }
         let on = Setting { value: "true".into(), by: String::new(), at: 0 };
         state.config.insert(LEADERS_TOGETHER.into(), on);
         assert_eq!(volatile.plan(&state, later), []);
         let told = |volatile: &mut VolatileState, now: Millis| {
-            [1, 2].map(|n| volatile.set_load(&state, TabletId(n), 5, now))
+            [1, 2].map(|n| volatile.set_load(&state, TabletId(n), (5, 2), now))
         };
         assert_eq!(told(&mut volatile, later), [true; 2]);
         assert_eq!(told(&mut volatile, later), [false; 2], "it is as before");

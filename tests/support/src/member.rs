@@ -345,6 +345,7 @@ fn heartbeat(run: u64, known: &Mutex<Known>) -> pb::HeartbeatUp {
         progress: 0,
         slow: Vec::new(),
         load: 0,
+        threads: 0,
         known_term: known.term,
     }
 }

@@ -36,6 +36,8 @@ pub struct Observed {
     pub slow: BTreeSet<TabletId>,
     /// The load of each tablet since the last leader moved, in percent of the time of its threads.
     pub loads: BTreeMap<TabletId, u32>,
+    /// The number of these threads.
+    pub threads: BTreeMap<TabletId, u32>,
     /// An operation has failed recently.
     pub failed: bool,
     /// No tablet has come or gone, and no operation has failed, for some time.

@@ -22,7 +22,7 @@ const FULL: u32 = 70;
 /// That other tablet has so much less load at least.
 const NOTICEABLE: u32 = 10;
 /// Up to this load of both, one of two tablets gets all leaders.
-const ROOM: u32 = 50;
+const ROOM: u64 = 50;
 /// The number of leaders that move at a time.
 const AT_A_TIME: usize = 100;
 
@@ -62,12 +62,15 @@ impl Pass<'_> {
         }
         // Who leads most gets more, from who leads least.
         let rank = |tablet: TabletId| (Reverse(count(tablet)), tablet);
+        let threads = |tablet| u64::from(*self.observed.threads.get(&tablet).unwrap_or(&1)).max(1);
         let mut pairs = BTreeSet::new();
         for partition in self.state.partitions.values().filter(|p| is_free(p)) {
             let from = partition.leader;
             let Some(load) = loads.get(&from) else { continue };
             for to in partition.replicas.iter().map(|r| r.tablet) {
-                let fits = loads.get(&to).is_some_and(|more| load + more <= ROOM);
+                // The same work is a larger part of the time of fewer threads.
+                let moved = u64::from(*load) * threads(from) / threads(to);
+                let fits = loads.get(&to).is_some_and(|own| moved + u64::from(*own) <= ROOM);
                 if fits && rank(to) < rank(from) && takes(partition, to) {
                     pairs.insert((Reverse(rank(from)), rank(to)));
                 }

@@ -78,6 +78,16 @@ fn leaders_stay_while_a_load_is_unknown_and_where_an_operator_put_them() {
 }
 
 #[test]
+fn a_small_tablet_does_not_get_back_what_was_too_much_for_it() {
+    let (w, [a, b, c]) = spread(3);
+    let mut observed = observed(&w, [(a, 38), (b, 5), (c, 5)]);
+    let taker = |observed: &Observed| maintained(&w, observed)[0].to;
+    assert_eq!(taker(&observed), Some(a));
+    observed.threads = [(a, 2), (b, 16), (c, 16)].into();
+    assert_eq!(taker(&observed), Some(b));
+}
+
+#[test]
 fn new_tables_and_those_of_a_failed_tablet_are_led_by_one() {
     let (mut w, [a, b, c]) = spread(1);
     let rows = place(&w.state, 5, 3).unwrap();
