@@ -6,12 +6,11 @@ use super::{Caller, Guard, Origin};
 use crate::code::{Code, Refusal};
 
 impl Guard {
-    /// Lets a server open a link. The link must end with its right to that ([`Caller::is_out`]). `None`: it has proven
-    /// nothing, and need not.
+    /// Lets a server open a link. The link must end with its right to that ([`Caller::is_out`]).
     ///
     /// # Errors
     /// It is none of this cluster, or nobody knows yet.
-    pub async fn admit_link(self: &Arc<Self>, origin: &Origin) -> Result<Option<Caller>, Refusal> {
+    pub async fn admit_link(self: &Arc<Self>, origin: &Origin) -> Result<Caller, Refusal> {
         let found = self.caller(Some(origin), None).await;
         let open = self.access().is_some_and(|access| !access.on && !access.tls);
         let is_server = found.as_ref().is_ok_and(Caller::is_peer);
@@ -21,7 +20,7 @@ impl Guard {
             self.nobody(Some(origin))
         } else if self.takes_unproven().await {
             origin.taker.is_welcome();
-            return Ok(None);
+            return Ok(self.nobody(Some(origin)));
         } else {
             found?
         };
@@ -37,6 +36,6 @@ impl Guard {
             _ => {}
         }
         origin.taker.is_welcome();
-        Ok(Some(caller))
+        Ok(caller)
     }
 }

@@ -102,15 +102,9 @@ impl Link {
         }
         let answered = timeout(FIRST_REQUEST_TIMEOUT, answer_link(&mut wire, refusal)).await;
         let (Ok(caller), Ok(Ok(()))) = (admitted, answered) else { return };
-        let is_out = async {
-            match caller {
-                Some(caller) => caller.is_out().await,
-                None => std::future::pending().await,
-            }
-        };
         tokio::select! {
             () = serve(wire) => {}
-            () = is_out => tracing::warn!("a link ends: its server is not let in any more"),
+            () = caller.is_out() => tracing::warn!("a link ends: its server is not let in any more"),
         }
     }
 }
