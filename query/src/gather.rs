@@ -98,6 +98,7 @@ impl<'a> Gathering<'a> {
     ///
     /// # Errors
     /// The bytes are not a row.
+    #[inline]
     pub fn add(&mut self, time: u64, bytes: &[u8]) -> Result<(), RowError> {
         let mut fields = Fields::new();
         row::first(self.columns, &self.question.wanted, bytes, |field| fields.push(field))?;
@@ -151,6 +152,7 @@ impl<'a> Gathering<'a> {
 
     /// About how many bytes the parts have, without those of the last row's bucket.
     #[must_use]
+    #[inline]
     pub fn bytes(&self) -> usize {
         self.others.bytes
     }

@@ -36,6 +36,7 @@ pub(crate) struct Sum {
 }
 
 impl Sum {
+    #[inline]
     fn add(&mut self, number: f64) {
         let sum = self.real + number;
         if sum.is_finite() {

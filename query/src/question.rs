@@ -58,6 +58,7 @@ impl Question {
 
     /// Whether it is about times alone, so that no value has to be read.
     #[must_use]
+    #[inline]
     pub fn is_about_times(&self) -> bool {
         self.wanted.is_empty()
     }

@@ -14,14 +14,15 @@
 //! * The log is never rewritten: a record says that entries are cut. The order of records is the order of their
 //!   positions (R26).
 //! * Recovery distinguishes an unacknowledged tail, which it cuts, from damage, which it reports (R24, R30).
-//! * Files are mapped read-only and are never shortened while mapped. `map.rs` and `unreadable.rs` have the only `unsafe`
-//!   code.
+//! * Files are mapped read-only and are never shortened while mapped. `map.rs`, `unreadable.rs` and `checksum.rs`
+//!   have the only `unsafe` code.
 //! * A page that the disk cannot read is damage like any other, and does not end the process.
 //!
 //! The Raft storage and the tablet's node use it. It knows no roles, no commit offsets and no indexes.
 
 mod append;
 mod batch;
+mod checksum;
 mod close;
 mod damage_scope;
 mod ends;
@@ -51,6 +52,7 @@ mod verify;
 mod walk;
 
 pub use append::{Appended, Piece};
+pub use checksum::checksum;
 pub use ends::End;
 pub use error::{AppendError, Fatal, OpenError, ReadError};
 pub use handle::{Log, LogSize};

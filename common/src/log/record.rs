@@ -202,7 +202,7 @@ fn fits(raw: &[u8]) -> bool {
 
 fn checksum(raw: &[u8]) -> u32 {
     let (len, rest) = raw.split_at(4);
-    crc32c::crc32c_append(crc32c::crc32c(len), &rest[4..])
+    super::checksum::append(super::checksum(len), &rest[4..])
 }
 
 fn stored_len(header: &[u8; RECORD_HEADER]) -> usize {

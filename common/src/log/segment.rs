@@ -170,6 +170,10 @@ impl Segment {
         self.holes.iter().find(|hole| hole.contains(&byte))
     }
 
+    pub(super) fn has_holes(&self) -> bool {
+        !self.holes.is_empty()
+    }
+
     pub(super) fn position(&self, byte: u64) -> Position {
         Position(self.base + byte)
     }

@@ -115,6 +115,14 @@ impl SegmentRef {
         self.segment.bytes(byte..self.limit)
     }
 
+    /// All bytes that [`from`](Self::from) returns for any position, and the first of these positions. `None`: some are
+    /// damaged.
+    #[must_use]
+    pub fn whole(&self) -> Option<(Position, &[u8])> {
+        let bytes = self.segment.bytes(HEADER..self.limit)?;
+        (!self.segment.has_holes()).then_some((self.segment.position(HEADER), bytes))
+    }
+
     /// Whether the disk could not read bytes there. To be asked after they were read.
     #[must_use]
     pub fn is_unreadable(&self, at: Position, len: usize) -> bool {

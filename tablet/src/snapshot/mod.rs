@@ -154,6 +154,12 @@ impl Snapshot {
         values.get(at.checked_sub(HEAD)?..)
     }
 
+    /// All values, and the place of the first.
+    #[must_use]
+    pub fn whole(&self) -> Option<(u64, &[u8])> {
+        Some((HEAD as u64, self.from(HEAD as u64)?))
+    }
+
     /// Whether the disk could not read bytes there. To be asked after they were read.
     #[must_use]
     pub fn is_unreadable(&self, place: u64, len: usize) -> bool {

@@ -86,7 +86,7 @@ impl Writer {
         let len = u32::try_from(value.len()).map_err(io::Error::other)?;
         self.file.extend(&len.to_le_bytes());
         if self.format != Format::Plain {
-            self.file.extend(&crc32c::crc32c(value).to_le_bytes());
+            self.file.extend(&stela_common::log::checksum(value).to_le_bytes());
         }
         self.file.extend(value);
         self.file.spill()?;

@@ -133,6 +133,7 @@ impl FoundForQuestion {
     pub fn answer(self) -> Result<Result<pb::AggregateReply, Refusal>, Damaged> {
         let mut gathering = Gathering::new(&self.question, &self.table.columns);
         let (mut next, mut read_bytes) = (self.next.clone(), 0);
+        let (mut values, mut ahead) = (self.values.reader(), self.values.reader());
         for (at, point) in self.points.iter().enumerate() {
             if gathering.bytes() > REPLY_BYTES || read_bytes > READ_BYTES {
                 next = self.from(at);
@@ -143,9 +144,9 @@ impl FoundForQuestion {
                 continue;
             }
             if let Some(soon) = self.points.get(at + AHEAD) {
-                self.values.fetch(soon.place);
+                ahead.fetch(soon.place);
             }
-            let added = self.values.see(point.place, |value| {
+            let added = values.see(point.place, |value| {
                 read_bytes += value.len();
                 gathering.add(point.ts, value)
             })?;

@@ -173,7 +173,7 @@ impl Writer {
     pub fn value(&mut self, value: &[u8]) {
         self.length(value);
         if self.kind != PLAIN_PUT {
-            self.bytes.extend(crc32c::crc32c(value).to_le_bytes());
+            self.bytes.extend(stela_common::log::checksum(value).to_le_bytes());
         }
         self.bytes.extend_from_slice(value);
     }

@@ -144,6 +144,7 @@ impl FoundRows {
     /// The same.
     pub fn see_while(self, mut row: impl FnMut(u64, &[u8]) -> bool) -> Result<Rest, Damaged> {
         let (mut bytes, mut last, mut wanted) = (0, None, true);
+        let mut values = self.values.reader();
         for (at, point) in self.points.iter().enumerate() {
             let parted = last.is_some_and(|last| last != point.ts);
             if !wanted || bytes > self.bytes && (parted || bytes > self.bytes.saturating_mul(4)) {
@@ -153,7 +154,7 @@ impl FoundRows {
                 return Ok(Rest { finished: false, left });
             }
             bytes += ROW
-                + self.values.see(point.place, |value| {
+                + values.see(point.place, |value| {
                     wanted = row(point.ts, value);
                     value.len()
                 })?;
@@ -166,10 +167,11 @@ impl FoundRows {
     /// files, so reading one after the other would wait for the memory each time, and here it is asked for all at once.
     #[must_use]
     pub fn fetch(&self) -> usize {
+        let mut values = self.values.reader();
         for point in &self.points {
-            self.values.fetch(point.place);
+            values.fetch(point.place);
         }
-        let lens = self.points.iter().map(|p| self.values.fetch_rest(p.place));
+        let lens = self.points.iter().map(|p| values.fetch_rest(p.place));
         lens.sum::<usize>().min(self.bytes)
     }
 

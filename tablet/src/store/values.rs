@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use stela_common::log::{Log, Position, SegmentRef, prefetch};
+use stela_common::log::{Log, Position, SegmentRef, checksum, prefetch};
 use stela_shard::replica::Unapplied;
 
 use super::list::Point;
@@ -57,8 +57,11 @@ impl Values {
         snapshot: Option<&Arc<Snapshot>>,
         places: impl Iterator<Item = u64>,
     ) -> Self {
-        let mut values = Self::default();
+        let (mut values, mut held) = (Self::default(), 0..0);
         for place in places {
+            if held.contains(&place) {
+                continue;
+            }
             if place & IN_SNAPSHOT != 0 {
                 if values.snapshot.is_none() {
                     values.snapshot = snapshot.cloned();
@@ -68,8 +71,31 @@ impl Values {
             {
                 values.segments.push(segment);
             }
+            let span = values.span(place);
+            held = span.first..span.first + span.bytes.len() as u64;
         }
         values
+    }
+
+    /// The file of a place.
+    #[inline(never)]
+    fn span(&self, place: u64) -> Span<'_> {
+        let whole = if place & IN_SNAPSHOT != 0 {
+            self.snapshot.as_ref().and_then(|snapshot| snapshot.whole())
+        } else {
+            let whole = self.segment(position(place)).and_then(|(segment, _)| segment.whole());
+            whole.map(|(first, bytes)| (first.0, bytes))
+        };
+        match whole {
+            Some((first, bytes)) => Span { first: first | place & (IN_SNAPSHOT | PLAIN), bytes },
+            None => Span::default(),
+        }
+    }
+
+    /// A reader of many values.
+    #[must_use]
+    pub fn reader(&self) -> ValueReader<'_> {
+        ValueReader { values: self, last: Span::default() }
     }
 
     #[inline(always)]
@@ -87,22 +113,6 @@ impl Values {
         }
     }
 
-    /// Prefetches the first bytes at a place.
-    pub fn fetch(&self, place: u64) {
-        if let Some(bytes) = self.bytes(place) {
-            prefetch(bytes.get(..FIRST).unwrap_or(bytes));
-        }
-    }
-
-    /// Prefetches what [`fetch`](Self::fetch) has left of a value, or more of it if it is long: the processor notices by
-    /// itself that it is read on. Returns its length, which is not verified; 0: it cannot be read.
-    pub fn fetch_rest(&self, place: u64) -> usize {
-        let Some(bytes) = self.bytes(place) else { return 0 };
-        let len = bytes.first_chunk().map_or(0, |len| u32::from_le_bytes(*len) as usize);
-        prefetch(bytes.get(FIRST..(HEAD + len).min(FIRST * 4)).unwrap_or_default());
-        len
-    }
-
     /// The file from a place on.
     #[inline(always)]
     fn bytes(&self, place: u64) -> Option<&[u8]> {
@@ -118,7 +128,17 @@ impl Values {
     /// # Errors
     /// It is damaged.
     pub fn see<R>(&self, place: u64, see: impl FnOnce(&[u8]) -> R) -> Result<R, Damaged> {
-        let value = checked(self.bytes(place), place)?;
+        self.see_at(self.bytes(place), place, see)
+    }
+
+    #[inline(always)]
+    fn see_at<R>(
+        &self,
+        bytes: Option<&[u8]>,
+        place: u64,
+        see: impl FnOnce(&[u8]) -> R,
+    ) -> Result<R, Damaged> {
+        let value = checked(bytes, place)?;
         let (seen, len) = (see(value), size_of::<u32>() + value.len());
         if place & PLAIN != 0 && self.is_unreadable(place, len) {
             return Err(damaged(place, "cannot be read by the disk"));
@@ -135,17 +155,71 @@ impl Values {
     }
 }
 
+/// The values of one file, and the place of the first. It is empty for a file with damaged parts.
+#[derive(Clone, Copy, Default)]
+struct Span<'a> {
+    first: u64,
+    bytes: &'a [u8],
+}
+
+/// Reads one value after the other. It remembers the file of the last one, which mostly has the next one, too.
+pub struct ValueReader<'a> {
+    values: &'a Values,
+    last: Span<'a>,
+}
+
+impl<'a> ValueReader<'a> {
+    /// The file from a place on.
+    #[inline(always)]
+    fn bytes(&mut self, place: u64) -> Option<&'a [u8]> {
+        let at = usize::try_from(place.wrapping_sub(self.last.first)).unwrap_or(usize::MAX);
+        if at < self.last.bytes.len() {
+            return Some(&self.last.bytes[at..]);
+        }
+        self.last = self.values.span(place);
+        self.values.bytes(place)
+    }
+
+    /// Prefetches the first bytes at a place.
+    #[inline]
+    pub fn fetch(&mut self, place: u64) {
+        if let Some(first) = self.bytes(place).and_then(<[u8]>::first_chunk::<FIRST>) {
+            prefetch(first);
+        }
+    }
+
+    /// Prefetches what [`fetch`](Self::fetch) has left of a value, or more of it if it is long: the processor notices by
+    /// itself that it is read on. Returns its length, which is not verified; 0: it cannot be read.
+    #[inline]
+    pub fn fetch_rest(&mut self, place: u64) -> usize {
+        let Some(bytes) = self.bytes(place) else { return 0 };
+        let len = bytes.first_chunk().map_or(0, |len| u32::from_le_bytes(*len) as usize);
+        prefetch(bytes.get(FIRST..(HEAD + len).min(FIRST * 4)).unwrap_or_default());
+        len
+    }
+
+    /// Calls `see` with the value at a place.
+    ///
+    /// # Errors
+    /// It is damaged.
+    #[inline(always)]
+    pub fn see<R>(&mut self, place: u64, see: impl FnOnce(&[u8]) -> R) -> Result<R, Damaged> {
+        self.values.see_at(self.bytes(place), place, see)
+    }
+}
+
 fn position(place: u64) -> Position {
     Position(place & !(IN_SNAPSHOT | PLAIN))
 }
 
+#[cold]
 fn damaged(place: u64, why: &'static str) -> Damaged {
     let file = if place & IN_SNAPSHOT != 0 { "snapshot" } else { "log" };
     Damaged { file, at: position(place).0, why }
 }
 
 /// The value at the start of these bytes, if its checksum is right.
-#[inline]
+#[inline(always)]
 pub(crate) fn checked(bytes: Option<&[u8]>, place: u64) -> Result<&[u8], Damaged> {
     let cut = || damaged(place, "is not there");
     let (len, rest) = bytes.and_then(<[u8]>::split_first_chunk).ok_or_else(cut)?;
@@ -155,7 +229,7 @@ pub(crate) fn checked(bytes: Option<&[u8]>, place: u64) -> Result<&[u8], Damaged
     }
     let (crc, rest) = rest.split_first_chunk().ok_or_else(cut)?;
     let value = rest.get(..len).ok_or_else(cut)?;
-    if crc32c::crc32c(value) == u32::from_le_bytes(*crc) {
+    if checksum(value) == u32::from_le_bytes(*crc) {
         Ok(value)
     } else {
         Err(damaged(place, "does not have the checksum that was written"))

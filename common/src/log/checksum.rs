@@ -1,0 +1,59 @@
+//! CRC-32C of records and values, most of which are short.
+//!
+//! The library first goes byte by byte to an aligned address, and then chooses among three ways. For a value of 30 bytes
+//! that takes several times as long as the checksum itself.
+#![allow(unsafe_code)]
+
+/// The CRC-32C of these bytes.
+#[inline]
+#[must_use]
+pub fn checksum(bytes: &[u8]) -> u32 {
+    append(0, bytes)
+}
+
+/// The CRC-32C of these bytes behind others, which had the checksum `before`.
+#[inline]
+pub(super) fn append(before: u32, bytes: &[u8]) -> u32 {
+    // The library computes longer ones in three lanes at a time.
+    #[cfg(target_arch = "x86_64")]
+    if bytes.len() < 768 && std::arch::is_x86_feature_detected!("sse4.2") {
+        // SAFETY: the processor has the instructions.
+        return unsafe { append_short(before, bytes) };
+    }
+    crc32c::crc32c_append(before, bytes)
+}
+
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "sse4.2")]
+fn append_short(before: u32, bytes: &[u8]) -> u32 {
+    use std::arch::x86_64::{_mm_crc32_u8, _mm_crc32_u16, _mm_crc32_u32, _mm_crc32_u64};
+
+    let (words, mut rest) = bytes.as_chunks();
+    let mut wide = u64::from(!before);
+    for word in words {
+        wide = _mm_crc32_u64(wide, u64::from_le_bytes(*word));
+    }
+    let mut crc = wide as u32;
+    if let Some((four, behind)) = rest.split_first_chunk() {
+        (crc, rest) = (_mm_crc32_u32(crc, u32::from_le_bytes(*four)), behind);
+    }
+    if let Some((two, behind)) = rest.split_first_chunk() {
+        (crc, rest) = (_mm_crc32_u16(crc, u16::from_le_bytes(*two)), behind);
+    }
+    !rest.first().map_or(crc, |byte| _mm_crc32_u8(crc, *byte))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_equals_that_of_the_library_at_every_length_and_alignment() {
+        assert_eq!(checksum(b"123456789"), 0xe306_9283);
+        let bytes: Vec<u8> = (0..1000u32).map(|n| (n * n / 7) as u8).collect();
+        for (start, end) in (0..9).flat_map(|start| (start..1000).map(move |end| (start, end))) {
+            let (some, before) = (&bytes[start..end], crc32c::crc32c(&bytes[..start]));
+            assert_eq!(append(before, some), crc32c::crc32c(&bytes[..end]), "{start}..{end}");
+        }
+    }
+}
