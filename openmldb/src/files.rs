@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use crate::blocks::{BLOCK, Ending, Form, RecordOrDamage, Records};
 use crate::problem::{Lost, Problem};
 use crate::record::Record;
+use crate::survey::OddEnd;
 use crate::text::Message;
 
 /// The longest text file that is read. Tables with thousands of columns and partitions have less.
@@ -138,13 +139,13 @@ impl Files {
         });
         found.sort_by_key(|(number, _)| *number);
         self.binlogs = found.into_iter().map(|(_, file)| file).collect();
-        let why = match listed {
-            Err(error) => error.to_string(),
-            Ok(()) if self.binlogs.is_empty() => "there is no binlog".into(),
-            Ok(()) => return,
-        };
-        let lost = Lost { first: self.offset() + 1, last: None };
-        self.problems.push(Problem::Log { pid: self.pid, file: dir, why, lost });
+        // A tablet creates the first binlog with the first entry, and copies may lack empty folders.
+        if let Err(error) = listed
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            let (why, lost) = (error.to_string(), Lost { first: self.offset() + 1, last: None });
+            self.problems.push(Problem::Log { pid: self.pid, file: dir, why, lost });
+        }
     }
 
     /// The last entry that the snapshot covers.
@@ -164,12 +165,18 @@ impl Files {
 
     /// What is odd about the end of the binlog. A tablet leaves it like this when it is killed or has just started, and so does
     /// a copy that was interrupted: the files do not tell which it was.
-    pub(crate) fn odd_end(&self) -> Option<String> {
-        let file = self.binlogs.last()?;
+    pub(crate) fn odd_end(&self) -> Option<OddEnd> {
+        let Some(file) = self.binlogs.last() else {
+            let dir = self.dir.join("binlog");
+            let is_unused = self.manifest.is_none() && dir.is_dir();
+            let text = format!("{} has no files", dir.display());
+            return (!is_unused).then_some(OddEnd { text, is_torn: false });
+        };
         let from = file.len.saturating_sub(16 * BLOCK as u64);
         let mut records = Records::open(&file.path, file.form, from, file.len).ok()?;
         records.by_ref().for_each(drop);
-        let what = match records.ending()? {
+        let ending = records.ending()?;
+        let what = match ending {
             Ending::Mark => "is closed, and no later binlog follows",
             Ending::Torn => "ends in the middle of an entry, which is left out",
             Ending::Open if file.len == 0 && self.binlogs.len() == 1 && self.offset() > 0 => {
@@ -177,7 +184,8 @@ impl Files {
             }
             Ending::Open => return None,
         };
-        Some(format!("{} {what}", file.path.display()))
+        let text = format!("{} {what}", file.path.display());
+        Some(OddEnd { text, is_torn: matches!(ending, Ending::Torn) })
     }
 
     /// What shows without reading everything: whether the binlog fits to the snapshot.

@@ -1,12 +1,13 @@
 //! Puts the copies of a table's partitions together.
 //!
-//! * `table_meta.txt` is taken from the copy that is newest and with which most agree. What others say differently is
-//!   listed.
+//! * `table_meta.txt` is taken from the copies that are furthest, and of these from the newest one with which most agree.
+//!   What others say differently is listed. It is no damage if they are behind and have only missed a change.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::meta::{Meta, near};
-use crate::survey::{Table, copy, part};
+use crate::survey::{Part, Skipped, Table, copy, part};
 
 /// The directory of a copy, the number of its partition, and what it says.
 pub(crate) type Told = (PathBuf, u32, Option<Meta>);
@@ -32,31 +33,34 @@ pub(crate) fn separate(mut copies: Vec<Told>) -> Vec<Vec<Told>> {
 }
 
 /// Puts the copies of a table together; `None`: no copy says what it is.
-pub(crate) fn table(tid: u32, copies: &[Told]) -> Option<Table> {
-    // What they say, and how many say it.
-    let mut said: Vec<(&Path, &Meta, usize)> = Vec::new();
-    for (path, _, meta) in copies {
-        let Some(meta) = meta else { continue };
-        let same = |m: &Meta| m.doubts == meta.doubts && difference(m, meta).is_none();
-        match said.iter_mut().find(|(_, other, _)| same(other)) {
-            Some((.., count)) => *count += 1,
-            None => said.push((path, meta, 1)),
-        }
+pub(crate) fn table(tid: u32, copies: &[Told], skipped: &mut Vec<Skipped>) -> Option<Table> {
+    let mut parts = BTreeMap::new();
+    for (path, pid, _) in copies {
+        parts.entry(*pid).or_insert_with(Vec::new).push(copy(path, *pid));
     }
-    // The newest one without signs of damage, and of those the one with which most agree.
-    let &(path, meta, _) = said.iter().rev().max_by_key(|(_, meta, count)| {
-        (meta.doubts.is_empty(), meta.unsupported.is_none(), meta.columns.len(), *count)
+    let mut parts: BTreeMap<u32, Part> =
+        parts.into_iter().map(|(pid, copies)| (pid, part(pid, copies))).collect();
+    let said = definitions(copies, &parts);
+    // Without signs of damage, and then the newest one with which most agree.
+    let &Said { path, meta, .. } = said.iter().rev().max_by_key(|said| {
+        let Said { meta, count, is_furthest, .. } = *said;
+        let size = (meta.columns.len(), meta.indexes.len());
+        (meta.doubts.is_empty(), meta.unsupported.is_none(), is_furthest, size, count)
     })?;
     let mut differences = Vec::new();
-    for (other, found, count) in &said {
-        let mut file = other.join("table_meta.txt").display().to_string();
-        if *count > 1 {
+    for Said { path: other, meta: found, count, is_furthest } in said {
+        let other = other.join("table_meta.txt");
+        let mut file = other.display().to_string();
+        if count > 1 {
             file += &format!(" and {} others", count - 1);
         }
         differences.extend(found.doubts.iter().map(|doubt| format!("{file}: {doubt}")));
-        if let Some(what) = difference(found, meta) {
-            let than = path.join("table_meta.txt");
-            differences.push(format!("{file}: {what} than in {}", than.display()));
+        let Some(what) = difference(found, meta) else { continue };
+        let what = format!("{what} than in {}", path.join("table_meta.txt").display());
+        if !is_furthest && is_earlier(found, meta) {
+            skipped.push(Skipped { path: other, reason: format!("it is behind, and has {what}") });
+        } else {
+            differences.push(format!("{file}: {what}"));
         }
     }
     for (path, pid, meta) in copies {
@@ -69,21 +73,18 @@ pub(crate) fn table(tid: u32, copies: &[Told]) -> Option<Table> {
         }
     }
     let count = copies.iter().map(|(_, pid, _)| pid.saturating_add(1)).max().unwrap_or(0);
-    if count > meta.partitions {
+    if meta.partitions == 0 {
+        differences.push("table_meta.txt does not say how many partitions there are".into());
+    } else if count > meta.partitions {
         differences.push(format!(
             "there is a partition {}, of {} partitions",
             count - 1,
             meta.partitions
         ));
     }
-    let mut pids: Vec<u32> =
-        (0..meta.partitions).chain(copies.iter().map(|(_, pid, _)| *pid)).collect();
-    pids.sort_unstable();
-    pids.dedup();
-    let parts = pids.into_iter().map(|pid| {
-        let dirs = copies.iter().filter(|(_, p, _)| *p == pid);
-        part(pid, dirs.map(|(path, ..)| copy(path, pid)).collect())
-    });
+    for pid in 0..meta.partitions {
+        parts.entry(pid).or_insert_with(|| part(pid, Vec::new()));
+    }
     Some(Table {
         db: meta.db.clone(),
         name: meta.name.clone(),
@@ -93,12 +94,60 @@ pub(crate) fn table(tid: u32, copies: &[Told]) -> Option<Table> {
         versions: meta.versions.clone(),
         indexes: meta.indexes.clone(),
         compressed: meta.compressed,
-        partitions: meta.partitions,
+        partitions: if meta.partitions == 0 { count } else { meta.partitions },
         replicas: meta.replicas,
         unsupported: meta.doubts.first().or(meta.unsupported.as_ref()).cloned(),
-        parts: parts.collect(),
+        parts: parts.into_values().collect(),
         differences,
     })
+}
+
+/// A definition that copies have.
+#[derive(Clone, Copy)]
+struct Said<'a> {
+    /// The first of them.
+    path: &'a Path,
+    meta: &'a Meta,
+    count: usize,
+    /// Whether one of them is as far as any copy of its partition.
+    is_furthest: bool,
+}
+
+fn definitions<'a>(copies: &'a [Told], parts: &BTreeMap<u32, Part>) -> Vec<Said<'a>> {
+    let mut said: Vec<Said<'a>> = Vec::new();
+    for (path, pid, meta) in copies {
+        let (Some(meta), Some(part)) = (meta, parts.get(pid)) else { continue };
+        let end = part.copies.iter().map(|copy| (copy.term, copy.last)).max();
+        let is_furthest =
+            part.copies.iter().any(|copy| copy.dir == *path && Some((copy.term, copy.last)) == end);
+        let same = |m: &Meta| m.doubts == meta.doubts && difference(m, meta).is_none();
+        match said.iter_mut().find(|other| same(other.meta)) {
+            Some(other) => {
+                other.count += 1;
+                other.is_furthest |= is_furthest;
+            }
+            None => said.push(Said { path, meta, count: 1, is_furthest }),
+        }
+    }
+    said
+}
+
+/// Whether a definition can have become the other one: by added columns, added or dropped indexes, or other times to live.
+fn is_earlier(one: &Meta, later: &Meta) -> bool {
+    let keeps_indexes = one.indexes.len() <= later.indexes.len()
+        && one.indexes.iter().zip(&later.indexes).all(|(one, later)| {
+            (&one.name, &one.columns, &one.time) == (&later.name, &later.columns, &later.time)
+        });
+    let changed = Meta {
+        columns: later.columns.clone(),
+        versions: later.versions.clone(),
+        indexes: later.indexes.clone(),
+        ..one.clone()
+    };
+    keeps_indexes
+        && later.columns.starts_with(&one.columns)
+        && later.versions.starts_with(&one.versions)
+        && difference(&changed, later).is_none()
 }
 
 /// What two copies do not agree in.

@@ -72,16 +72,25 @@ impl Meta {
         }
         let first_columns = columns.len();
         for column in message.messages("added_column_desc") {
-            columns.push(column_of(column)?);
+            // Earlier rows have no value there, whatever the column says.
+            columns.push(Column { not_null: false, ..column_of(column)? });
         }
         let mut versions = Vec::new();
         for version in message.messages("schema_versions") {
             versions.push((version.number("id")?, version.number("field_count")?));
         }
-        let mut indexes = Vec::new();
-        for index in message.messages("column_key") {
-            indexes.push(index_of(index)?);
+        let (mut indexes, mut further) = (Vec::new(), Vec::new());
+        for key in message.messages("column_key") {
+            let index = index_of(key, &message)?;
+            // In old releases, an index may have several times. The numbers of the others stay as they are.
+            further.extend(times_of(key).skip(1).map(|time| Index {
+                name: format!("{}_{time}", index.name),
+                time: Some(time),
+                ..index.clone()
+            }));
+            indexes.push(index);
         }
+        indexes.append(&mut further);
         if columns.is_empty() {
             indexes.push(old_index(&message)?);
         }
@@ -179,15 +188,19 @@ fn column_of(message: &Message) -> Result<Column, String> {
     })
 }
 
-fn index_of(message: &Message) -> Result<Index, String> {
+fn index_of(message: &Message, table: &Message) -> Result<Index, String> {
     let ttl = message.messages("ttl").last();
     Ok(Index {
         name: message.text("index_name").unwrap_or_default(),
         columns: message.texts("col_name").collect(),
-        time: message.text("ts_name"),
-        ttl: ttl.map_or(Ok(Ttl::default()), ttl_of)?,
+        time: times_of(message).next(),
+        ttl: ttl.map_or_else(|| ttl_of_table(table), ttl_of)?,
         dropped: message.number::<u32>("flag")? != 0,
     })
+}
+
+fn times_of(index: &Message) -> impl Iterator<Item = String> {
+    index.texts("ts_name").filter(|name| !name.is_empty())
 }
 
 fn ttl_of(message: &Message) -> Result<Ttl, String> {
@@ -208,16 +221,19 @@ fn ttl_kind(message: &Message) -> Result<TtlKind, String> {
     }
 }
 
+/// In old releases, the time to live belongs to the table.
+fn ttl_of_table(message: &Message) -> Result<Ttl, String> {
+    if let Some(ttl) = message.messages("ttl_desc").last() {
+        return ttl_of(ttl);
+    }
+    let (kind, limit) = (ttl_kind(message)?, message.number("ttl")?);
+    let rows = if kind == TtlKind::Latest { limit } else { 0 };
+    Ok(Ttl { kind, minutes: limit - rows, rows })
+}
+
 /// The only index of a table without columns.
 fn old_index(message: &Message) -> Result<Index, String> {
-    let ttl = match message.messages("ttl_desc").last() {
-        Some(ttl) => ttl_of(ttl)?,
-        None => {
-            let (kind, limit) = (ttl_kind(message)?, message.number("ttl")?);
-            let rows = if kind == TtlKind::Latest { limit } else { 0 };
-            Ttl { kind, minutes: limit - rows, rows }
-        }
-    };
+    let ttl = ttl_of_table(message)?;
     Ok(Index { name: "key".into(), columns: Vec::new(), time: None, ttl, dropped: false })
 }
 

@@ -55,6 +55,9 @@ pub struct Rows {
     /// Of each put, whether earlier deletes hit it. They are applied in several runs if there are very many.
     gone: Vec<u64>,
     puts: usize,
+    /// Whether rows may be missing from the snapshot for a reason that is not known here: they have expired, or a delete
+    /// without a key has removed them under all indexes. Otherwise such rows show that `MANIFEST` is wrong.
+    trusts_snapshot: bool,
     /// Whether it was told that `MANIFEST` is wrong.
     told: bool,
     /// The last rows that cannot be read, for the same reason.
@@ -86,6 +89,14 @@ fn open(table: &Table, dir: &Path, pid: u32, most: usize) -> Rows {
     let files = Arc::new(Files::find(dir, pid));
     let shape = Arc::new(Shape::new(table));
     let (mut deletes, mut gone) = (Deletes::new(most), Vec::new());
+    let is_keyless = |(bytes, place): (Bytes, Place)| {
+        place == Place::Covered
+            && record::is_delete(&bytes)
+            && Record::parse(&bytes).is_some_and(|record| !record.keyed)
+    };
+    let covered = Log::binlog(Arc::clone(&files)).flatten();
+    let mut covered = covered.take_while(|(_, place)| *place != Place::Binlog);
+    let trusts = !shape.forever || covered.any(is_keyless);
     for (bytes, _) in Log::binlog(Arc::clone(&files)).flatten() {
         if !record::is_delete(&bytes) {
             continue;
@@ -93,12 +104,12 @@ fn open(table: &Table, dir: &Path, pid: u32, most: usize) -> Rows {
         let Some(record) = Record::parse(&bytes) else { continue };
         if !shape.delete(&record, &mut deletes) {
             let full = std::mem::replace(&mut deletes, Deletes::new(most));
-            let mut rows = Rows::new(&files, &shape, full, gone);
+            let mut rows = Rows::new(&files, &shape, full, gone, trusts);
             rows.mark();
             gone = rows.gone;
         }
     }
-    Rows::new(&files, &shape, deletes, gone)
+    Rows::new(&files, &shape, deletes, gone, trusts)
 }
 
 /// The entries of the rows, which a new snapshot would have.
@@ -117,11 +128,28 @@ pub(crate) fn standing(table: &Table, dir: &Path, pid: u32) -> impl Iterator<Ite
 }
 
 impl Rows {
-    fn new(files: &Arc<Files>, shape: &Arc<Shape>, mut deletes: Deletes, gone: Vec<u64>) -> Self {
+    fn new(
+        files: &Arc<Files>,
+        shape: &Arc<Shape>,
+        mut deletes: Deletes,
+        gone: Vec<u64>,
+        trusts_snapshot: bool,
+    ) -> Self {
         deletes.finish();
         let (log, shape, offset) = (Log::new(Arc::clone(files)), Arc::clone(shape), files.offset());
         let (unread, held) = (None, VecDeque::new());
-        Self { log, shape, offset, deletes, gone, puts: 0, told: false, unread, held }
+        Self {
+            log,
+            shape,
+            offset,
+            deletes,
+            gone,
+            puts: 0,
+            trusts_snapshot,
+            told: false,
+            unread,
+            held,
+        }
     }
 
     /// Applies the deletes to all rows.
@@ -162,7 +190,7 @@ impl Rows {
         let Some(key) = self.shape.key(&record).filter(|_| !record.delete) else {
             return Fate::Other;
         };
-        if place == Place::Covered && !self.shape.forever {
+        if place == Place::Covered && self.trusts_snapshot {
             return Fate::Other;
         }
         let put = self.puts;

@@ -124,7 +124,16 @@ pub struct Copy {
     /// What shows at first sight. [`rows`](crate::rows::rows) tells it again, with all that shows while it reads.
     pub problems: Vec<Problem>,
     /// A sign that later entries may be missing, which a tablet that was killed or restarted leaves as well.
-    pub odd_end: Option<String>,
+    pub odd_end: Option<OddEnd>,
+}
+
+/// What is odd about the end of a binlog.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct OddEnd {
+    /// What it is, with the file.
+    pub text: String,
+    /// An entry has begun and cannot be read. Otherwise nothing may be missing at all.
+    pub is_torn: bool,
 }
 
 /// Looks at the data roots of tablets, at directories that contain some, or at single partitions.
@@ -155,12 +164,23 @@ pub fn survey(roots: &[PathBuf]) -> Result<Survey, SurveyError> {
     let undescribed =
         tables.iter().filter(|(_, copies)| copies.iter().all(|(.., meta)| meta.is_none()));
     let undescribed = undescribed.map(|(tid, _)| *tid).collect();
-    let tables = tables.into_iter().flat_map(|(tid, copies)| {
-        gather::separate(copies).into_iter().filter_map(move |copies| gather::table(tid, &copies))
-    });
-    let mut found: Vec<Table> = tables.collect();
-    found.sort_by(|a, b| (&a.db, &a.name, a.tid).cmp(&(&b.db, &b.name, b.tid)));
-    Ok(Survey { tables: found, skipped, undescribed })
+    // Numbers of tables only grow, so of two with one name the first was dropped while its tablet was away.
+    let mut found = BTreeMap::new();
+    for (tid, copies) in tables {
+        for copies in gather::separate(copies) {
+            let Some(table) = gather::table(tid, &copies, &mut skipped) else { continue };
+            let Some(old) = found.insert((table.db.clone(), table.name.clone()), table) else {
+                continue;
+            };
+            let reason = format!(
+                "table {} was dropped and created again as number {tid}; to read number {}, name only its directories",
+                old.name, old.tid
+            );
+            let dirs = old.parts.into_iter().flat_map(|part| part.copies);
+            skipped.extend(dirs.map(|copy| Skipped { path: copy.dir, reason: reason.clone() }));
+        }
+    }
+    Ok(Survey { tables: found.into_values().collect(), skipped, undescribed })
 }
 
 pub(crate) fn copy(dir: &Path, pid: u32) -> Copy {
@@ -184,7 +204,9 @@ pub(crate) fn part(pid: u32, mut copies: Vec<Copy>) -> Part {
         among.max_by_key(|&at| (copies[at].term, copies[at].last, std::cmp::Reverse(at)))
     };
     let first = newest(&mut (0..copies.len()));
-    let whole = newest(&mut (0..copies.len()).filter(|&at| copies[at].problems.is_empty()));
+    // What is left of a damaged copy is more than an empty one has.
+    let is_whole = |at: &usize| copies[*at].problems.is_empty() && copies[*at].last > 0;
+    let whole = newest(&mut (0..copies.len()).filter(is_whole));
     let best = whole.or(first);
     if let (Some(first), Some(best)) = (first, best)
         && (copies[best].term, copies[best].last) < (copies[first].term, copies[first].last)

@@ -17,6 +17,7 @@ use stela_client::{Client, Row, TableHandle};
 use stela_openmldb::rows::{self, rows};
 use stela_openmldb::survey::{Copy, Table};
 use stela_types::route::murmur64;
+use stela_types::schema::Index;
 use tokio::sync::mpsc;
 
 use super::compare::sum;
@@ -84,7 +85,7 @@ impl Feed {
     /// The cluster does not take them, or there is damage that may not be skipped.
     pub(super) async fn run(&self) -> Result<Fed> {
         let (pid, tid) = (self.copy.pid, self.to.tid());
-        let copy = format!("{} {} {}", self.copy.term, self.copy.last, self.copy.bytes);
+        let copy = Mark::name_of(&self.table, &self.copy);
         let mut mark = self.marks.mark(tid, pid).await?.unwrap_or_default();
         if mark.copy.is_empty() {
             mark.copy = copy;
@@ -235,8 +236,11 @@ pub(super) fn give(
     } else {
         let values = fields::values(table, found, encoding)?;
         fields::check_times(to.schema(), &values)?;
-        let row = to.row(&values, found.put).map_err(|e| e.to_string())?;
+        let mut row = to.row(&values, found.put).map_err(|e| e.to_string())?;
         let schema = to.schema();
+        // A row that is older than the time column of an index is not in that index, as after `addindex`.
+        let has_time = |index: &Index| index.ts.is_none() || schema.time(index, &values).is_some();
+        row.dimensions.retain(|(at, _)| schema.indexes.get(*at as usize).is_some_and(has_time));
         let index = schema.first_index().map(|at| &schema.indexes[at]);
         let time = index.and_then(|index| schema.time(index, &values));
         (row, time.unwrap_or(found.put))

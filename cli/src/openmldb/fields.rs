@@ -37,15 +37,15 @@ pub(super) fn values(table: &Table, row: &Row, other: Other) -> Result<Vec<row::
     named.map(value).collect()
 }
 
-/// Refuses a row that has no time in an index. The cluster would refuse it, too, after it had stored others of its batch.
+/// Refuses a row that has no time in the first index. The cluster would refuse it, too, after it had stored others of its batch.
 ///
 /// # Errors
 /// The column.
 pub(super) fn check_times(to: &schema::Table, values: &[row::Value]) -> Result<(), String> {
-    let mut columns = to.live_indexes().filter(|(_, index)| to.time(index, values).is_none());
-    match columns.find_map(|(_, index)| index.ts.as_ref()) {
+    let first = to.live_indexes().next().filter(|(_, index)| to.time(index, values).is_none());
+    match first.and_then(|(_, index)| index.ts.as_ref()) {
         Some(column) => {
-            Err(format!("column {column} is null or negative, and is the time of an index"))
+            Err(format!("column {column} is null or negative, and is the time of the first index"))
         }
         None => Ok(()),
     }
@@ -103,14 +103,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_without_a_time_in_some_index_is_refused() {
+    fn a_row_without_a_time_in_the_first_index_is_refused() {
         let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
         let timed = Index { ts: Some("at".into()), ..Index::new("second", &["name"]) };
-        let table = schema::Table {
+        let mut table = schema::Table {
             columns: vec![column("name", ColumnType::Varchar), column("at", ColumnType::BigInt)],
             indexes: vec![Index::new("first", &["name"]), timed],
             ..schema::Table::new("t", 1, 1)
         };
+        assert_eq!(
+            check_times(&table, &[row::Value::Varchar("a".into()), row::Value::Null]),
+            Ok(())
+        );
+        table.indexes.reverse();
         let check = |at| check_times(&table, &[row::Value::Varchar("a".into()), at]);
         assert_eq!(check(row::Value::BigInt(0)), Ok(()));
         for wrong in [row::Value::Null, row::Value::BigInt(-1)] {

@@ -15,7 +15,7 @@ use stela_types::wire;
 
 use super::compare::{self, Tally};
 use super::feed::{Fed, Feed};
-use super::marks::{Marks, State};
+use super::marks::{Mark, Marks, State};
 use super::{PARTLY, Source, best, by_sql, define, name, problems};
 use crate::of_table::OfCluster;
 
@@ -74,7 +74,7 @@ pub(super) fn run(args: Args) -> Result<ExitCode> {
 async fn import(args: Args, tables: Vec<Table>, lacks_one: bool) -> Result<ExitCode> {
     let client = Client::connect(Options { timeout: RETRY_TIMEOUT, ..args.at.options() }).await?;
     let marks = Marks::open(&client).await?;
-    let (mut failed, mut partly) = (false, lacks_one);
+    let (mut failed, mut partly) = (false, lacks_one || tables.iter().any(super::is_torn));
     for table in tables {
         let before = name(&table);
         if let Some(why) = &table.unsupported {
@@ -149,6 +149,14 @@ impl One<'_> {
             bail!("{first}{more}; --skip-damaged brings the other rows");
         }
         if self.state(defined).await? == Some(State::Complete) {
+            let tid = self.client.table(&defined.db, &defined.name).await?.tid();
+            for copy in self.table.parts.iter().filter_map(best) {
+                let mark = self.marks.mark(tid, copy.pid).await?.unwrap_or_default();
+                ensure!(
+                    mark.copy == Mark::name_of(&self.table, copy),
+                    "table {to} was imported from other files: drop it, or give another name with --as"
+                );
+            }
             crate::say(&format!("{to}: it is complete already\n"));
             return Ok(known.is_empty());
         }

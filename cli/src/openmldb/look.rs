@@ -10,7 +10,7 @@ use stela_openmldb::rows::{Row, Rows, Value, rows};
 use stela_openmldb::survey::Table;
 
 use super::texts::{self, Other};
-use super::{PARTLY, Source, best, by_sql, fields, name, problems};
+use super::{PARTLY, Source, best, by_sql, fields, is_torn, name, problems};
 use crate::demo::nobody_reads;
 use crate::print::{self, Answer, Cell, Part, Style, write};
 
@@ -54,7 +54,9 @@ fn look(args: &Args) -> Result<ExitCode> {
                 found.push(format!("{why}: {}", by_sql(table)));
                 (None, "not supported")
             }
-            (None, (rows, problems)) if problems.is_empty() => (Some(rows), "complete"),
+            (None, (rows, problems)) if problems.is_empty() => {
+                (Some(rows), if is_torn(table) { "TORN END" } else { "complete" })
+            }
             (None, (rows, problems)) => {
                 found = problems;
                 (Some(rows), "INCOMPLETE")
@@ -74,7 +76,8 @@ fn look(args: &Args) -> Result<ExitCode> {
     let answer = Answer { parts: vec![Part::Plain(shown)], ..Answer::default() };
     write(&mut std::io::stdout(), &answer, Style::whole(args.output == "json"))?;
     notes.iter().for_each(|note| crate::tell(note));
-    Ok(if notes.is_empty() && !lacks_one { ExitCode::SUCCESS } else { PARTLY.into() })
+    let is_complete = notes.is_empty() && !lacks_one && !tables.iter().any(is_torn);
+    Ok(if is_complete { ExitCode::SUCCESS } else { PARTLY.into() })
 }
 
 /// The number of rows, and what is wrong.
@@ -141,5 +144,5 @@ fn print_rows(table: &Table, other: Other) -> Result<ExitCode> {
     }
     out.flush()?;
     found.iter().for_each(|problem| crate::tell(problem));
-    Ok(if found.is_empty() { ExitCode::SUCCESS } else { PARTLY.into() })
+    Ok(if found.is_empty() && !is_torn(table) { ExitCode::SUCCESS } else { PARTLY.into() })
 }

@@ -6,10 +6,11 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use stela_client::{Client, Code, NewTable, ReadFrom, TableHandle, Ttl};
 use stela_common::clock::wall_ms;
+use stela_openmldb::survey::{Copy, Table};
 
 use super::level;
 
@@ -27,6 +28,13 @@ pub(super) struct Mark {
     pub(super) refused: u64,
     /// The [sum](super::compare::sum) over all others.
     pub(super) sum: u64,
+}
+
+impl Mark {
+    /// What tells a copy from others: the term and number of its last entry, the number of its table, and its size.
+    pub(super) fn name_of(table: &Table, copy: &Copy) -> String {
+        format!("{} {} {} {}", copy.term, copy.last, table.tid, copy.bytes)
+    }
 }
 
 /// The state of a table, by its name in Stela.
@@ -91,6 +99,12 @@ impl Marks {
             serde_json::from_slice(&value).map(|value| (time, value))
         };
         found.map(read).transpose().with_context(|| format!("table {TABLE} has an invalid row"))
+    }
+
+    /// Sets a value that is the newest, also if the one before came from a machine whose clock is ahead.
+    pub(super) async fn replace(&self, key: &str, value: &impl Serialize) -> Result<()> {
+        let before = self.newest::<IgnoredAny>(key).await?.map_or(0, |(time, _)| time);
+        self.set_at(key, value, wall_ms().max(before + 1)).await
     }
 
     /// Sets a value. It is the newest if no other has a later time.

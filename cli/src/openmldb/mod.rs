@@ -29,7 +29,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
-use stela_openmldb::survey::{Part, Survey, Table, survey};
+use stela_openmldb::survey::{OddEnd, Part, Survey, Table, survey};
 
 use self::define::name;
 
@@ -118,15 +118,20 @@ impl Source {
 /// Names the logs whose last entries may be missing. `follow` needs no such warning: it gets them from the leaders.
 fn tell_odd_ends(table: &Table) {
     for copy in table.parts.iter().filter_map(best) {
-        let Some(what) = &copy.odd_end else { continue };
+        let Some(OddEnd { text: what, .. }) = &copy.odd_end else { continue };
         crate::tell(&format!(
-            "{}: partition {}: {what}. That is usual if the tablet ran, was killed or had just started; \
+            "{}: partition {}: {what}. That is usual if the tablet ran, was killed or got no entries; \
              otherwise the copy lacks the entries after {}: copy it again",
             name(table),
             copy.pid,
             copy.last
         ));
     }
+}
+
+/// Whether a log ends in the middle of an entry. All that OpenMLDB itself would load is there, but that entry is not.
+fn is_torn(table: &Table) -> bool {
+    table.parts.iter().filter_map(|part| best(part)?.odd_end.as_ref()).any(|end| end.is_torn)
 }
 
 /// What shows at first sight to be missing or wrong in a table.

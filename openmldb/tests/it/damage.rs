@@ -202,9 +202,11 @@ fn signs_of_an_interrupted_copy_are_named() {
     let last = copy().dir.join("binlog/00000002.log");
     let whole = fs::read(&last).unwrap();
     fs::write(&last, &whole[..whole.len() - 3]).unwrap();
-    assert!(copy().odd_end.unwrap().contains("in the middle of an entry"));
+    let torn = copy().odd_end.unwrap();
+    assert!(torn.is_torn && torn.text.contains("in the middle of an entry"));
     fs::remove_file(last).unwrap();
-    assert!(copy().odd_end.unwrap().contains("no later binlog follows"));
+    let closed = copy().odd_end.unwrap();
+    assert!(!closed.is_torn && closed.text.contains("no later binlog follows"));
     fs::remove_file(copy().dir.join("table_meta.txt")).unwrap();
     assert_eq!(look().undescribed, [notes().tid]);
 }

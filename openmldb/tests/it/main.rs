@@ -5,6 +5,8 @@
 #[cfg(feature = "stand-in")]
 mod damage;
 mod expected;
+#[cfg(feature = "stand-in")]
+mod history;
 mod samples;
 mod survey;
 #[cfg(feature = "stand-in")]

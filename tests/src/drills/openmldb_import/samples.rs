@@ -20,7 +20,7 @@ use crate::cluster::{Cluster, stela};
 const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../openmldb/tests/data");
 /// Where the rows of a directory are described that has no description of its own.
 const SAME_ROWS: &str = "events";
-/// The status of an import that skips what is damaged.
+/// The status of an import that leaves out what is damaged or torn.
 const PARTLY: i32 = 3;
 
 /// Rows in the order of their insertion, by their key and time under an index.
@@ -40,7 +40,7 @@ pub(super) async fn check(cluster: &Cluster) -> Result<(usize, usize)> {
         import.args(["openmldb", "import", "--nameservers", cluster.nameservers()]);
         import.args(["--as", name, "--keep-expired", "--skip-damaged"]).arg(&sample);
         let output = import.kill_on_drop(true).output().await?;
-        let expected_status = if name == "damaged" { PARTLY } else { 0 };
+        let expected_status = if matches!(name, "damaged" | "torn") { PARTLY } else { 0 };
         ensure!(
             output.status.code() == Some(expected_status),
             "the import of {name} ended with {}:\n{}",
