@@ -3,7 +3,7 @@
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use stela_client::{Client, TableHandle, Value};
+use stela_client::{Client, Code, TableHandle, Value};
 use stela_types::route::murmur64;
 use stela_types::row;
 
@@ -31,6 +31,19 @@ pub(super) fn sum(table: &TableHandle, key: &[u8], time: u64, value: &[u8]) -> u
         row::encode(&schema.columns[..values.len()], &values).ok()
     });
     murmur64(shorter.flatten().as_deref().unwrap_or(value), murmur64(key, time))
+}
+
+/// The number of rows of a table, which the tablets find without reading them. `None`: the cluster is too old for that.
+pub(super) async fn count(table: &TableHandle) -> Result<Option<u64>> {
+    #[derive(serde::Deserialize)]
+    struct Counted {
+        count: u64,
+    }
+    match table.aggregate_all::<Counted>().count().await {
+        Ok(answer) => Ok(Some(answer.iter().map(|all| all.count).sum())),
+        Err(refusal) if refusal.code == Code::LevelTooLow => Ok(None),
+        Err(refusal) => Err(refusal.into()),
+    }
 }
 
 /// All rows of a table.

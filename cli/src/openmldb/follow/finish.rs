@@ -1,6 +1,7 @@
 //! The end of a move: everything is stored, compared, and set free.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use anyhow::Result;
 
@@ -9,16 +10,25 @@ use super::super::import::One;
 use super::super::marks::State;
 use super::round::Follow;
 use super::target::Target;
+use super::verify::received;
 
 impl Follow<'_> {
     /// Compares every table with what was received. Returns `false` if entries came meanwhile. Otherwise the tables are
-    /// complete, except those that differ.
+    /// complete, except those that differ. Programs wait for this, so a table that was compared before is only counted.
     pub(super) async fn finish(&mut self) -> Result<bool> {
         let mut compared = Vec::new();
         for (tid, target) in self.store.all() {
             let Some(to) = target.to.get() else { continue };
-            let stored = compare::stored(self.client, to).await?;
-            compared.push((tid, target.clone(), stored, ends(&target)));
+            let before = ends(&target);
+            let counted = match target.is_verified.load(Ordering::Relaxed) {
+                true => compare::count(to).await?,
+                false => None,
+            };
+            let stored = match counted {
+                Some(rows) => Tally { rows, ..received(&target) },
+                None => compare::stored(self.client, to).await?,
+            };
+            compared.push((tid, target, stored, before));
         }
         let all_stored = self.look().await?;
         if !all_stored || compared.iter().any(|(_, target, _, before)| ends(target) != *before) {
@@ -31,22 +41,11 @@ impl Follow<'_> {
     }
 
     async fn complete(&mut self, tid: u32, target: &Arc<Target>, stored: Tally) -> Result<()> {
-        let (mut expected, mut refused) = (Tally::default(), 0);
-        for part in &target.parts {
-            let progress = part.seen.lock().progress.clone();
-            expected.rows += progress.rows;
-            expected.sum = expected.sum.wrapping_add(progress.sum);
-            refused += progress.refused;
-        }
-        let to = target.name();
-        if stored != expected {
-            let why = format!(
-                "{} rows should be stored, and {} are, or they differ: drop the table in Stela, and begin again",
-                expected.rows, stored.rows
-            );
-            self.give_up(tid, &to, &why).await;
+        if !self.is_as_received(tid, target, stored).await {
             return Ok(());
         }
+        let refused: u64 = target.parts.iter().map(|part| part.seen.lock().progress.refused).sum();
+        let to = target.name();
         let table = target.source.lock().table.clone();
         let (args, client, marks) = (self.args, self.client, self.marks);
         let one = One { args, client, marks, table, then: State::Complete };

@@ -1,14 +1,12 @@
-//! One `follow` at a time, and how another one asks it to finish. Both are marks.
+//! One `follow` at a time, and how another command asks it to compare or to finish. All of these are marks.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
-use stela_common::clock::wall_ms;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::super::marks::Marks;
 
@@ -16,9 +14,12 @@ use super::super::marks::Marks;
 const BEAT: Duration = Duration::from_secs(2);
 /// Whoever is silent for this long has ended.
 const SILENT: Duration = Duration::from_secs(7);
+/// The time between two looks for a request or its answer. Programs may not write while `--finish` waits.
+const POLL: Duration = Duration::from_millis(25);
 /// The keys of the marks.
 const FOLLOWER: &str = "follower";
-const FINISH: &str = "finish";
+const REQUEST: &str = "request";
+const COMPARED: &str = "compared";
 
 /// What the last `follow` says about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,12 +33,28 @@ pub(super) struct Follower {
 }
 
 /// What the marks ask of the `follow` that runs.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum Wish {
     GoOn,
+    /// With a number that the answer repeats.
+    Compare(u64),
     Finish,
     /// Another one follows.
     GiveWay,
+}
+
+/// A wish for one `follow`. A later one does not obey it.
+#[derive(Serialize, Deserialize)]
+struct Request {
+    follower: u64,
+    wish: Wish,
+}
+
+/// What a command that has asked prints, and its status.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Answer {
+    pub(super) text: String,
+    pub(super) status: u8,
 }
 
 /// The right to follow. Others see it as long as this is there.
@@ -48,37 +65,57 @@ pub(super) struct Lease {
     beats: JoinHandle<()>,
 }
 
-/// The last `follow`, if it did not end properly, and whether it still runs.
-pub(super) async fn other(marks: &Marks) -> Result<Option<(Follower, bool)>> {
-    let read = async || anyhow::Ok(marks.newest::<Follower>(FOLLOWER).await?.map(|(_, last)| last));
-    let Some(last) = read().await?.filter(|last| last.ended.is_none()) else { return Ok(None) };
-    for _ in 0..SILENT.as_millis() / 500 {
-        sleep(Duration::from_millis(500)).await;
-        if read().await?.is_none_or(|now| now != last) {
-            return Ok(Some((last, true)));
-        }
-    }
-    Ok(Some((last, false)))
+/// The last `follow`, if it did not end properly.
+pub(super) async fn other(marks: &Marks) -> Result<Option<Follower>> {
+    let last = marks.newest::<Follower>(FOLLOWER).await?;
+    Ok(last.map(|(_, last)| last).filter(|last| last.ended.is_none()))
 }
 
-/// Asks the one that runs to finish, and waits for that. Returns its status; `None`: it has ended without finishing.
-pub(super) async fn finish(marks: &Marks) -> Result<Option<ExitCode>> {
-    marks.set_at(FINISH, &true, wall_ms()).await?;
-    let (mut last, mut silent) = (Follower::default(), Duration::ZERO);
-    while silent < SILENT {
-        sleep(Duration::from_millis(500)).await;
+/// Whether it still runs.
+pub(super) async fn runs(marks: &Marks, follower: &Follower) -> Result<bool> {
+    let begun = Instant::now();
+    while begun.elapsed() < SILENT {
+        sleep(POLL).await;
+        if other(marks).await?.as_ref() != Some(follower) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Tells it a wish, and waits until that is fulfilled. `None`: it does not run any more.
+pub(super) async fn ask(marks: &Marks, follower: &Follower, wish: Wish) -> Result<Option<Answer>> {
+    marks.replace(REQUEST, &Request { follower: follower.id, wish }).await?;
+    let ended = |status| (wish == Wish::Finish).then(|| Answer { status, ..Answer::default() });
+    let (mut last, mut heard) = (follower.clone(), Instant::now());
+    while heard.elapsed() < SILENT {
+        sleep(POLL).await;
         let now = match marks.newest::<Follower>(FOLLOWER).await {
             Ok(Some((_, now))) => now,
             // The marks are dropped when everything is complete.
-            Ok(None) => return Ok(Some(ExitCode::SUCCESS)),
-            Err(_) if marks.are_gone().await => return Ok(Some(ExitCode::SUCCESS)),
+            Ok(None) => return Ok(ended(0)),
+            Err(_) if marks.are_gone().await => return Ok(ended(0)),
             Err(error) => return Err(error),
         };
-        if let Some(status) = now.ended {
-            return Ok(Some(status.into()));
+        if now.id != follower.id {
+            bail!("another stela openmldb follow has begun: run this command again");
         }
-        silent = if now == last { silent + Duration::from_millis(500) } else { Duration::ZERO };
-        last = now;
+        if let Some(status) = now.ended {
+            return Ok(ended(status));
+        }
+        if let Wish::Compare(number) = wish {
+            let compared = marks.newest::<(u64, Answer)>(COMPARED).await?;
+            if let Some((_, (_, answer))) = compared.filter(|(_, (of, _))| *of == number) {
+                return Ok(Some(answer));
+            }
+            let asked = marks.newest::<Request>(REQUEST).await?;
+            if asked.is_some_and(|(_, asked)| asked.wish != wish) {
+                bail!("another command has asked the follow that runs for something else");
+            }
+        }
+        if now != last {
+            (last, heard) = (now, Instant::now());
+        }
     }
     Ok(None)
 }
@@ -87,28 +124,22 @@ impl Lease {
     /// Takes the right. Nobody else may have it.
     pub(super) async fn take(marks: &Marks, listen: String) -> Result<Self> {
         let follower = Follower { id: rand::random(), beat: 0, listen, ended: None };
-        marks.set_at(FOLLOWER, &follower, wall_ms()).await?;
+        marks.replace(FOLLOWER, &follower).await?;
         let (tell, wish) = watch::channel(Wish::GoOn);
-        let (own, mut now) = (marks.clone(), follower.clone());
+        let (own, now) = (marks.clone(), follower.clone());
         let beats = tokio::spawn(async move {
-            loop {
-                sleep(BEAT).await;
-                // If the cluster does not answer, nobody else can take the right either.
-                let Ok(Some((_, last))) = own.newest::<Follower>(FOLLOWER).await else { continue };
-                if last.id != now.id {
-                    tell.send_replace(Wish::GiveWay);
-                    return;
-                }
-                now.beat += 1;
-                let _ = own.set_at(FOLLOWER, &now, wall_ms()).await;
-                if let Ok(Some((_, true))) = own.newest::<bool>(FINISH).await {
-                    tell.send_if_modified(|wish| {
-                        std::mem::replace(wish, Wish::Finish) == Wish::GoOn
-                    });
-                }
+            tokio::select! {
+                () = pass_on_wishes(&own, now.id, &tell) => {}
+                () = beat(&own, now.clone()) => {}
             }
+            tell.send_replace(Wish::GiveWay);
         });
         Ok(Self { marks: marks.clone(), follower, wish, beats })
+    }
+
+    /// Answers the wish to compare that had this number.
+    pub(super) async fn compared(&self, number: u64, answer: Answer) -> Result<()> {
+        self.marks.replace(COMPARED, &(number, answer)).await
     }
 
     /// Gives it back. `status`: how the command ends.
@@ -118,8 +149,34 @@ impl Lease {
             bail!("another stela openmldb follow has begun");
         }
         let _ = self.beats.await;
-        self.marks.set_at(FINISH, &false, wall_ms()).await?;
         let ended = Follower { ended: Some(status), ..self.follower };
-        self.marks.set_at(FOLLOWER, &ended, wall_ms()).await
+        self.marks.replace(FOLLOWER, &ended).await
+    }
+}
+
+/// Shows that a `follow` runs, until another one has taken its place.
+async fn beat(marks: &Marks, mut now: Follower) {
+    loop {
+        sleep(BEAT).await;
+        // If the cluster does not answer, nobody else can take the right either.
+        let Ok(Some((time, last))) = marks.newest::<Follower>(FOLLOWER).await else { continue };
+        if last.id != now.id {
+            return;
+        }
+        now.beat += 1;
+        let _ = marks.set_at(FOLLOWER, &now, time + 1).await;
+    }
+}
+
+/// Passes on what other commands ask of a `follow`. The wish to finish is final.
+async fn pass_on_wishes(marks: &Marks, follower: u64, tell: &watch::Sender<Wish>) {
+    loop {
+        sleep(POLL).await;
+        if let Ok(Some((_, asked))) = marks.newest::<Request>(REQUEST).await
+            && asked.follower == follower
+            && ![asked.wish, Wish::Finish].contains(&tell.borrow())
+        {
+            tell.send_replace(asked.wish);
+        }
     }
 }

@@ -6,7 +6,8 @@
 //!
 //! * `round`: looks every few seconds which tables there are and who leads them. `target`: the tables. `part`: stores the
 //!   entries of a partition, `delete` what they delete.
-//! * `lease`: who follows. `finish`: the end of a move. `release`: OpenMLDB need not send anything more.
+//! * `lease`: who follows. `verify`: whether the rows are right. `finish`: the end of a move.
+//!   `release`: OpenMLDB need not send anything more.
 //!
 //! Invariant: whichever way the command ends, it takes the receiver out at the leaders. Only if it is killed, they keep
 //! their logs for it, and it goes on when it is started again.
@@ -19,6 +20,7 @@ mod part;
 mod release;
 mod round;
 mod target;
+mod verify;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::PathBuf;
@@ -49,6 +51,8 @@ use crate::of_table::OfCluster;
 const LOOK: Duration = Duration::from_secs(2);
 /// The shortest time between two of them.
 const PAUSE: Duration = Duration::from_millis(300);
+/// The time between two looks while `--finish` waits for the last entries.
+const FINISHING: Duration = Duration::from_millis(25);
 /// The time between two lines about each table.
 const SHOW: Duration = Duration::from_secs(5);
 
@@ -59,7 +63,7 @@ Programs go on writing to OpenMLDB while its tables come over, and then every la
 is added to each partition as a replica. This is an internal interface of OpenMLDB: try it on a test cluster first.
 
 Most tablets have deleted their first binlogs. So let them send snapshots with --fetch, or copy their data directories \
-and name the copies. Wait until no entries are behind, and let programs read from Stela. Then stop what writes to OpenMLDB, run the command with \
+and name the copies. Wait until each table is compared and no entries are behind, and let programs read from Stela. Then stop what writes to OpenMLDB, run the command with \
 --finish, and let programs write to Stela.
 
 After an interruption the same command goes on, and stores nothing twice.
@@ -88,6 +92,9 @@ pub(crate) struct Args {
     /// End when everything is stored. Nothing may write to OpenMLDB any more. If another follow runs, that one ends, too
     #[arg(long)]
     finish: bool,
+    /// Let the follow that runs compare all rows again, and print the result. Programs may go on writing to OpenMLDB
+    #[arg(long, conflicts_with = "finish")]
+    compare: bool,
 }
 
 pub(super) fn run(args: Args) -> Result<ExitCode> {
@@ -99,17 +106,24 @@ async fn follow(args: Args) -> Result<ExitCode> {
     let client = Client::connect(Options { timeout: RETRY_TIMEOUT, ..args.at.options() }).await?;
     let marks = Marks::open(&client).await?;
     let other = lease::other(&marks).await?;
-    if let Some((other, true)) = &other {
-        if !args.finish {
+    if let Some(other) = &other {
+        if args.finish || args.compare {
+            let wish = if args.finish { Wish::Finish } else { Wish::Compare(rand::random()) };
+            if let Some(answer) = lease::ask(&marks, other, wish).await? {
+                crate::say(&answer.text);
+                return Ok(answer.status.into());
+            }
+        } else if lease::runs(&marks, other).await? {
             bail!("another stela openmldb follow runs, and listens at {}", other.listen);
         }
-        if let Some(status) = lease::finish(&marks).await? {
-            return Ok(status);
-        }
+    }
+    if args.compare {
+        marks.end().await?;
+        bail!("no stela openmldb follow runs: start one without --compare");
     }
     let mut signals = Signals::listen()?;
     let from = Nameservers::new(args.from.clone());
-    let before = other.map(|(other, _)| other.listen);
+    let before = other.map(|other| other.listen);
     let (listener, listen) = listen(&args, &from, before.as_deref()).await?;
     if let Some(before) = before.filter(|before| *before != listen) {
         release::release(&from, &before, None).await;
@@ -166,7 +180,7 @@ async fn follow(args: Args) -> Result<ExitCode> {
     }
     let marked = match *lease.wish.borrow() {
         Wish::GiveWay => Ok(()), // the other one goes on from the last marks
-        Wish::GoOn | Wish::Finish => store.end().await,
+        Wish::GoOn | Wish::Compare(_) | Wish::Finish => store.end().await,
     };
     release::release(&from, &listen, None).await;
     let given_back = lease.end(*ended.as_ref().unwrap_or(&1)).await;
@@ -204,27 +218,43 @@ async fn listen(
 /// Imports what there is in directories, and follows until everything is stored and that is wanted.
 async fn go_on(follow: &mut Follow<'_>, lease: &Lease, finish: bool) -> Result<u8> {
     base::import(follow).await?;
-    let mut shown = Instant::now();
+    let (mut shown, mut wishes, mut answered) = (Instant::now(), lease.wish.clone(), None);
     loop {
-        let all_stored = follow.look().await?;
-        let wish = *lease.wish.borrow();
+        // It is read first: what was written before it has to be found.
+        let wish = *wishes.borrow_and_update();
         if wish == Wish::GiveWay {
             bail!("another stela openmldb follow has begun");
         }
+        let all_stored = follow.look().await?;
         if follow.status != 0 && follow.store.all().is_empty() {
             return Ok(follow.status); // there is nothing that could be followed
         }
-        if all_stored && (finish || wish == Wish::Finish) {
-            if follow.finish().await? {
-                return Ok(follow.status);
+        let finishes = finish || wish == Wish::Finish;
+        match wish {
+            _ if finishes && !all_stored => {}
+            _ if finishes => {
+                if follow.finish().await? {
+                    return Ok(follow.status);
+                }
+                follow.tell_once("entries still come: stop what writes to OpenMLDB".into());
             }
-            crate::tell("entries still come: stop what writes to OpenMLDB");
+            Wish::Compare(number) if answered.replace(number) != Some(number) => {
+                lease.compared(number, follow.verify_all().await).await?;
+            }
+            _ => follow.verify_new().await,
         }
         if shown.elapsed() > SHOW {
             follow.show();
             shown = Instant::now();
         }
-        sleep(PAUSE).await;
-        let _ = timeout(LOOK, follow.store.wake.notified()).await;
+        let pause = async {
+            sleep(PAUSE).await;
+            let _ = timeout(LOOK, follow.store.wake.notified()).await;
+        };
+        tokio::select! {
+            () = pause => {}
+            () = sleep(FINISHING), if finishes => {}
+            Ok(()) = wishes.changed() => {}
+        }
     }
 }

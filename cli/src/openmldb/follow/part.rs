@@ -70,8 +70,17 @@ impl PartProgress {
     pub(super) fn after(mark: &Mark) -> Option<Self> {
         let mut numbers = mark.copy.split(' ').map(str::parse);
         let (term, last) = (numbers.next()?.ok()?, numbers.next()?.ok()?);
+        let tid = u32::try_from(numbers.next()?.ok()?).ok()?;
         let rows = mark.read - mark.refused;
-        Some(Self { last, term, rows, sum: mark.sum, refused: mark.refused, ..Self::default() })
+        Some(Self {
+            tid,
+            last,
+            term,
+            rows,
+            sum: mark.sum,
+            refused: mark.refused,
+            ..Self::default()
+        })
     }
 
     /// The first entry that is stored, or may be, but not in the log of the present leader; `None`: all are.
@@ -88,6 +97,8 @@ pub(super) struct Part {
     pub(super) pid: u32,
     /// The time of the last mark, and what is stored.
     marked: tokio::sync::Mutex<(u64, PartProgress)>,
+    /// Shared while entries are stored, and exclusive while the rows are compared.
+    changing: tokio::sync::RwLock<()>,
     pub(super) seen: Mutex<Seen>,
 }
 
@@ -99,6 +110,8 @@ pub(super) struct Seen {
     pub(super) terms: Vec<Term>,
     /// The last entry of the leader.
     pub(super) end: Option<u64>,
+    /// The same at the look before.
+    pub(super) earlier_end: Option<u64>,
     /// When it began to be behind without hearing anything.
     pub(super) silent: Option<Instant>,
     /// Entries have come.
@@ -148,6 +161,8 @@ impl Part {
         term: u64,
         mut entries: Vec<Entry>,
     ) -> Result<()> {
+        // A request that waited could meet its own repetition.
+        let Ok(_changing) = self.changing.try_read() else { bail!("its rows are being compared") };
         let mut marked = self.marked.lock().await;
         let first = entries.first().map_or(0, |entry| entry.log_index);
         self.check(&marked.1, term, first)?;
@@ -210,6 +225,11 @@ impl Part {
             return Ok(());
         }
         self.mark(to, marked, &next).await
+    }
+
+    /// Stores no entries while the result exists. The leader keeps them, and sends them again.
+    pub(super) async fn hold(&self) -> tokio::sync::RwLockWriteGuard<'_, ()> {
+        self.changing.write().await
     }
 
     /// Marks what is stored, as nothing follows.
@@ -380,8 +400,9 @@ mod tests {
 
     #[test]
     fn an_import_is_where_following_begins() {
-        let mark = Mark { copy: "4 120 9000".into(), read: 100, refused: 2, sum: 7 };
+        let mark = Mark { copy: "4 120 12 9000".into(), read: 100, refused: 2, sum: 7 };
         let after = PartProgress::after(&mark).unwrap();
         assert_eq!((after.term, after.last, after.rows, after.sum), (4, 120, 98, 7));
+        assert_eq!(after.tid, 12, "a table that was created again since the copy is noticed");
     }
 }

@@ -124,7 +124,7 @@ impl Follow<'_> {
         info.is_of_users() && self.args.source.wanted.has(&info.db, &info.name)
     }
 
-    fn tell_once(&mut self, text: String) {
+    pub(super) fn tell_once(&mut self, text: String) {
         if !self.told.contains(&text) {
             crate::tell(&text);
             self.told.insert(text);
@@ -180,6 +180,7 @@ impl Follow<'_> {
             source: Mutex::new(Source::new(info)),
             to: to.map_or_else(OnceLock::new, OnceLock::from),
             parts,
+            is_verified: false.into(),
         };
         target.learn(info).await?;
         self.store.targets.write().insert(info.tid, Arc::new(target));
@@ -189,7 +190,10 @@ impl Follow<'_> {
     /// Asks all leaders how long their logs are, and for those that they do not send yet.
     async fn ask(&self, infos: &[TableInfo]) {
         for (_, target) in self.store.all() {
-            target.parts.iter().for_each(|part| part.seen.lock().end = None);
+            for part in &target.parts {
+                let mut seen = part.seen.lock();
+                seen.earlier_end = seen.end.take();
+            }
         }
         let mut led: BTreeMap<&str, Vec<(u32, u32)>> = BTreeMap::new();
         for info in infos.iter().filter(|info| !self.left_out.contains(&info.tid)) {

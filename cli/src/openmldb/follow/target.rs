@@ -1,6 +1,7 @@
 //! The tables that are followed, and where their entries go.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, Result};
@@ -11,7 +12,7 @@ use stela_openmldb::entry::Entry;
 use stela_openmldb::push::fetch::Fetch;
 use stela_openmldb::push::receiver::Sink;
 use stela_openmldb::push::tables::TableInfo;
-use stela_openmldb::survey::Table;
+use stela_openmldb::survey::{Index, Table};
 use stela_types::schema;
 use tokio::sync::Notify;
 
@@ -43,6 +44,8 @@ pub(super) struct Target {
     /// The table in Stela. It is created when every leader has shown that it still has the whole log.
     pub(super) to: OnceLock<Arc<TableHandle>>,
     pub(super) parts: Vec<Part>,
+    /// This command has compared all of its rows.
+    pub(super) is_verified: AtomicBool,
 }
 
 impl Target {
@@ -63,10 +66,22 @@ impl Target {
             || table.versions != known.versions
             || table.indexes != known.indexes
             || lacks(to.schema(), &table)
+            || outdated(to.schema(), &table).next().is_some()
         {
             let wanted = define::define(&table, &self.defined.name, 1);
+            self.drop_indexes(to, &table).await?;
             self.complete(to, &wanted.map_err(anyhow::Error::msg)?).await?;
             *self.source.lock() = Source::new(info);
+        }
+        Ok(())
+    }
+
+    /// Drops the indexes that OpenMLDB has dropped. They would never get a time to live.
+    async fn drop_indexes(&self, to: &TableHandle, there: &Table) -> Result<()> {
+        to.refresh().await?;
+        for name in outdated(to.schema(), there) {
+            to.drop_index(name).await.with_context(|| format!("index {name}"))?;
+            crate::tell(&format!("{}: index {name} is dropped, as in OpenMLDB", self.name()));
         }
         Ok(())
     }
@@ -108,6 +123,16 @@ fn lacks(here: &schema::Table, there: &Table) -> bool {
     let has = |name: &String| here.live_indexes().any(|(_, index)| index.name == *name);
     here.columns.len() < there.columns.len()
         || there.indexes.iter().any(|index| !index.dropped && !has(&index.name))
+}
+
+/// The names of indexes that were dropped in OpenMLDB, or have other columns there now. Those that only Stela has stay.
+fn outdated<'a>(here: &'a schema::Table, there: &'a Table) -> impl Iterator<Item = &'a str> {
+    let is_outdated = |index: &&schema::Index| {
+        let named = || there.indexes.iter().filter(|other| other.name == index.name);
+        let is_same = |other: &Index| other.columns == index.columns && other.time == index.ts;
+        named().next().is_some() && !named().any(|other| !other.dropped && is_same(other))
+    };
+    here.live_indexes().map(|(_, index)| index).filter(is_outdated).map(|index| &*index.name)
 }
 
 /// All tables that are followed, by their numbers in OpenMLDB.
@@ -196,5 +221,33 @@ impl Sink for Store {
         let mut seen = part.seen.lock();
         seen.again |= why.contains("does not follow entry");
         seen.refusal = Some(why.to_owned());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use stela_openmldb::survey::{Column, Kind, Ttl};
+    use stela_openmldb::write::table;
+
+    use super::*;
+
+    #[test]
+    fn indexes_that_openmldb_has_dropped_or_redefined_are_outdated() {
+        let column = |name: &str| Column { name: name.into(), kind: Kind::Text, not_null: false };
+        let index = |(name, column, dropped): (&str, &str, bool)| {
+            let (name, columns) = (name.into(), vec![column.into()]);
+            Index { name, columns, time: None, ttl: Ttl::default(), dropped }
+        };
+        let with = |indexes: &[_]| {
+            let indexes = indexes.iter().copied().map(index).collect();
+            table(1, "t", ["a", "b", "c", "d", "e"].map(column).into(), indexes, 1)
+        };
+        let before =
+            with(&[("i", "a", false), ("j", "b", false), ("k", "c", false), ("own", "d", false)]);
+        let here = define::define(&before, "t", 1).unwrap();
+        assert_eq!(outdated(&here, &before).count(), 0);
+        let later =
+            with(&[("i", "a", false), ("j", "b", true), ("k", "c", true), ("k", "e", false)]);
+        assert_eq!(outdated(&here, &later).collect::<Vec<_>>(), ["j", "k"]);
     }
 }

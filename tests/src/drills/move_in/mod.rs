@@ -2,12 +2,13 @@
 //!
 //! The tablets have deleted their first binlogs, so the command begins with a copy of them. Many rows at once show how fast it
 //! is. Then programs write 1,000 rows in a second, and delete some. Meanwhile the partitions get other leaders twice, the command is killed and started again, and
-//! the table gets a column and an index. At the end another command asks the first one to finish.
+//! the table gets a column and an index. Another command asks the first one to compare the rows, and at the end to finish.
 //!
 //! Before that, the command is used where it cannot succeed: without the copy, and with a new leader that lacks what the old
 //! one had sent. And it gets a table from snapshots that the leaders send.
 //!
 //! Pass: it says so, and ends; every row that was not deleted is there once, none that was deleted, and nobody sends to the command any more.
+//! The writers have to pause for less than a second.
 
 mod source;
 
@@ -31,6 +32,10 @@ const BEFORE: u64 = 3000;
 const AT_ONCE: u64 = 10_000;
 /// The shortest pause between changes.
 const PAUSE: Duration = Duration::from_millis(10);
+/// How long the writers may have to wait for the end.
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// What the command says about a table whose rows are right.
+const COMPARED: &str = "rows so far: counted and compared";
 /// How long the command may take to notice what is wrong.
 const NOTICED: Duration = Duration::from_secs(90);
 
@@ -52,7 +57,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     println!("it can take {:.0} rows per second", AT_ONCE as f64 / began.elapsed().as_secs_f64());
 
     let seconds = plan.seconds.unwrap_or(30);
-    let (began, mut done) = (Instant::now(), 0);
+    let (began, mut done, mut compared) = (Instant::now(), 0, None);
     let mut events =
         [1, 2, 3].map(|part| part * seconds * PER_SECOND / 4).into_iter().zip(1..).peekable();
     while done < seconds * PER_SECOND {
@@ -73,18 +78,44 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
                 source.change_leaders(0);
             }
         }
+        if done == seconds * PER_SECOND / 8 {
+            let mut compare = tokio::process::Command::from(command()?);
+            let compared_now = compare.arg("--compare").kill_on_drop(true).output();
+            compared = Some(tokio::spawn(compared_now));
+        }
+        if done == seconds * PER_SECOND / 2 - 1
+            && let Some(compared) = compared.take()
+        {
+            let output = timeout(NOTICED, compared).await.context("nothing is compared")???;
+            let printed = String::from_utf8_lossy(&output.stdout);
+            ensure!(output.status.success() && printed.contains(COMPARED), "--compare: {output:?}");
+            print!("--compare: {printed}");
+        }
         let ahead = Duration::from_millis(done * 1000 / PER_SECOND).saturating_sub(began.elapsed());
         if ahead > PAUSE {
             sleep(ahead).await;
         }
     }
 
+    // As the manual says, the writers stop when the table is compared and not behind.
+    let began = Instant::now();
+    while !follow
+        .printed()
+        .rsplit("receives the logs")
+        .next()
+        .is_some_and(|last| last.contains(COMPARED))
+    {
+        ensure!(began.elapsed() < NOTICED, "nothing is compared:\n{}", follow.tail());
+        source.change()?;
+        sleep(PAUSE).await;
+    }
+    timeout(NOTICED, source.caught_up()).await.context("the changes do not arrive")?;
+    (0..PER_SECOND / 100).try_for_each(|_| source.change())?;
     let stopped = Instant::now();
-    timeout(NOTICED, source.caught_up()).await.context("the last changes do not arrive")?;
-    println!("the last change was in Stela {:.1?} after the writers stopped", stopped.elapsed());
     let mut finish = command()?;
     let output = tokio::task::spawn_blocking(move || finish.arg("--finish").output()).await??;
-    println!("finished {:.1?} after they stopped, with {}", stopped.elapsed(), output.status);
+    let paused = stopped.elapsed();
+    println!("finished {paused:.1?} after the writers stopped, with {}", output.status);
     print!("{}{}", follow.printed(), String::from_utf8_lossy(&output.stderr));
     ensure!(cluster.panics().is_empty(), "panics: {:?}", cluster.panics());
     let found = source.compare(&cluster).await?;
@@ -94,7 +125,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         found.rows, found.missing, found.too_many
     );
     let good = output.status.success() && found.missing + found.too_many == 0 && receivers == 0;
-    Ok(if good { Outcome::Pass } else { Outcome::Fail })
+    Ok(if good && (!plan.times || paused < LONGEST_PAUSE) { Outcome::Pass } else { Outcome::Fail })
 }
 
 /// Without a copy, the leaders send their snapshots. The command is killed while it gets them.

@@ -1,0 +1,88 @@
+//! Compares the rows in Stela with the entries that were received, while programs write to OpenMLDB.
+
+use std::sync::atomic::Ordering;
+
+use anyhow::{Result, bail, ensure};
+use futures::future::join_all;
+
+use super::super::compare::{self, Tally};
+use super::lease::Answer;
+use super::part::Part;
+use super::round::Follow;
+use super::target::Target;
+
+impl Follow<'_> {
+    /// Compares each table that has caught up for the first time. Then `--finish` only has to count.
+    pub(super) async fn verify_new(&mut self) {
+        let keeps_up = |part: &Part| {
+            let seen = part.seen.lock();
+            seen.end.and(seen.earlier_end.or(seen.end)).is_some_and(|end| end <= seen.progress.last)
+        };
+        for (tid, target) in self.store.all() {
+            if !target.is_verified.load(Ordering::Relaxed) && target.parts.iter().all(keeps_up) {
+                match self.verify(tid, &target).await {
+                    Ok(line) => crate::say(&line),
+                    Err(_) if self.left_out.contains(&tid) => {}
+                    Err(error) => self.tell_once(format!("{}: {error:#}", target.name())),
+                }
+            }
+        }
+    }
+
+    /// Compares all tables, as far as their entries are stored.
+    pub(super) async fn verify_all(&mut self) -> Answer {
+        let mut answer = Answer { text: String::new(), status: self.status };
+        if answer.status != 0 {
+            answer.text += "something was left out: see what the follow that runs has printed\n";
+        }
+        for (tid, target) in self.store.all() {
+            answer.text += &self.verify(tid, &target).await.unwrap_or_else(|error| {
+                answer.status = 1;
+                format!("{}: {error:#}\n", target.name())
+            });
+        }
+        answer
+    }
+
+    /// Returns a line with the result. A table that differs is not followed any more.
+    async fn verify(&mut self, tid: u32, target: &Target) -> Result<String> {
+        let _held = join_all(target.parts.iter().map(Part::hold)).await;
+        let is_settled = |part: &Part| {
+            let progress = &part.seen.lock().progress;
+            progress.batch.is_none() && progress.deleting.is_none()
+        };
+        let to = target.to.get().filter(|_| target.parts.iter().all(is_settled));
+        let Some(to) = to else { bail!("it cannot be compared yet: entries are being stored") };
+        let stored = compare::stored(self.client, to).await?;
+        let is_equal = self.is_as_received(tid, target, stored).await;
+        ensure!(is_equal, "its rows differ: drop the table in Stela, and begin again");
+        target.is_verified.store(true, Ordering::Relaxed);
+        Ok(format!("{}: {} rows so far: counted and compared\n", target.name(), stored.rows))
+    }
+
+    /// Whether these are the rows that were received. If not, the table is given up.
+    pub(super) async fn is_as_received(
+        &mut self,
+        tid: u32,
+        target: &Target,
+        stored: Tally,
+    ) -> bool {
+        let expected = received(target);
+        if stored != expected {
+            let why = format!(
+                "{} rows should be stored, and {} are, or they differ: drop the table in Stela, and begin again",
+                expected.rows, stored.rows
+            );
+            self.give_up(tid, &target.name(), &why).await;
+        }
+        stored == expected
+    }
+}
+
+/// The rows that should be stored.
+pub(super) fn received(target: &Target) -> Tally {
+    target.parts.iter().fold(Tally::default(), |all, part| {
+        let progress = &part.seen.lock().progress;
+        Tally { rows: all.rows + progress.rows, sum: all.sum.wrapping_add(progress.sum) }
+    })
+}
