@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{Request, State};
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
-use axum::http::{HeaderValue, StatusCode, request};
+use axum::http::{HeaderValue, Method, StatusCode, request};
 use axum::middleware::Next;
 use axum::response::Response;
 use tokio::time::timeout;
@@ -25,6 +25,8 @@ use crate::listen::{About, Taker};
 pub const WHO: &str = "stela-who";
 /// What a server answers to that which does not know yet who may do what.
 pub const UNKNOWN: &str = "(unknown)";
+/// Most reads end before this, and need no second look at the rights of their caller.
+const CHECKED_AGAIN_AFTER: std::time::Duration = std::time::Duration::from_millis(200);
 /// The longest message of an administrative request.
 const LONGEST: usize = 4 << 20;
 /// The longest message of somebody who asks whether the server is there.
@@ -103,6 +105,15 @@ impl Asked {
 }
 
 impl Right {
+    /// Waits until a caller does not have it any more.
+    async fn until_lost(&self, caller: &Caller) {
+        let check = |access: &super::Known| match caller.user(access)? {
+            Some(_) => self.of_user(caller),
+            None => Ok(()),
+        };
+        caller.until_refused(check).await;
+    }
+
     /// Refuses a user who does not have it.
     fn of_user(&self, caller: &Caller) -> Result<(), Refusal> {
         let refuse = |text: &str| Err(Refusal::new(Code::NotAllowed, text));
@@ -210,10 +221,14 @@ async fn checked(guard: &Arc<Guard>, kind: Option<&str>, request: Request, next:
     let says_who = head.headers.contains_key(WHO);
     // A session looks after itself.
     let goes_on = kind.is_none() && !matches!(asked.need, Some(Need::Table(_)));
+    // The server reads the rows under its own name, and a question about them may take any time.
+    let reads_rows = kind == Some("http") && head.method == Method::GET;
     if free && !recorded && !says_who && !goes_on {
         // A session asks again what its caller may do.
-        head.extensions.insert(guard.nobody(origin.as_ref()));
-        return serve(guard, kind, &asked, Request::from_parts(head, body), next).await;
+        let caller = guard.nobody(origin.as_ref());
+        head.extensions.insert(caller.clone());
+        let served = serve(guard, kind, &asked, Request::from_parts(head, body), next);
+        return while_allowed(served, reads_rows.then_some(&caller), &asked).await;
     }
     let authorization = head.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
     let found = guard.caller(origin.as_ref(), authorization).await;
@@ -285,7 +300,8 @@ async fn checked(guard: &Arc<Guard>, kind: Option<&str>, request: Request, next:
     let name = says_who.then(|| HeaderValue::from_str(caller.name()).ok()).flatten();
     head.extensions.insert(caller.clone());
     let record = recorded.then(|| head.clone());
-    let mut response = serve(guard, kind, &asked, Request::from_parts(head, body), next).await;
+    let served = serve(guard, kind, &asked, Request::from_parts(head, body), next);
+    let mut response = while_allowed(served, reads_rows.then_some(&caller), &asked).await;
     if let Some(head) = record {
         response =
             audit::answered(&caller, origin.as_ref(), &head, message.as_ref(), response).await;
@@ -296,13 +312,28 @@ async fn checked(guard: &Arc<Guard>, kind: Option<&str>, request: Request, next:
     if !goes_on {
         return response;
     }
-    lasting::until(response, async move {
-        let check = |access: &super::Known| match caller.user(access)? {
-            Some(_) => right.of_user(&caller),
-            None => Ok(()),
-        };
-        caller.until_refused(check).await;
-    })
+    lasting::until(response, async move { right.until_lost(&caller).await })
+}
+
+/// Waits for an answer. If there is a `caller`, the work ends when that one loses the right to it.
+async fn while_allowed(
+    served: impl Future<Output = Response>,
+    caller: Option<&Caller>,
+    asked: &Asked,
+) -> Response {
+    let Some(caller) = caller else { return served.await };
+    let lost = async {
+        tokio::time::sleep(CHECKED_AGAIN_AFTER).await;
+        asked.right(None).until_lost(caller).await;
+    };
+    tokio::select! {
+        biased;
+        response = served => response,
+        () = lost => {
+            let text = "the right to read this has ended while the request was in progress";
+            refused(asked, StatusCode::FORBIDDEN, Refusal::new(Code::NotAllowed, text))
+        }
+    }
 }
 
 fn refused(asked: &Asked, status: StatusCode, refusal: Refusal) -> Response {

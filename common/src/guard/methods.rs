@@ -157,7 +157,7 @@ pub fn of_http(method: &str, path: &str) -> Option<(Need, Option<String>)> {
 fn of_rows(method: &str, rest: &[&str]) -> Need {
     let role = match (method, rest) {
         ("GET" | "HEAD", _) => Reader,
-        ("POST", []) | ("DELETE", [_]) => Operator,
+        ("POST", []) | ("DELETE" | "PATCH", [_]) => Operator,
         _ => Writer,
     };
     Need::Database(role, "")
@@ -218,6 +218,7 @@ mod tests {
         assert_eq!(need("POST", "/dbs/a%20b/tables/t/rows"), rows(Writer, "a b"));
         assert_eq!(need("POST", "/tables"), rows(Operator, ""));
         assert_eq!(need("DELETE", "/tables/t"), rows(Operator, ""));
+        assert_eq!(need("PATCH", "/tables/t"), rows(Operator, ""));
         assert_eq!(need("DELETE", "/tables/t/rows"), rows(Writer, ""));
         assert_eq!(need("PUT", "/dbs/a/tables/t"), rows(Writer, "a"));
         assert_eq!(need("DELETE", "/dbs/a"), Some((Need::Cluster(Operator), "-".into())));

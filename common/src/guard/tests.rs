@@ -101,11 +101,15 @@ impl Authority {
 
 /// Starts a server. Returns its address.
 async fn serve(guard: Arc<Guard>) -> String {
+    serve_routes(guard, Router::new()).await
+}
+
+async fn serve_routes(guard: Arc<Guard>, own: Router) -> String {
     let listener = listen::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let mut routes = Routes::builder();
     crate::discovery::attach(&mut routes, "test");
-    crate::http::attach(&mut routes, Router::new(), guard.clone());
+    crate::http::attach(&mut routes, own, guard.clone());
     let server = Server::builder().accept_http1(true).add_routes(routes.routes());
     let (links, mut opened) = mpsc::unbounded_channel::<listen::Link>();
     let incoming = listen::incoming(listener, guard.clone(), Some(links));
@@ -234,6 +238,41 @@ async fn a_token_is_good_as_soon_as_it_was_given() {
     guard.learn(&Access { on: true, users, ..Access::default() });
     asked.await.unwrap().unwrap();
     assert!(reading.await.unwrap().unwrap_err().contains("404"));
+}
+
+#[tokio::test]
+async fn a_long_read_ends_with_the_right_to_it() {
+    let token = new_token();
+    let with = |db: &str| {
+        let known = Token { hash: token_hash(&token), made: 0, until: 0 };
+        let (roles, tokens) = ([(db.to_owned(), Role::Reader)], [("ci".to_owned(), known)]);
+        let user = User { roles: roles.into(), tokens: tokens.into(), ..User::default() };
+        Access { on: true, users: [("ann".to_owned(), user)].into(), ..Access::default() }
+    };
+    let nobody = || Access { on: true, ..Access::default() };
+    let changes =
+        [(with("d"), nobody()), (with("d"), with("other")), (Access::default(), nobody())];
+    for (before, after) in changes {
+        let guard = Arc::new(Guard::new(CLUSTER, &Files::default()).unwrap());
+        guard.learn(&before);
+        let (began, mut begins) = mpsc::unbounded_channel();
+        let endless = axum::routing::get(async move || {
+            let (work, ends) = tokio::sync::oneshot::channel::<()>();
+            began.send(ends).unwrap();
+            std::future::pending::<()>().await;
+            drop(work);
+        });
+        let rows = "/dbs/d/tables/t/rows";
+        let at = serve_routes(guard.clone(), Router::new().route(rows, endless)).await;
+        let credentials = Credentials { token: Some(token.clone()), ..Default::default() };
+        let security = Security::new(&credentials).unwrap();
+        let reading = tokio::spawn(async move { security.get(&at, rows).await });
+        let ends = begins.recv().await.unwrap();
+        guard.learn(&after);
+        let refusal = reading.await.unwrap().unwrap_err();
+        assert!(refusal.contains("403") || refusal.contains("has ended"), "{refusal}");
+        assert!(ends.await.is_err(), "the work is dropped");
+    }
 }
 
 /// Waits until something is so.

@@ -152,7 +152,7 @@ const CALLS: [(&str, Right, &str); 89] = [
 ];
 
 /// The HTTP requests, with the server that has them if only one does.
-const ROUTES: [(&str, &str, Right, Option<Server>); 25] = [
+const ROUTES: [(&str, &str, Right, Option<Server>); 26] = [
     ("GET", "/livez", Right::None, None),
     ("GET", "/openapi.json", Right::None, None),
     ("GET", "/metrics", Login, None),
@@ -169,6 +169,7 @@ const ROUTES: [(&str, &str, Right, Option<Server>); 25] = [
     ("POST", "/dbs/{db}/tables", Here(3), None),
     ("GET", "/dbs/{db}/tables/{table}", Here(1), None),
     ("PUT", "/dbs/{db}/tables/{table}", Here(2), None),
+    ("PATCH", "/dbs/{db}/tables/{table}", Here(3), None),
     ("DELETE", "/dbs/{db}/tables/{table}", Here(3), None),
     ("GET", "/dbs/{db}/tables/{table}/rows", Here(1), None),
     ("POST", "/dbs/{db}/tables/{table}/rows", Here(2), None),
