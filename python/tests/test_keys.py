@@ -2,6 +2,8 @@
 
 import time
 
+from conftest import Cluster, http
+
 import stela
 
 
@@ -19,3 +21,17 @@ def test_rows_of_other_columns_are_not_those_of_a_key(client: stela.Client) -> N
     table.delete(("a|b", "c"))
     table.delete(("-", "x"))
     assert {row["site"] for row in table.rows()} == {"a", None, "\\"}
+
+
+def test_pages_go_on_among_rows_of_the_time_0(client: stela.Client, cluster: Cluster) -> None:
+    name = f"zero_{time.time_ns()}"
+    table = client.create_table(name, {"s": "string", "at": "bigint", "v": "int"}, [stela.Index("s", time="at")])
+    table.put_all([{"s": "a", "at": at, "v": v} for v, at in enumerate([0, 0, 0, 0, 0, 1, 1, 7])])
+    for query, expected in [("", range(7, -1, -1)), ("&where=v!=3", [7, 6, 5, 4, 2, 1, 0]), ("&to=0", range(4, -1, -1))]:
+        found, page = [], ""
+        while answer := http(cluster, "GET", f"/tables/{name}/rows?s=a&limit=2{query}{page}"):
+            found += [row["v"] for row in answer["rows"]]
+            if "next" not in answer:
+                break
+            page = f"&page={answer['next']}"
+        assert found == list(expected), query

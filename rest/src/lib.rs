@@ -106,7 +106,7 @@ impl Gateway {
         }
     }
 
-    /// Calls `with` with a table. If that fails since it has another column now, or was dropped and another one has its
+    /// Calls `with` with a table. If that fails since it has another column or index now, or was dropped and another one has its
     /// name, calls it again: what a command has confirmed is so for every client.
     async fn on<T, F: Future<Output = reply::Result<T>>>(
         self: &Arc<Self>,
@@ -114,15 +114,17 @@ impl Gateway {
         with: impl Fn(Arc<TableHandle>) -> F,
     ) -> reply::Result<T> {
         let table = self.table(name).await?;
-        let columns = table.schema().columns.len();
+        let shape = |table: &TableHandle| {
+            let schema = table.schema();
+            (table.tid(), schema.columns.len(), schema.live_indexes().count(), schema.version())
+        };
+        let before = shape(&table);
         let done = with(table.clone()).await;
         if !done.as_ref().is_err_and(Failure::may_be_of_an_old_table) {
             return done;
         }
         match self.open(name).await {
-            Ok(new) if new.tid() != table.tid() || new.schema().columns.len() != columns => {
-                with(new).await
-            }
+            Ok(new) if shape(&new) != before => with(new).await,
             _ => done,
         }
     }

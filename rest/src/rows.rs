@@ -121,6 +121,9 @@ impl Asked {
                     all.join(", ")
                 )));
             }
+            if ["start", "end"].contains(&name) && named.contains(&name) {
+                return Err(Failure::invalid(format!("give {name} only once")));
+            }
             named.push(name);
             match name {
                 "key" => asked.keys.push(value.given()),
@@ -178,7 +181,7 @@ impl Asked {
             let is_one = columns.iter().all(|(name, _)| *name == columns[0].0);
             for columns in columns.chunks(if is_one { 1 } else { columns.len() }) {
                 let (index, key) = table.key_of(columns).map_err(|mut e| {
-                    if let Some((name, _)) = columns.iter().find(|(name, _)| is_taken(name)) {
+                    for (name, _) in columns.iter().filter(|(name, _)| is_taken(name)) {
                         e.text += &format!("; for the parameter {name}, write /{name}=..");
                     }
                     e

@@ -89,6 +89,8 @@ pub struct ScanRows<'a, T> {
     first: Option<u64>,
     /// Only rows with the time 0, for which tablets have no range.
     of_zero: bool,
+    /// How many rows with the time 0 were returned, newest first.
+    zeros_read: usize,
     limit: usize,
     of: PhantomData<fn() -> T>,
 }
@@ -96,7 +98,17 @@ pub struct ScanRows<'a, T> {
 impl<'a, T> ScanRows<'a, T> {
     pub(super) fn new(at: Place<'a>, range: Range, limit: usize) -> Self {
         let (left, first, of) = (None, None, PhantomData);
-        Self { at, range, left, oldest_first: false, first, of_zero: false, limit, of }
+        Self {
+            at,
+            range,
+            left,
+            oldest_first: false,
+            first,
+            of_zero: false,
+            zeros_read: 0,
+            limit,
+            of,
+        }
     }
 }
 
@@ -172,16 +184,13 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
     fn place(&self) -> String {
         let (st, skip) = (self.range.st, self.range.skip);
         match (self.first, self.left) {
+            _ if self.zeros_read > 0 => format!("0.{}", self.zeros_read),
             (Some(first), _) => format!("o{first}.{skip}"),
             (None, Some(0)) => format!("{st}.{skip}"),
             (None, Some(left)) => format!("{st}.{skip}.{left}"),
             (None, None) if self.is_new() => format!("{st}.{skip}."),
             (None, None) => format!("{st}.{skip}"),
         }
-    }
-
-    fn is_new(&self) -> bool {
-        self.at.table.schema().created > 0
     }
 
     /// Begins where an earlier page of the same scan has ended: [`Page::next`].
@@ -214,6 +223,10 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
         self.range.skip = skip.parse().map_err(|_| wrong())?;
         match (oldest_first, self.oldest_first) {
             (true, true) => self.first = Some(time),
+            (false, false) if time == 0 => {
+                self.zeros_read = std::mem::take(&mut self.range.skip) as usize;
+                (self.range.st, self.left, self.of_zero) = (1, None, true);
+            }
             (false, false) => self.range.st = time,
             _ => return Err(wrong()),
         }
@@ -244,6 +257,10 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
 }
 
 impl<T> ScanRows<'_, T> {
+    fn is_new(&self) -> bool {
+        self.at.table.schema().created > 0
+    }
+
     /// Reads a page. Returns what is left of the scan as well.
     pub(crate) async fn fetch(mut self) -> Result<(Vec<(u64, Bytes)>, Option<Self>), Refusal> {
         let mut sought = self.at.sought()?;
@@ -291,18 +308,26 @@ impl<T> ScanRows<'_, T> {
         };
         let last = last.filter(|_| !page.finished);
         let mut rows = only.unwrap_or(page.rows);
+        let mut has_more = last == Some(0);
         if self.of_zero {
             rows.retain(|(time, _)| *time == 0);
+            rows.drain(..self.zeros_read.min(rows.len()));
+            has_more |= rows.len() > self.limit;
             rows.truncate(self.limit);
         }
         self.limit = self.limit.saturating_sub(rows.len());
-        let Some(last) = last else { return Ok((rows, None)) };
-        if last == 0 && !self.oldest_first {
-            // A tablet takes that time for the present.
-            let text = format!("more than {} rows of a key have the time 0", rows.len());
-            let rest = (self.limit > 0).then(|| Refusal::new(Code::TooLarge, text));
-            return rest.map_or(Ok((rows, None)), Err);
+        if has_more && !self.oldest_first {
+            // A tablet takes that time for the present, so each page begins with the first of these rows.
+            self.zeros_read += rows.iter().filter(|(time, _)| *time == 0).count();
+            if self.limit > 0 {
+                let text = format!("more than {} rows of a key have the time 0", self.zeros_read);
+                return Err(Refusal::new(Code::TooLarge, text));
+            }
+            // Released versions would begin again with the newest row.
+            let has_next = self.zeros_read > 0 && self.is_new();
+            return Ok((rows, has_next.then_some(self)));
         }
+        let Some(last) = last else { return Ok((rows, None)) };
         let from = if self.oldest_first { self.first } else { Some(self.range.st) };
         let before = if from == Some(last) { self.range.skip } else { 0 };
         self.range.skip = before.saturating_add(u32::try_from(same).unwrap_or(u32::MAX));
