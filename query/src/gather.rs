@@ -4,13 +4,15 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use stela_types::row::{self, Field, RowError, Value};
+use stela_types::code::Refusal;
+use stela_types::row::{self, Field, Locator, RowError, Value};
 use stela_types::schema::{Column, ColumnType};
 
-use super::Question;
+use super::answer::check_memory;
 use super::condition::compare;
 use super::filter::Fields;
 use super::part::{self, Part};
+use super::{Aggregate, Question};
 
 /// The values that rows have in the columns by which they are grouped. Null comes last.
 #[derive(Clone, Debug, Default)]
@@ -79,10 +81,15 @@ struct OpenBucket {
     parts: Vec<Part>,
 }
 
+/// The time and the bytes of a row.
+pub type TimedRow<'a> = (u64, &'a [u8]);
+
 /// Gathers the parts of rows.
 pub struct Gathering<'a> {
     question: &'a Question,
     columns: &'a [Column],
+    /// The column of each aggregate.
+    locators: Vec<Option<Locator<'a>>>,
     open: Option<OpenBucket>,
     others: Parts,
 }
@@ -91,15 +98,39 @@ impl<'a> Gathering<'a> {
     /// Of rows with these columns.
     #[must_use]
     pub fn new(question: &'a Question, columns: &'a [Column]) -> Self {
-        Self { question, columns, open: None, others: Parts::default() }
+        let locator = |aggregate: &Aggregate| aggregate.column.map(|at| Locator::new(columns, at));
+        let locators = question.aggregates.iter().map(locator).collect();
+        Self { question, columns, locators, open: None, others: Parts::default() }
     }
 
-    /// Adds a row. Of rows with the same key and time, the newest insert comes first.
+    /// Adds rows. Of rows with the same key and time, the newest insert comes first.
     ///
     /// # Errors
-    /// The bytes are not a row.
-    #[inline]
-    pub fn add(&mut self, time: u64, bytes: &[u8]) -> Result<(), RowError> {
+    /// The bytes of one are not a row.
+    pub fn add(&mut self, mut rows: &[TimedRow<'_>]) -> Result<(), RowError> {
+        let question = self.question;
+        if question.condition.is_some() || !question.by.is_empty() {
+            return rows.iter().try_for_each(|(time, bytes)| self.add_row(*time, bytes));
+        }
+        // The time alone tells where a row counts, so those of a bucket are added column by column.
+        while let Some((time, _)) = rows.first() {
+            if !self.open.as_ref().is_some_and(|open| open.times.contains(time)) {
+                self.open(*time, &[]);
+            }
+            let Some(OpenBucket { times, parts, .. }) = &mut self.open else { break };
+            let more = rows[1..].iter().take_while(|(time, _)| times.contains(time)).count();
+            let (inside, rest) = rows.split_at(1 + more);
+            for ((part, aggregate), column) in
+                parts.iter_mut().zip(&question.aggregates).zip(&self.locators)
+            {
+                part.add_column(aggregate.function, column.as_ref(), inside)?;
+            }
+            rows = rest;
+        }
+        Ok(())
+    }
+
+    fn add_row(&mut self, time: u64, bytes: &[u8]) -> Result<(), RowError> {
         let mut fields = Fields::new();
         row::first(self.columns, &self.question.wanted, bytes, |field| fields.push(field))?;
         if self.question.condition.as_ref().is_none_or(|condition| condition.holds(&fields)) {
@@ -158,9 +189,11 @@ impl<'a> Gathering<'a> {
     }
 
     /// What all rows say.
-    #[must_use]
-    pub fn parts(mut self) -> Parts {
+    ///
+    /// # Errors
+    /// It is too large for an answer.
+    pub fn parts(mut self) -> Result<Parts, Refusal> {
         self.close();
-        self.others
+        check_memory(self.others.bytes).map(|()| self.others)
     }
 }

@@ -30,7 +30,7 @@ pub use condition::{Comparison, Condition, Test};
 pub use every::Every;
 pub use filter::RowFilter;
 pub use function::{Aggregate, Function};
-pub use gather::{Gathering, Parts};
+pub use gather::{Gathering, Parts, TimedRow};
 pub use question::Question;
 pub use text::QuestionText;
 

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use stela_types::code::Refusal;
-use stela_types::row::{Field, Value};
+use stela_types::row::{Field, Locator, RowError, Value};
 use stela_types::schema::{Column, ColumnType};
 use stela_types::wire::Malformed;
 
@@ -11,6 +11,7 @@ use super::condition::compare;
 use super::distinct::Distinct;
 use super::distribution::Distribution;
 use super::function::MILLION;
+use super::gather::TimedRow;
 use super::{Aggregate, Function, wrong};
 
 /// What is known of an aggregate from some of the rows.
@@ -39,14 +40,50 @@ impl Sum {
     #[inline]
     fn add(&mut self, number: f64) {
         let sum = self.real + number;
-        if sum.is_finite() {
-            self.lost += if self.real.abs() >= number.abs() {
-                (self.real - sum) + number
-            } else {
-                (number - sum) + self.real
-            };
-        }
+        // If the sum is not finite, it stays so, and what is lost does not count.
+        let is_larger = self.real.abs() >= number.abs();
+        let (large, small) = if is_larger { (self.real, number) } else { (number, self.real) };
+        self.lost += (large - sum) + small;
         self.real = sum;
+    }
+
+    /// Adds a column of numbers, up to the first row that takes more work. Returns how many rows that were.
+    fn add_column(&mut self, column: &Locator<'_>, rows: &[TimedRow<'_>]) -> usize {
+        let real = |sum: &mut Self, number| sum.add(number);
+        let whole = |sum: &mut Self, number: i64| sum.whole += i128::from(number);
+        match column.kind() {
+            ColumnType::Double => {
+                self.add_each(column, rows, |s, n| real(s, f64::from_le_bytes(n)))
+            }
+            ColumnType::Float => {
+                self.add_each(column, rows, |s, n| real(s, f32::from_le_bytes(n).into()))
+            }
+            ColumnType::BigInt => {
+                self.add_each(column, rows, |s, n| whole(s, i64::from_le_bytes(n)))
+            }
+            ColumnType::Int => {
+                self.add_each(column, rows, |s, n| whole(s, i32::from_le_bytes(n).into()))
+            }
+            _ => 0,
+        }
+    }
+
+    /// Each type gets a loop of its own, in which the sum stays in registers.
+    #[inline(never)]
+    fn add_each<const BYTES: usize>(
+        &mut self,
+        column: &Locator<'_>,
+        rows: &[TimedRow<'_>],
+        add: impl Fn(&mut Self, [u8; BYTES]),
+    ) -> usize {
+        let (mut sum, mut added) = (*self, 0);
+        for (_, row) in rows {
+            let Some(number) = column.bytes(row).and_then(<[u8]>::first_chunk) else { break };
+            add(&mut sum, *number);
+            added += 1;
+        }
+        *self = Self { count: sum.count + added as u64, ..sum };
+        added
     }
 
     fn total(&self) -> f64 {
@@ -108,6 +145,26 @@ impl Part {
                     *one = field.value(kind).map(|value| (time, value));
                 }
             }
+        }
+    }
+
+    /// Adds a column of some rows, or without one the rows themselves.
+    pub(crate) fn add_column(
+        &mut self,
+        function: Function,
+        column: Option<&Locator<'_>>,
+        mut rows: &[TimedRow<'_>],
+    ) -> Result<(), RowError> {
+        loop {
+            if let (Self::Sum(sum), Some(column)) = (&mut *self, column) {
+                rows = &rows[sum.add_column(column, rows)..];
+            }
+            let Some(((time, row), rest)) = rows.split_first() else { return Ok(()) };
+            match column {
+                Some(column) => self.add(function, *time, column.field(row)?, column.kind()),
+                None => self.add(function, *time, Field::Bool(true), ColumnType::Bool),
+            }
+            rows = rest;
         }
     }
 

@@ -72,10 +72,12 @@ fn ask(words: &str, rows: &[Row], at_once: usize) -> Result<Vec<(u64, Vec<Value>
         let mut answer = Answer::new(&question, &columns);
         for some in rows.chunks(at_once) {
             let mut gathering = Gathering::new(&sent, &columns);
-            for row in some {
-                gathering.add(row.0, &encode(&columns, &values(row)).unwrap()).unwrap();
-            }
-            let buckets = Question::write_parts(gathering.parts()).unwrap();
+            let bytes: Vec<_> =
+                some.iter().map(|row| encode(&columns, &values(row)).unwrap()).collect();
+            let timed: Vec<_> =
+                some.iter().zip(&bytes).map(|(row, bytes)| (row.0, &bytes[..])).collect();
+            gathering.add(&timed).unwrap();
+            let buckets = Question::write_parts(gathering.parts().unwrap()).unwrap();
             answer.merge(question.read_parts(&buckets, &columns).unwrap())?;
         }
         answer.complete(&text, None, None)?;

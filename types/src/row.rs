@@ -339,6 +339,16 @@ pub fn first<'a>(
     columns: &[Column],
     wanted: &[bool],
     bytes: &'a [u8],
+    see: impl FnMut(Field<'a>),
+) -> Result<(), RowError> {
+    walk(columns, wanted.iter().copied(), bytes, see)
+}
+
+#[inline]
+fn walk<'a>(
+    columns: &[Column],
+    wanted: impl Iterator<Item = bool>,
+    bytes: &'a [u8],
     mut see: impl FnMut(Field<'a>),
 ) -> Result<(), RowError> {
     let (count, mut rest) = match bytes {
@@ -358,6 +368,78 @@ pub fn first<'a>(
         }
     }
     Ok(())
+}
+
+/// Finds one column in many rows. What can be known from the columns alone is worked out once.
+#[derive(Clone, Debug)]
+pub struct Locator<'a> {
+    columns: &'a [Column],
+    at: usize,
+    /// For each text before the column, how many bytes lie between the last text and it.
+    before_texts: Vec<usize>,
+    /// The same for the column itself.
+    before_column: usize,
+}
+
+impl<'a> Locator<'a> {
+    /// Of the column with this number, which must exist.
+    #[must_use]
+    pub fn new(columns: &'a [Column], at: usize) -> Self {
+        let (mut before_texts, mut bytes) = (Vec::new(), 0);
+        for column in &columns[..at] {
+            match column.kind {
+                ColumnType::Varchar => before_texts.push(std::mem::take(&mut bytes)),
+                ColumnType::Bool => bytes += 1,
+                ColumnType::SmallInt => bytes += 2,
+                ColumnType::Int | ColumnType::Date | ColumnType::Float => bytes += 4,
+                ColumnType::BigInt | ColumnType::Timestamp | ColumnType::Double => bytes += 8,
+            }
+        }
+        Self { columns, at, before_texts, before_column: bytes }
+    }
+
+    /// The type of the column.
+    #[inline]
+    #[must_use]
+    pub fn kind(&self) -> ColumnType {
+        self.columns[self.at].kind
+    }
+
+    /// The row from the value of the column on, if it has that one and all before it. Otherwise ask [`field`](Self::field).
+    #[inline(always)]
+    #[must_use]
+    pub fn bytes<'r>(&self, row: &'r [u8]) -> Option<&'r [u8]> {
+        let [FORMAT, low, high, rest @ ..] = row else { return None };
+        let count = usize::from(u16::from_le_bytes([*low, *high]));
+        let (nulls, mut rest) = rest.split_at_checked(count.div_ceil(8))?;
+        let (last, earlier) = nulls.get(..=self.at / 8)?.split_last()?;
+        if self.at >= count || last << (7 - self.at % 8) != 0 || earlier.iter().any(|n| *n != 0) {
+            return None;
+        }
+        for before in &self.before_texts {
+            let (len, text) = rest.get(*before..)?.split_first_chunk()?;
+            rest = text.get(u32::from_le_bytes(*len) as usize..)?;
+        }
+        rest.get(self.before_column..)
+    }
+
+    /// The value of the column, as [`first`] finds it.
+    ///
+    /// # Errors
+    /// [`RowError::Bytes`], [`RowError::Newer`].
+    #[inline]
+    pub fn field<'r>(&self, row: &'r [u8]) -> Result<Field<'r>, RowError> {
+        match self.bytes(row) {
+            Some(mut rest) => field(self.kind(), false, &mut rest),
+            None => self.field_among_nulls(row),
+        }
+    }
+
+    fn field_among_nulls<'r>(&self, row: &'r [u8]) -> Result<Field<'r>, RowError> {
+        let mut found = Field::Null;
+        let wanted = (0..=self.at).map(|at| at == self.at);
+        walk(self.columns, wanted, row, |field| found = field).map(|()| found)
+    }
 }
 
 #[inline]
@@ -482,6 +564,22 @@ mod tests {
             padded.resize(all.len(), Value::Null);
             prop_assert_eq!(decode(&all, &encode(some, &values[..count]).unwrap()).unwrap(), padded);
             prop_assert_eq!(decode(some, &encode(&all, &values).unwrap()).unwrap(), &values[..count]);
+        }
+
+        #[test]
+        fn a_column_is_found_where_it_is_decoded(
+            values in values(), written in 1usize..=10, cut in 0usize..200,
+        ) {
+            let all = columns();
+            let bytes = encode(&all[..written], &values[..written]).unwrap();
+            for (at, value) in decode(&all, &bytes).unwrap().iter().enumerate() {
+                let column = Locator::new(&all, at);
+                prop_assert_eq!(column.field(&bytes), Ok(value.into()));
+                let is_plain = at < written && !values[..=at].contains(&Value::Null);
+                prop_assert_eq!(column.bytes(&bytes).is_some(), is_plain);
+                let short = &bytes[..cut.min(bytes.len())];
+                prop_assert_eq!(column.field(short), column.field_among_nulls(short));
+            }
         }
 
         #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::future::IntoFuture;
 use std::marker::PhantomData;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
@@ -23,8 +23,8 @@ placed!(AggregateRows<T>, conditions);
 
 /// How many partitions or keys are asked about at a time.
 const AT_ONCE: usize = 4;
-/// How many rows of an answer are converted before other tasks get their turn.
-const ROWS_PER_TURN: usize = 256;
+/// For how long rows of an answer are computed before other tasks get their turn.
+const TURN: Duration = Duration::from_micros(500);
 
 /// A question about rows: see [`TableHandle::aggregate`](super::super::TableHandle::aggregate).
 #[must_use = "nothing is asked until it is awaited"]
@@ -245,14 +245,16 @@ impl<'a, T> AggregateRows<'a, T> {
         }
         answer.complete(&self.text, start, end)?;
         let (columns, mut rows) = (answer.columns().to_vec(), Vec::new());
+        let mut turn = Instant::now();
         for bucket in answer.rows() {
             let (time, values) = bucket?;
             let time = if self.text.every.is_some() { time } else { start.unwrap_or(0) };
             let value = row::encode(&columns, &values)
                 .map_err(|e| Refusal::new(Code::InvalidParameter, e.to_string()))?;
             rows.push((time, value.into()));
-            if rows.len().is_multiple_of(ROWS_PER_TURN) {
+            if turn.elapsed() > TURN {
                 tokio::task::yield_now().await;
+                turn = Instant::now();
             }
         }
         let indexes = vec![Index::new("time", &[])];

@@ -19,11 +19,13 @@ use super::values::{Damaged, Values};
 const STEPS: usize = 65_536;
 /// The same beside writes, which wait while the rows are found.
 const STEPS_BESIDE_WRITES: usize = 2048;
+/// A request goes on to the last row with the same time, so that it names no place among rows that may be deleted or
+/// replaced meanwhile. For this it takes at most so many more rows, and reads at most so many times the bytes.
+const MORE_ROWS: usize = 65_536;
+const MORE_BYTES: usize = 4;
 /// About how many bytes a reply has, and how many bytes of rows are read for it.
 const REPLY_BYTES: usize = 4 << 20;
 const READ_BYTES: usize = 16 << 20;
-/// How many rows ahead a value is loaded into the processor's cache.
-const AHEAD: usize = 16;
 
 /// The rows that a question is about.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -102,7 +104,12 @@ impl Store {
             let newest = asked.end.map_or(0, |end| list.not_older_than(end));
             let from = if *key == *begin.key { begin.position(list) } else { 0 }.max(newest);
             let to = list.not_older_than(asked.start).min(self.live(list, ttl, now));
-            let room = most_rows - points.len();
+            let mut room = most_rows - points.len();
+            if from + room < to
+                && let Some(last) = list.from(from + room - 1).next()
+            {
+                room += (list.not_older_than(last.ts) - (from + room)).min(MORE_ROWS);
+            }
             let mut rows = list.from(from).take(to.saturating_sub(from));
             let before = points.len();
             points.reserve(room.min(to.saturating_sub(from)));
@@ -133,32 +140,36 @@ impl FoundForQuestion {
     pub fn answer(self) -> Result<Result<pb::AggregateReply, Refusal>, Damaged> {
         let mut gathering = Gathering::new(&self.question, &self.table.columns);
         let (mut next, mut read_bytes) = (self.next.clone(), 0);
-        let (mut values, mut ahead) = (self.values.reader(), self.values.reader());
-        for (at, point) in self.points.iter().enumerate() {
-            if gathering.bytes() > REPLY_BYTES || read_bytes > READ_BYTES {
+        let (mut values, mut at) = (self.values.reader(), 0);
+        while let Some(point) = self.points.get(at) {
+            let is_over = |factor: usize| {
+                gathering.bytes() > factor * REPLY_BYTES || read_bytes > factor * READ_BYTES
+            };
+            let is_full = is_over(1);
+            if is_full && (self.points[at - 1].ts != point.ts || is_over(MORE_BYTES)) {
                 next = self.from(at);
                 break;
             }
             if self.question.is_about_times() {
                 gathering.add_time(point.ts);
+                at += 1;
                 continue;
             }
-            if let Some(soon) = self.points.get(at + AHEAD) {
-                ahead.fetch(soon.place);
-            }
-            let added = values.see(point.place, |value| {
-                read_bytes += value.len();
-                gathering.add(point.ts, value)
+            let points = if is_full { &self.points[at..=at] } else { &self.points[at..] };
+            let added = values.see_some(points, |rows| {
+                at += rows.len();
+                read_bytes += rows.iter().map(|(_, value)| value.len()).sum::<usize>();
+                gathering.add(rows)
             })?;
             if let Err(e) = added {
-                let text = format!("a row at time {}: {e}", point.ts);
+                let text = format!("a row at time {}, or one after it: {e}", point.ts);
                 return Ok(Err(Refusal::new(Code::InvalidParameter, text)));
             }
         }
-        let buckets = Question::write_parts(gathering.parts());
+        let buckets = gathering.parts().and_then(|parts| Ok(Question::write_parts(parts)?));
         let cursor = next.as_ref().map(Cursor::bytes).unwrap_or_default();
         let reply = |buckets| pb::AggregateReply { buckets, cursor, ..Default::default() };
-        Ok(buckets.map(reply).map_err(Refusal::from))
+        Ok(buckets.map(reply))
     }
 
     /// The cursor for one of the rows.

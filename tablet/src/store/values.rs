@@ -41,6 +41,12 @@ impl From<Damaged> for Unapplied {
 const HEAD: usize = 8;
 /// How many bytes are prefetched before the length of a value is known.
 const FIRST: usize = 128;
+/// The same where many rows are read, and how many rows ahead that is done.
+const FIRST_OF_MANY: usize = 64;
+const AHEAD: usize = 32;
+/// The most rows that are verified before they are used, and about their most bytes.
+const SOME_ROWS: usize = 128;
+const SOME_BYTES: usize = 16 << 10;
 
 /// The files from which values are read.
 #[derive(Clone, Debug, Default)]
@@ -139,11 +145,17 @@ impl Values {
         see: impl FnOnce(&[u8]) -> R,
     ) -> Result<R, Damaged> {
         let value = checked(bytes, place)?;
-        let (seen, len) = (see(value), size_of::<u32>() + value.len());
-        if place & PLAIN != 0 && self.is_unreadable(place, len) {
+        let seen = see(value);
+        self.was_readable(place, value).map(|()| seen)
+    }
+
+    /// Checks a value without a checksum, after it was used.
+    #[inline(always)]
+    fn was_readable(&self, place: u64, value: &[u8]) -> Result<(), Damaged> {
+        if place & PLAIN != 0 && self.is_unreadable(place, size_of::<u32>() + value.len()) {
             return Err(damaged(place, "cannot be read by the disk"));
         }
-        Ok(seen)
+        Ok(())
     }
 
     /// A copy of a row's value, so that a slow client does not hold a segment.
@@ -162,6 +174,23 @@ struct Span<'a> {
     bytes: &'a [u8],
 }
 
+impl<'a> Span<'a> {
+    /// The file from a place on, if it has that place.
+    #[inline(always)]
+    fn from(self, place: u64) -> Option<&'a [u8]> {
+        let at = usize::try_from(place.wrapping_sub(self.first)).ok()?;
+        self.bytes.get(at..).filter(|rest| !rest.is_empty())
+    }
+
+    /// Prefetches the first bytes at a place, if it has that place.
+    #[inline(always)]
+    fn fetch(self, place: u64) {
+        if let Some(first) = self.from(place).and_then(<[u8]>::first_chunk::<FIRST_OF_MANY>) {
+            prefetch(first);
+        }
+    }
+}
+
 /// Reads one value after the other. It remembers the file of the last one, which mostly has the next one, too.
 pub struct ValueReader<'a> {
     values: &'a Values,
@@ -172,16 +201,15 @@ impl<'a> ValueReader<'a> {
     /// The file from a place on.
     #[inline(always)]
     fn bytes(&mut self, place: u64) -> Option<&'a [u8]> {
-        let at = usize::try_from(place.wrapping_sub(self.last.first)).unwrap_or(usize::MAX);
-        if at < self.last.bytes.len() {
-            return Some(&self.last.bytes[at..]);
+        if let Some(bytes) = self.last.from(place) {
+            return Some(bytes);
         }
         self.last = self.values.span(place);
         self.values.bytes(place)
     }
 
     /// Prefetches the first bytes at a place.
-    #[inline]
+    #[inline(always)]
     pub fn fetch(&mut self, place: u64) {
         if let Some(first) = self.bytes(place).and_then(<[u8]>::first_chunk::<FIRST>) {
             prefetch(first);
@@ -205,6 +233,37 @@ impl<'a> ValueReader<'a> {
     #[inline(always)]
     pub fn see<R>(&mut self, place: u64, see: impl FnOnce(&[u8]) -> R) -> Result<R, Damaged> {
         self.values.see_at(self.bytes(place), place, see)
+    }
+
+    /// Calls `see` with the times and values of the first of these rows: at least one, and as many as stay in the processor's
+    /// nearest cache. The next ones are prefetched.
+    ///
+    /// # Errors
+    /// One is damaged.
+    #[inline(never)]
+    pub fn see_some<R>(
+        &mut self,
+        points: &[Point],
+        see: impl FnOnce(&[(u64, &[u8])]) -> R,
+    ) -> Result<R, Damaged> {
+        let (mut rows, mut count, mut bytes) = ([(0, &[][..]); SOME_ROWS], 0, 0);
+        // A copy stays in registers.
+        let mut reader = ValueReader { values: self.values, last: self.last };
+        while count < SOME_ROWS.min(points.len()) && bytes < SOME_BYTES {
+            if let Some(soon) = points.get(count + AHEAD) {
+                reader.last.fetch(soon.place);
+            }
+            let Point { ts, place } = points[count];
+            let value = checked(reader.bytes(place), place)?;
+            rows[count] = (ts, value);
+            (count, bytes) = (count + 1, bytes + value.len());
+        }
+        self.last = reader.last;
+        let seen = see(&rows[..count]);
+        for (point, (_, value)) in points.iter().zip(&rows[..count]) {
+            self.values.was_readable(point.place, value)?;
+        }
+        Ok(seen)
     }
 }
 

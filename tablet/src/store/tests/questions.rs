@@ -54,6 +54,41 @@ fn a_question_goes_on_among_rows_of_one_time() {
     assert_eq!(ask(&store, &scene.log, None).0, times(1..=60));
 }
 
+/// Otherwise a row that is deleted between two requests would make another one count twice.
+#[test]
+fn a_request_ends_between_two_times_unless_very_many_rows_have_one() {
+    let requests = |rows: usize, bytes: usize| {
+        let mut scene = Scene::new();
+        let values = [Value::Varchar("x".repeat(bytes)), Value::Null];
+        let value = row::encode(&with_times().columns, &values).unwrap();
+        for n in 0..rows {
+            let mut writer = entry::Writer::put(0, 0, 0);
+            writer.row(1, &Ttl::default());
+            writer.dimension(0, 1 + u64::from(n >= 10), b"a");
+            writer.value(&value);
+            scene.entry(1, 0, writer.finish());
+        }
+        let store = scene.store(with_times());
+        let columns = &store.table().columns;
+        let all = Aggregate { function: Function::Count, column: Some(0) };
+        let question =
+            Question::new(columns, vec![all; 64], vec![], Every::parse("1d").unwrap(), None)
+                .unwrap();
+        let (mut counts, mut cursor) = (Vec::new(), Bytes::new());
+        while counts.is_empty() || !cursor.is_empty() {
+            let asked = Asked { cursor: &cursor, beside_writes: true, ..Asked::default() };
+            let found = store.find_for_question(&scene.log, 0, &(&question).into(), asked, 0);
+            let reply = found.unwrap().answer().unwrap().unwrap();
+            counts.push(reply.buckets[0].parts[0].count);
+            cursor = reply.cursor;
+        }
+        counts
+    };
+    assert_eq!(requests(110, 1), [100, 10]);
+    assert_eq!(requests(210, 100 << 10), [200, 10]);
+    assert_eq!(requests(710, 100 << 10), [656, 44, 10]);
+}
+
 #[test]
 fn a_replica_that_has_not_heard_of_a_column_lets_the_client_try_again() {
     let store = Scene::new().store(with_times());
