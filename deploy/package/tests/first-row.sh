@@ -17,9 +17,10 @@ says 8 'stat -c "%U %a" /var/lib/stela' 'stela 700'
 says 8 'stat -c "%U %a" /var/lib/stela/tablet/TABLET' 'stela 600'
 refuses 8 stela-bootstrap 'has data of a cluster'
 
-step "man pages and completions"
+step "man pages, licenses and completions"
 says 8 'zcat /usr/share/man/man1/stela-tablet.1.gz' 'log_keep_mb=N [1024]'
 says 8 'zcat /usr/share/man/man1/stela-backup-create.1.gz' '\-\-to <PLACE>'
+says 8 'grep ^openraft /usr/share/doc/stela/THIRD-PARTY-LICENSES' Apache-2.0
 completes() {
     says 8 "source /usr/share/bash-completion/completions/stela
         COMP_LINE='$1' COMP_POINT=${#1} _stela; echo \"<\${COMPREPLY[*]}>\"" "<$2>"
@@ -36,4 +37,5 @@ holds 9 "python3 -m venv /venv; source /venv/bin/activate; cd /packages/first
     export PIP_NO_INDEX=1 PIP_DISABLE_PIP_VERSION_CHECK=1; $(manual Python)"
 says 9 "$row" 21.5
 says 9 '/venv/bin/python -m stela --version' 'stela version'
+says 9 'grep ^openraft /venv/lib/*/site-packages/stela-*/licenses/THIRD-PARTY-LICENSES' Apache-2.0
 podman stop --time 0 machine9 >/dev/null
