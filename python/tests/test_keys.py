@@ -27,7 +27,11 @@ def test_pages_go_on_among_rows_of_the_time_0(client: stela.Client, cluster: Clu
     name = f"zero_{time.time_ns()}"
     table = client.create_table(name, {"s": "string", "at": "bigint", "v": "int"}, [stela.Index("s", time="at")])
     table.put_all([{"s": "a", "at": at, "v": v} for v, at in enumerate([0, 0, 0, 0, 0, 1, 1, 7])])
-    for query, expected in [("", range(7, -1, -1)), ("&where=v!=3", [7, 6, 5, 4, 2, 1, 0]), ("&to=0", range(4, -1, -1))]:
+    for query, expected in [
+        ("", range(7, -1, -1)),
+        ("&where=v!=3", [7, 6, 5, 4, 2, 1, 0]),
+        ("&to=0", range(4, -1, -1)),
+    ]:
         found, page = [], ""
         while answer := http(cluster, "GET", f"/tables/{name}/rows?s=a&limit=2{query}{page}"):
             found += [row["v"] for row in answer["rows"]]

@@ -317,6 +317,8 @@ impl Store {
         };
         for point in list.from(start).take(live.saturating_sub(start)) {
             if point.ts <= range.oldest && points.len() >= at_least {
+                // A client that wants rows of the time 0 asks for at least as many as its limit.
+                finished = range.oldest != 0 || limit == 0 || at_least != limit;
                 break;
             }
             let again = last == Some(point.ts);
