@@ -168,9 +168,11 @@ impl Files {
     pub(crate) fn odd_end(&self) -> Option<OddEnd> {
         let Some(file) = self.binlogs.last() else {
             let dir = self.dir.join("binlog");
-            let is_unused = self.manifest.is_none() && dir.is_dir();
-            let text = format!("{} has no files", dir.display());
-            return (!is_unused).then_some(OddEnd { text, is_torn: false });
+            // A tablet always creates the folder. Only a copy leaves it out, perhaps because it was empty.
+            let (has_rows, is_there) = (self.manifest.is_some(), dir.is_dir());
+            let what = if is_there { "has no files" } else { "is missing" };
+            let (text, is_torn) = (format!("{} {what}", dir.display()), has_rows && !is_there);
+            return (has_rows || !is_there).then_some(OddEnd { text, is_torn });
         };
         let from = file.len.saturating_sub(16 * BLOCK as u64);
         let mut records = Records::open(&file.path, file.form, from, file.len).ok()?;

@@ -132,7 +132,7 @@ pub struct Copy {
 pub struct OddEnd {
     /// What it is, with the file.
     pub text: String,
-    /// An entry has begun and cannot be read. Otherwise nothing may be missing at all.
+    /// An entry has begun and cannot be read, or a snapshot lacks its folder of binlogs. Otherwise nothing may be missing at all.
     pub is_torn: bool,
 }
 

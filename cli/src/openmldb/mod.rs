@@ -129,7 +129,7 @@ fn tell_odd_ends(table: &Table) {
     }
 }
 
-/// Whether a log ends in the middle of an entry. All that OpenMLDB itself would load is there, but that entry is not.
+/// Whether the end of a log is missing. All that OpenMLDB itself would load from this copy is there.
 fn is_torn(table: &Table) -> bool {
     table.parts.iter().filter_map(|part| best(part)?.odd_end.as_ref()).any(|end| end.is_torn)
 }

@@ -70,7 +70,8 @@ fn a_partition_that_got_no_entry_has_no_binlog() {
         fs::remove_dir_all(&binlog).unwrap();
         let (table, found, _) = look(root.path());
         assert_eq!(found, count as usize);
-        assert!(table.parts[0].copies[0].odd_end.is_some(), "the copy may have been interrupted");
+        let odd_end = table.parts[0].copies[0].odd_end.clone();
+        assert_eq!(odd_end.map(|end| end.is_torn), Some(count > 0), "the copy may be interrupted");
         fs::create_dir(binlog).unwrap();
         assert_eq!(look(root.path()).1, count as usize);
     }
