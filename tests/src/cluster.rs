@@ -79,6 +79,8 @@ pub struct Setup {
     pub links: bool,
     /// The program that all servers run at first; `None`: this binary.
     pub program: Option<PathBuf>,
+    /// The program that the first tablet runs instead.
+    pub old_tablet: Option<PathBuf>,
     /// Allows faults inside the servers.
     pub faults: bool,
     /// Allows faults inside the servers and power loss: every server records what it has not synced.
@@ -96,6 +98,7 @@ impl Default for Setup {
             tablets: 3,
             links: false,
             program: None,
+            old_tablet: None,
             faults: false,
             power: false,
             nameserver: Extra::default(),
@@ -141,13 +144,14 @@ impl Cluster {
             let name = format!("{}{n}", role.word());
             let extra =
                 if role == Role::Tablet { &setup.tablet } else { &setup.nameserver }.clone();
+            let old = setup.old_tablet.clone().filter(|_| (role, n) == (Role::Tablet, 0));
             Server {
                 role,
                 endpoint: format!("{ip}:{port}"),
                 extra,
                 listen: format!("{ip}:{}", if setup.links { port + BEHIND } else { port }),
                 dir: root.path().join(&name),
-                program: setup.program.clone(),
+                program: old.or_else(|| setup.program.clone()),
                 control: root.path().join(format!("{name}.faults")),
                 process: Process::new(root.path().join(format!("{name}.log"))),
                 retired: false,

@@ -34,8 +34,10 @@ const TIMES: u64 = 6;
 /// The first of them, ms since 1970.
 const FIRST: u64 = 1_800_000_000_000;
 const PLACES: u64 = 5;
-/// How long rows are written before and after each step.
-const WRITTEN: Duration = Duration::from_secs(3);
+/// How many rows are written before and after each step.
+const WRITES_BETWEEN_STEPS: u64 = 100;
+/// How long a write that was given up may still be under way. Nothing tells when it has ended.
+const UNDER_WAY: Duration = Duration::from_secs(3);
 const WHOLE: Duration = Duration::from_secs(60);
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -78,14 +80,14 @@ pub(super) async fn run(_: Plan) -> Result<Outcome> {
         writers.spawn(write(table, stop.clone(), next.clone()));
     }
 
-    tokio::time::sleep(WRITTEN).await;
+    writers_go_on(&next).await?;
     let filled = add(&client, "by_city", "city").await?;
-    tokio::time::sleep(WRITTEN).await;
+    writers_go_on(&next).await?;
     let table = client.table(DB, TABLE).await?;
     let leader = table.leader(0).and_then(|leader| cluster.find(&leader));
     let killed = leader.ok_or_else(|| anyhow!("partition 0 has no leader"))?;
     cluster.kill(killed)?;
-    tokio::time::sleep(WRITTEN).await;
+    writers_go_on(&next).await?;
     cluster.launch(killed)?;
     await_whole(&client, WHOLE).await?;
 
@@ -97,7 +99,7 @@ pub(super) async fn run(_: Plan) -> Result<Outcome> {
     cluster.wipe(wiped)?;
     cluster.launch(wiped)?;
     await_whole(&client, WHOLE).await?;
-    tokio::time::sleep(WRITTEN).await;
+    writers_go_on(&next).await?;
     stop.store(true, Ordering::Relaxed);
     let (mut written, mut count) = (BTreeMap::<(String, u64), BTreeSet<u64>>::new(), 0);
     while let Some(writer) = writers.join_next().await {
@@ -143,6 +145,16 @@ pub(super) async fn run(_: Plan) -> Result<Outcome> {
         true if count < 300 => Outcome::Unknown,
         true => Outcome::Pass,
     })
+}
+
+/// Waits until the writers have taken further numbers from `next`, one for each write.
+async fn writers_go_on(next: &AtomicU64) -> Result<()> {
+    let (begun, enough) = (Instant::now(), next.load(Ordering::Relaxed) + WRITES_BETWEEN_STEPS);
+    while next.load(Ordering::Relaxed) < enough {
+        ensure!(begun.elapsed() < WHOLE, "the writers stand still");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    Ok(())
 }
 
 /// Adds an index. Returns after what time it has all rows.
@@ -199,7 +211,7 @@ async fn interrupt(cluster: &Cluster, next: &AtomicU64) -> Result<usize> {
         );
     }
     // What is under way arrives.
-    tokio::time::sleep(WRITTEN).await;
+    tokio::time::sleep(UNDER_WAY).await;
     Ok(ended)
 }
 

@@ -15,6 +15,7 @@ use stela_types::schema::Options;
 
 use super::gaps::Gaps;
 use super::promise::Promise;
+use super::upgrade::other;
 use super::{Outcome, Plan};
 use crate::check;
 use crate::cluster::{Cluster, Setup};
@@ -27,6 +28,8 @@ pub const ENOUGH: f64 = 500.0;
 pub const TABLES: [&str; 2] = ["left", "right"];
 /// The partitions of each table.
 pub const PARTITIONS: u32 = 8;
+/// Names the binary or the commit of another version, which one of the tablets runs.
+const OLD_TABLET: &str = "STELA_OLD_TABLET";
 /// The longest time until every partition has recovered after the last fault.
 const WHOLE: Duration = Duration::from_secs(60);
 
@@ -71,7 +74,8 @@ impl Stage {
     /// The cluster does not start.
     pub async fn begin(plan: Plan, scene: Scene) -> Result<Self> {
         let history = plan.history()?;
-        let cluster = Cluster::start(&scene.setup).await?;
+        let old = std::env::var(OLD_TABLET).ok().map(|name| other::binary(&name)).transpose()?;
+        let cluster = Cluster::start(&Setup { old_tablet: old, ..scene.setup.clone() }).await?;
         let client = cluster.client().await?;
         let replicas = u32::try_from(scene.setup.tablets.min(3))?;
         for table in TABLES {
