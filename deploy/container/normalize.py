@@ -13,7 +13,7 @@ def read(archive: tarfile.TarFile, name: str) -> Any:
     """Returns the content of a JSON file."""
     file = archive.extractfile(name)
     if file is None:
-        sys.exit(f"{name} is no file in the image")
+        sys.exit(f"{name} is not a file in the image")
     return json.load(file)
 
 

@@ -73,7 +73,7 @@ def test_a_store_in_use_can_be_sent_to_a_job(repository: Repository) -> None:
 def test_logins_and_tls(closed: tuple[Repository, str], monkeypatch: pytest.MonkeyPatch) -> None:
     repository, token = closed
     monkeypatch.setenv("OWNER", "owner's password")
-    owner = repository.applied(tls_ca="ca.pem", user="owner", password="${OWNER}", replicas=1)
+    owner = repository.applied(tls_ca="ca.pem", user="owner", password="${OWNER}")
     write(owner, event(1))
     assert "owner's password" not in repr(owner.config.online_store)
     assert served(repository.store(tls_ca="ca.pem", tls_cert="serving.pem", tls_key="serving-key.pem")) == 1
