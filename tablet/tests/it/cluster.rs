@@ -19,6 +19,9 @@ use crate::nameserver::{CLUSTER, FakeNameserver};
 
 pub const TID: u32 = 7;
 
+/// Where a tablet says that it has paused, and what ends the pause.
+type Pause = (std::sync::mpsc::Sender<()>, std::sync::mpsc::Receiver<()>);
+
 /// Table 7 without a schema.
 pub fn table(partitions: u32, replicas: u32) -> stela_proto::common::Table {
     (&plain_table(partitions, replicas)).into()
@@ -93,14 +96,15 @@ impl Home {
         let (ended, outcome) = oneshot::channel();
         let (stop, kill) = (CancellationToken::new(), CancellationToken::new());
         let (stopped, killed) = (stop.clone(), kill.clone());
-        let (pause, mut paused) = mpsc::unbounded_channel::<std::sync::mpsc::Receiver<()>>();
+        let (pause, mut paused) = mpsc::unbounded_channel::<Pause>();
         // The tablet has its own runtime, like a process: when the runtime is dropped, everything in it ends without
         // notice.
         let thread = std::thread::spawn(move || {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.spawn(async move {
-                while let Some(until) = paused.recv().await {
+                while let Some((has_paused, until)) = paused.recv().await {
+                    let _ = has_paused.send(());
                     // This blocks everything else on this runtime, on purpose.
                     let _ = until.recv();
                 }
@@ -135,7 +139,7 @@ pub struct Running {
     pub endpoint: String,
     stop: CancellationToken,
     kill: CancellationToken,
-    pause: mpsc::UnboundedSender<std::sync::mpsc::Receiver<()>>,
+    pause: mpsc::UnboundedSender<Pause>,
     thread: Option<std::thread::JoinHandle<()>>,
     outcome: oneshot::Receiver<Result<(), StartError>>,
 }
@@ -160,7 +164,9 @@ impl Running {
     /// Suspends it, with its connections open, until the returned value is dropped.
     pub fn pause(&self) -> std::sync::mpsc::Sender<()> {
         let (paused, until) = std::sync::mpsc::channel();
-        self.pause.send(until).unwrap();
+        let (has_paused, is_paused) = std::sync::mpsc::channel();
+        self.pause.send((has_paused, until)).unwrap();
+        is_paused.recv().unwrap();
         paused
     }
 

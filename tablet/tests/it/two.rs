@@ -19,9 +19,19 @@ pub async fn pair() -> (FakeNameserver, [Home; 2], [Running; 2]) {
 pub async fn pair_of(
     table: stela_proto::common::Table,
 ) -> (FakeNameserver, [Home; 2], [Running; 2]) {
+    pair_with(table, |_| {}).await
+}
+
+/// The same with another configuration of the leader.
+async fn pair_with(
+    table: stela_proto::common::Table,
+    change: impl FnOnce(&mut stela_tablet::Config),
+) -> (FakeNameserver, [Home; 2], [Running; 2]) {
     let nameserver = FakeNameserver::start().await;
     let homes = [Home::new(&nameserver), Home::new(&nameserver)];
-    let first = homes[0].start().await;
+    let mut config = homes[0].config();
+    change(&mut config);
+    let first = homes[0].start_with(config).await;
     let second = homes[1].start().await;
     nameserver.create(table, &[1, 2]);
     nameserver.elect(TID, 1, &[1, 2]);
@@ -312,7 +322,9 @@ fn fill(recorder: &Recorder) {
 #[tokio::test]
 async fn r38_a_table_that_confirms_its_reads_asks_the_followers_each_time() {
     let table = stela_proto::common::Table { read_confirm: true, ..table(1, 2) };
-    let (_nameserver, _homes, [first, second]) = pair_of(table).await;
+    // Without the follower in its set, the leader would rightly answer. By default that takes as long as a read waits.
+    let (_nameserver, _homes, [first, second]) =
+        pair_with(table, |config| config.timing.replica_lag = Duration::from_secs(60)).await;
     let mut leader = first.client().await;
     leader.store("k", 1, "v").await;
     for _ in 0..20 {
