@@ -5,6 +5,7 @@ use stela_types::code::Code;
 use stela_types::schema::Ack;
 
 use crate::cluster::*;
+use crate::nameserver::FakeNameserver;
 use crate::two::{is_whole, pair, pair_of};
 
 /// A table whose leader acknowledges alone, unless a write asks for more.
@@ -26,13 +27,19 @@ fn after(told: &pb::PutReply) -> pb::GetRequest {
     }
 }
 
+/// Stores a first row, and waits for the follower. Until then the reports may agree that neither has one.
+async fn store_on_both(nameserver: &FakeNameserver, leader: &mut Client) {
+    let stored = leader.store("k", 1, "v").await;
+    let has_it = || nameserver.report(2, TID, 0).commit == stored.offset;
+    until("both have it", || has_it() && is_whole(nameserver, 1, 2)).await;
+}
+
 /// The first attempt can be read at once. Its repetition asks for all, and is acknowledged when all have it.
 #[tokio::test]
 async fn r34_a_repetition_that_asks_for_all_is_not_acknowledged_by_the_leader_alone() {
     let (nameserver, _homes, [first, second]) = pair_of(leader_alone()).await;
     let mut leader = first.client().await;
-    leader.store("k", 1, "v").await;
-    until("both have it", || is_whole(&nameserver, 1, 2)).await;
+    store_on_both(&nameserver, &mut leader).await;
     let _paused = second.pause();
     let write = put(vec![row("k", 2, "w")], (5, 1));
     assert_eq!(said(&leader.put(write.clone()).await.status), OK);
@@ -47,8 +54,7 @@ async fn r34_a_repetition_that_asks_for_all_is_not_acknowledged_by_the_leader_al
 async fn r35_the_token_of_a_lost_write_does_not_keep_a_reader_waiting_for_ever() {
     let (nameserver, homes, [first, second]) = pair_of(leader_alone()).await;
     let mut leader = first.client().await;
-    leader.store("k", 1, "v").await;
-    until("both have it", || is_whole(&nameserver, 1, 2)).await;
+    store_on_both(&nameserver, &mut leader).await;
     second.kill().await;
     leader.store("k", 2, "lost").await;
     let lost = leader.store("k", 3, "lost").await;
@@ -67,8 +73,7 @@ async fn r35_the_token_of_a_lost_write_does_not_keep_a_reader_waiting_for_ever()
 async fn r35_a_copy_that_has_not_joined_a_leader_of_an_unclean_election_is_behind_its_writes() {
     let (nameserver, homes, [first, second]) = pair().await;
     let mut leader = first.client().await;
-    leader.store("k", 1, "v").await;
-    until("both have it", || is_whole(&nameserver, 1, 2)).await;
+    store_on_both(&nameserver, &mut leader).await;
     second.kill().await;
     for n in 2..=20 {
         leader.store("k", n, "lost").await;
