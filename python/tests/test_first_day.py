@@ -4,6 +4,7 @@ import subprocess
 import time
 from datetime import datetime, timedelta, timezone
 
+import pyarrow as pa
 import pytest
 from conftest import STELA, Cluster, http
 
@@ -46,7 +47,6 @@ def test_the_row_that_is_refused_is_named(cluster: Cluster, visits: stela.Table)
 
 
 def test_the_row_of_a_long_frame_is_named(visits: stela.Table) -> None:
-    pa = pytest.importorskip("pyarrow")
     number = 25_000
     users = ["ada"] * number + ["a" * 70_000]
     times = pa.array([1_796_000_000_000 + n for n in range(len(users))], pa.timestamp("ms", tz="UTC"))

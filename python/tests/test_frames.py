@@ -2,11 +2,10 @@
 
 import time
 
+import pandas as pd
 import pytest
 
 import stela
-
-pd = pytest.importorskip("pandas")
 
 
 @pytest.fixture

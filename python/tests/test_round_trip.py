@@ -11,7 +11,7 @@ import time
 from datetime import date, datetime, timedelta, timezone
 from typing import Any
 
-import pytest
+import pandas
 
 import stela
 
@@ -82,8 +82,6 @@ def shown(rows: Any, nan: str | None = "nan") -> list[str]:
     return sorted(repr([one(name, row[name]) for name in [*COLUMNS, "time"]]) for row in rows)
 
 
-pandas = pytest.importorskip("pandas")
-pytest.importorskip("pyarrow")
 NA, NAT = pandas.NA, pandas.NaT
 
 
