@@ -1,0 +1,21 @@
+# shellcheck shell=bash
+# The clients tier: Java, Feast, the gRPC example, object stores, and the console in a browser.
+source .ci/lib.sh
+need_rust clippy
+need_python
+need_program javac default-jdk-headless
+need_program chromium chromium
+need_program chromedriver chromium-driver
+need_debian_for java/test proto/example/run
+need_s3rver
+
+step compiling
+build_debug
+
+part in_memory java/test
+part in_memory with_clippy python/feast_tests/run
+part in_memory .ci/with-cluster proto/example/test
+part in_memory target/debug/stela-tests drill backup-s3 --untimed --rounds 2
+part meta/src/console/browser/run
+part in_memory .ci/with-cluster meta/src/console/browser/run
+check_parts

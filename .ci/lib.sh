@@ -1,0 +1,139 @@
+# shellcheck shell=bash
+# Functions that the tiers share. .ci/run starts each tier in the root of the repository.
+set -euo pipefail
+shopt -s inherit_errexit
+
+fail() {
+    echo ".ci/run: $*" >&2
+    exit 1
+}
+
+step() { echo "== $SECONDS s: $*"; }
+
+failed_parts=()
+
+# part COMMAND...: runs the command, and records a failure for check_parts. In a condition, Bash would ignore `set -e`
+# within the command, so call this function only as a statement.
+part() {
+    local status
+    step "$*"
+    set +e
+    (
+        set -e
+        "$@"
+    )
+    status=$?
+    set -e
+    if ((status != 0)); then failed_parts+=("$* (exit status $status)"); fi
+}
+
+# Fails if any part has failed.
+check_parts() {
+    ((${#failed_parts[@]} == 0)) || fail "these parts failed:$(printf '\n  %s' "${failed_parts[@]}")"
+}
+
+can_be_root() { [ "$(id -u)" = 0 ] || sudo -n true 2>/dev/null; }
+
+# as_root COMMAND...: keeps the environment, so that the command finds the caller's Rust toolchain.
+as_root() {
+    if [ "$(id -u)" = 0 ]; then "$@"; else sudo -n --preserve-env env "PATH=$PATH:/usr/sbin:/sbin" "HOME=$HOME" "$@"; fi
+}
+
+# need_debian PACKAGE...: installs those of the Debian packages that are missing.
+need_debian() {
+    local package missing=()
+    for package; do
+        if [ "$(dpkg-query --show --showformat='${db:Status-Status}' "$package" 2>/dev/null)" != installed ]; then
+            missing+=("$package")
+        fi
+    done
+    ((${#missing[@]})) || return 0
+    local remedy="install the Debian packages ${missing[*]}"
+    command -v apt-get >/dev/null || fail "apt-get is not in PATH: $remedy"
+    can_be_root || fail "apt-get needs root or sudo without a password: $remedy"
+    step "installing ${missing[*]}"
+    # One unreachable source fails the update, although the others may have the packages. The installation decides.
+    as_root apt-get update -qq || echo ".ci/run: apt-get update failed; trying the package lists that exist" >&2
+    as_root env DEBIAN_FRONTEND=noninteractive apt-get install -qq --yes --no-upgrade --no-install-recommends \
+        "${missing[@]}" >/dev/null || fail "apt-get failed: $remedy"
+}
+
+# need_debian_for SCRIPT...: installs the packages that the scripts list in their "# needs:" lines.
+need_debian_for() {
+    local packages
+    packages=$(sed -n 's/^# needs: //p' "$@" | tr ' ' '\n' | sort -u)
+    mapfile -t packages <<<"$packages"
+    need_debian "${packages[@]}"
+}
+
+# need_program PROGRAM PACKAGE: installs the Debian package, unless the program is in PATH.
+need_program() {
+    command -v "$1" >/dev/null || need_debian "$2"
+    command -v "$1" >/dev/null || fail "$1 is not in PATH: install the Debian package $2, or correct PATH"
+}
+
+# need_rust [COMPONENT...]: the components are clippy and rustfmt.
+need_rust() {
+    local component
+    command -v cargo >/dev/null || fail "cargo is not in PATH: install Rust, as README.md describes"
+    need_program cc gcc
+    for component; do
+        cargo "${component#rust}" --version >/dev/null 2>&1 || rustup component add "$component" ||
+            fail "$component is missing: install this component of the Rust toolchain"
+    done
+}
+
+need_python() {
+    need_program python3 python3
+    python3 -c 'import ensurepip' 2>/dev/null || need_debian python3-venv
+}
+
+# Puts s3rver, the object store of the backup drills, into PATH. The lock file pins it and its dependencies.
+need_s3rver() {
+    local dir=$PWD/target/s3rver
+    need_program npm npm
+    if ! cmp --silent .ci/s3rver/package-lock.json "$dir/installed.json"; then
+        mkdir -p "$dir"
+        cp .ci/s3rver/package{,-lock}.json "$dir"
+        (cd "$dir" && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error) ||
+            fail "npm could not install s3rver and its dependencies from .ci/s3rver/package-lock.json"
+        cp .ci/s3rver/package-lock.json "$dir/installed.json"
+    fi
+    PATH=$dir/node_modules/.bin:$PATH
+}
+
+# with_clippy COMMAND...: runs the command with the settings of the one debug build that all tiers share. Clippy checks
+# the workspace while it compiles it, so no separate pass is needed. A panic names its line without debug information.
+with_clippy() {
+    CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=0 RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings "$@"
+}
+
+# Cargo selects the features of dependencies by the targets. With the tests, they are those of `cargo test` and of
+# python/prepare, so that neither compiles anything a second time.
+build_debug() { with_clippy cargo build --workspace --lib --bins --tests --bench '*' --locked; }
+
+build_release() { cargo build --release --locked -p stela-tests -p stela; }
+
+# in_memory COMMAND...: runs the command with TMPDIR in memory, if 8 GiB are free there. A shared disk may stall for a
+# second, and a cluster then rightly takes a replica for failed. The durability tests simulate power loss without a disk.
+in_memory() {
+    if [ -w /dev/shm ] && (($(df --output=avail -BG /dev/shm | tr -dc 0-9) >= 8)); then
+        TMPDIR=/dev/shm "$@"
+    else
+        "$@"
+    fi
+}
+
+need_package_tools() {
+    can_be_root || fail "the package tests start containers: run this tier as root, or with sudo without a password"
+    need_python
+    need_program git git
+    need_debian_for deploy/package/test deploy/container/test
+}
+
+# test_image [--long]: builds the image on the Debian root of the package test, which saves making a second root.
+test_image() {
+    local root
+    root=$(as_root deploy/package/root systemd curl python3-venv)
+    as_root env "BASE_ROOT=$root" deploy/container/test "$@"
+}

@@ -1,0 +1,66 @@
+# shellcheck shell=bash
+# The nightly tier. Each part installs and builds what it needs, so that one failure does not hide the others.
+source .ci/lib.sh
+CARGO_DENY_VERSION=0.19.0
+ACTIONLINT_VERSION=1.7.12
+PATH=$PWD/target/cargo-deny/bin:$PWD/target/actionlint/bin:$PATH
+
+long_drills() {
+    need_program git git
+    need_program prometheus prometheus
+    need_s3rver
+    build_release
+    in_memory target/release/stela-tests nightly --again
+}
+
+fuzzing() {
+    need_program c++ g++
+    fuzz/run
+}
+
+instruction_budget() {
+    need_program python3 python3
+    need_program valgrind valgrind
+    build_debug
+    tests/peers/cost --check
+}
+
+long_package_test() {
+    need_package_tools
+    build_debug
+    as_root deploy/package/test --long
+}
+
+long_image_test() {
+    need_package_tools
+    build_debug
+    test_image --long
+}
+
+dependency_audit() {
+    if [ "$(cargo-deny --version 2>/dev/null)" != "cargo-deny $CARGO_DENY_VERSION" ]; then
+        cargo install --locked --root target/cargo-deny --version "$CARGO_DENY_VERSION" cargo-deny ||
+            fail "cargo install failed: put cargo-deny $CARGO_DENY_VERSION into PATH"
+    fi
+    cargo deny --locked check
+}
+
+workflow_lint() {
+    if [ "$(actionlint --version 2>/dev/null | head -n 1)" != "$ACTIONLINT_VERSION" ]; then
+        micromamba create --quiet --yes --prefix "$PWD/target/actionlint" --channel conda-forge \
+            "actionlint==$ACTIONLINT_VERSION" ||
+            fail "actionlint $ACTIONLINT_VERSION is missing: put it into PATH, or install micromamba, which fetches it"
+        hash -r
+    fi
+    actionlint .github/workflows/*.yml
+}
+
+need_rust clippy
+part workflow_lint
+part dependency_audit
+part instruction_budget
+part long_package_test
+part long_image_test
+part fuzzing
+part long_drills
+check_parts

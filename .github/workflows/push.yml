@@ -1,0 +1,35 @@
+name: push
+on: [push, pull_request]
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  tier:
+    name: ${{ matrix.tier }}
+    strategy:
+      fail-fast: false
+      matrix:
+        # Each timeout includes compiling from an empty cache. The drills build releases from the git history.
+        include:
+          - { tier: default, timeout: 40, depth: 1, options: "" }
+          - { tier: drills, timeout: 120, depth: 0, options: "" }
+          - { tier: clients, timeout: 40, depth: 1, options: "" }
+          - { tier: packages, timeout: 60, depth: 1, options: --privileged }
+    runs-on: ubuntu-24.04
+    timeout-minutes: ${{ matrix.timeout }}
+    # The tiers install packages of Debian 12.
+    container:
+      image: rust:1.95.0-bookworm
+      options: --init --tmpfs /dev/shm:rw,exec,size=10g ${{ matrix.options }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: ${{ matrix.depth }}
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/run ${{ matrix.tier }}
