@@ -407,7 +407,7 @@ mod tests {
             line.build();
             facts(&format!("stela {}", command.name), &line, &mut present);
         }
-        for level in golden::RELEASED {
+        for level in golden::levels() {
             let file = format!("level-{level}/commands.txt");
             let kept = golden::text(&file, || present.concat());
             let kept: BTreeSet<&str> = kept.lines().collect();

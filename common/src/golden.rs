@@ -15,8 +15,44 @@ use std::path::{Path, PathBuf};
 
 use crate::fs::{self, Disk};
 
-/// The levels that releases have written.
-pub const RELEASED: [u32; 2] = [1, 2];
+/// A line of `released/releases.txt`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Release {
+    /// The highest format level that the release writes.
+    pub level: u32,
+    /// The abbreviated commit from which the release is built.
+    pub commit: String,
+}
+
+/// All releases, oldest first.
+///
+/// # Panics
+/// The list is missing, empty or malformed.
+#[must_use]
+pub fn releases() -> Vec<Release> {
+    let path = path("releases.txt");
+    let list = fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+    let parse = |line: &str| {
+        let [level, _version, commit] = line.split(' ').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        Some(Release { level: level.parse().ok()?, commit: commit.to_owned() })
+    };
+    let release = |line| {
+        parse(line).unwrap_or_else(|| panic!("releases.txt: '{line}' is not LEVEL VERSION COMMIT"))
+    };
+    let releases: Vec<_> = list.lines().filter(|l| !l.starts_with('#')).map(release).collect();
+    assert!(!releases.is_empty(), "releases.txt lists no release: restore the file");
+    releases
+}
+
+/// The format levels that releases have written, lowest first.
+#[must_use]
+pub fn levels() -> Vec<u32> {
+    let mut levels: Vec<u32> = releases().iter().map(|release| release.level).collect();
+    levels.dedup();
+    levels
+}
 
 /// The path of a golden file.
 #[must_use]
@@ -33,7 +69,7 @@ pub fn path(file: &str) -> PathBuf {
 pub fn text(file: &str, text: impl FnOnce() -> String) -> String {
     let path = path(file);
     if !fs::exists(&path) {
-        assert!(writes(), "{file} is missing: STELA_GOLDEN=write makes it, before its release");
+        assert!(writes(), "{file} is missing: released/freeze records it");
         write(&path, &text());
     }
     fs::read_to_string(&path).unwrap_or_else(|e| panic!("{file}: {e}"))
@@ -52,7 +88,7 @@ pub fn alike<T: PartialEq + Debug, E: Display>(
     write: impl Fn(&T) -> Vec<u8>,
     read: impl Fn(&[u8]) -> Result<T, E>,
 ) {
-    for level in RELEASED {
+    for level in levels() {
         let (file, samples) = (format!("level-{level}/{file}"), samples(level));
         if samples.is_empty() && !fs::exists(path(&file)) {
             continue;
@@ -88,10 +124,7 @@ fn section(file: &str, kind: &str, made: impl FnOnce() -> String) -> BTreeMap<St
     if !all.lines().any(|line| ours(&line)) {
         let made = made();
         if !made.is_empty() {
-            assert!(
-                writes(),
-                "{file} has no {kind}: STELA_GOLDEN=write adds it, before its release"
-            );
+            assert!(writes(), "{file} has no {kind}: released/freeze records it");
             all += &made;
             write(&path(file), &all);
         }

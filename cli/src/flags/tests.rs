@@ -189,8 +189,8 @@ fn every_flag_of_a_release_is_taken() {
         format!("--{}={} {kind} {roles}\n", flag.name, flag.default)
     };
     let ours = || FLAGS.iter().map(line).chain(foreign::names().map(|name| format!("--{name}\n")));
-    let kept = golden::RELEASED
-        .map(|level| golden::text(&format!("level-{level}/flags.txt"), || ours().collect()));
+    let recorded = |level| golden::text(&format!("level-{level}/flags.txt"), || ours().collect());
+    let kept: Vec<String> = golden::levels().into_iter().map(recorded).collect();
     for line in kept.iter().flat_map(|text| text.lines()) {
         let Some((given, rest)) = line.split_once(' ') else {
             assert!(Flags::find(&line[2..]).is_some(), "{line} is not known any more");

@@ -118,9 +118,13 @@ fn broken(released: &Value, present: &Value) -> Vec<String> {
 #[test]
 fn every_call_of_a_release_is_answered() {
     let present = serde_json::from_str(OPENAPI).unwrap();
-    let released = golden::text("level-2/openapi.json", || OPENAPI.to_owned());
-    let broken = broken(&serde_json::from_str(&released).unwrap(), &present);
-    assert!(broken.is_empty(), "programs of a release rely on something else:\n{broken:#?}");
+    // Level 1 had no HTTP API.
+    for level in golden::levels().into_iter().filter(|level| *level >= 2) {
+        let file = format!("level-{level}/openapi.json");
+        let released = golden::text(&file, || OPENAPI.to_owned());
+        let broken = broken(&serde_json::from_str(&released).unwrap(), &present);
+        assert!(broken.is_empty(), "{file}: its clients rely on something else:\n{broken:#?}");
+    }
 }
 
 #[test]

@@ -53,7 +53,7 @@ fn picture(tail: &Tail) -> (Option<Vote>, Option<LogId>, Option<LogId>, Vec<LogI
 
 #[tokio::test]
 async fn the_log_of_a_release() {
-    for level in golden::RELEASED {
+    for level in golden::levels() {
         let written = write(level).await;
         let file = format!("level-{level}/nameserver-log.txt");
         let kept = golden::text(&file, || written.clone());

@@ -1,79 +1,124 @@
-//! The binary of another version: a file, or a commit of this repository. That of a released version is in `released/`,
-//! for one kind of processor; others are built.
+//! Finds the binary of another version: a file, or a commit of this repository, which is built once and cached.
+//!
+//! ```text
+//! target/versions/<commit>/stela   the cached binary
+//! target/versions/source/          the source of the commit that is being built
+//! target/versions/build/           the target directory of all commits, so that they share their dependencies
+//! ```
 
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use stela_common::fs::{self, Disk};
+use stela_common::golden;
 
-/// The binary that `name` names: a path, or a commit.
+/// The commits of all releases, oldest first.
+pub fn releases() -> Vec<String> {
+    golden::releases().into_iter().map(|release| release.commit).collect()
+}
+
+/// The binary that `name` names: a path, or a commit. `STELA_RELEASE_<commit>` supplies a binary instead of a build.
 ///
 /// # Errors
-/// It is neither, or it does not build.
+/// The name is neither a path nor a commit, or the commit does not build.
 pub fn binary(name: &str) -> Result<PathBuf> {
-    let path = PathBuf::from(name);
-    if fs::exists(&path) {
-        return Ok(path);
+    if fs::exists(name) {
+        return Ok(name.into());
+    }
+    let variable = format!("STELA_RELEASE_{name}");
+    if let Some(path) = std::env::var_os(&variable).map(PathBuf::from) {
+        ensure!(
+            path.is_file(),
+            "{variable} names {}, which is not a file: correct it, or unset it to build {name}",
+            path.display()
+        );
+        return Ok(std::path::absolute(path)?);
     }
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("no repository")?;
-    let versions = repository.join("target").join("versions");
-    if let Some(packed) = released(&repository.join("released"), name)? {
-        return unpacked(&packed, &versions.join(name));
+    let commit = resolve(repository, name).with_context(|| {
+        format!("cannot build version {name} (to use an existing binary, set {variable}=PATH)")
+    })?;
+    let versions = repository.join("target/versions");
+    let cached = versions.join(&commit).join("stela");
+    if fs::exists(&cached) {
+        return Ok(cached);
     }
-    let commit = Command::new("git")
+    fs::create_dir_all(&Disk::real(), versions.join(&commit))?;
+    // Concurrent drills share the source and build directories. The lock ends when the file is closed.
+    let lock = fs::open_read(&versions)?;
+    rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive)?;
+    if !fs::exists(&cached) {
+        println!("building {name} once, which takes some minutes");
+        let source = versions.join("source");
+        extract(repository, &commit, &source)?;
+        // The move is atomic, and leaves no binary that could be mistaken for that of the next commit.
+        fs::rename(build(&source, &versions.join("build"), name)?, &cached)?;
+    }
+    Ok(cached)
+}
+
+/// The full hash of a commit.
+fn resolve(repository: &Path, name: &str) -> Result<String> {
+    ensure!(
+        fs::exists(repository.join(".git")),
+        "{} has no git history: run the drill in a clone instead of a source archive",
+        repository.display()
+    );
+    let found = Command::new("git")
         .args(["rev-parse", "--verify", "--quiet", &format!("{name}^{{commit}}")])
         .current_dir(repository)
+        .stderr(Stdio::inherit())
         .output()
-        .context("git is needed to build another version")?;
-    ensure!(commit.status.success(), "'{name}' is neither a file nor a commit of this repository");
-    let commit = String::from_utf8(commit.stdout)?.trim().to_owned();
-    let place = versions.join(&commit);
-    let built = place.join("target/debug/stela");
-    if !fs::exists(&built) {
-        println!("building {commit}, once: this takes some minutes");
-        build(repository, &commit, &place)?;
+        .context("cannot run git: install it")?;
+    ensure!(
+        found.status.success(),
+        "'{name}' is neither a file nor a commit of this clone: if the clone is shallow, run `git fetch --unshallow`"
+    );
+    Ok(String::from_utf8(found.stdout)?.trim().to_owned())
+}
+
+/// Replaces the directory `source` with the files of a commit.
+fn extract(repository: &Path, commit: &str, source: &Path) -> Result<()> {
+    if fs::exists(source) {
+        fs::remove_dir_all(source)?;
     }
-    Ok(built)
-}
-
-/// The packed binary of a released version for this kind of processor.
-fn released(levels: &Path, commit: &str) -> Result<Option<PathBuf>> {
-    let name = format!("stela-{commit}-{}.zst", std::env::consts::ARCH);
-    let mut files = fs::read_dir(levels)?.into_iter().map(|level| level.join(&name));
-    Ok(files.find(|file| fs::exists(file)))
-}
-
-fn unpacked(packed: &Path, place: &Path) -> Result<PathBuf> {
-    let binary = place.join("stela");
-    if !fs::exists(&binary) {
-        fs::create_dir_all(&Disk::real(), place)?;
-        // Another drill may unpack it at the same time.
-        let new = tempfile::Builder::new().prefix("new").tempfile_in(place)?.into_temp_path();
-        fs::write(&new, zstd::decode_all(fs::read(packed)?.as_slice())?)?;
-        std::fs::set_permissions(&new, Permissions::from_mode(0o755))?;
-        new.persist(&binary)?;
-    }
-    Ok(binary)
-}
-
-fn build(repository: &Path, commit: &str, place: &Path) -> Result<()> {
-    fs::create_dir_all(&Disk::real(), place)?;
-    let mut archive = Command::new("git")
+    fs::create_dir_all(&Disk::real(), source)?;
+    let mut git = Command::new("git")
         .args(["archive", commit])
         .current_dir(repository)
         .stdout(Stdio::piped())
         .spawn()?;
-    let source = archive.stdout.take().context("no archive")?;
-    let unpacked = Command::new("tar").args(["-x", "-C"]).arg(place).stdin(source).status()?;
-    ensure!(archive.wait()?.success() && unpacked.success(), "{commit} cannot be unpacked");
-    let built = Command::new("cargo")
-        .args(["build", "--locked", "--package", "stela", "--bin", "stela", "--target-dir"])
-        .arg(place.join("target"))
-        .current_dir(place)
-        .status()?;
-    ensure!(built.success(), "{commit} does not build");
+    let archive = git.stdout.take().context("git has no standard output")?;
+    // The archive dates its files at the commit, so Cargo would take the artifacts of the previous build as fresh.
+    // With -m they get the current time.
+    let tar = Command::new("tar").args(["-x", "-m", "-C"]).arg(source).stdin(archive).status();
+    let archived = git.wait()?.success();
+    let extracted = tar.context("cannot run tar: install it")?.success();
+    ensure!(archived && extracted, "cannot extract {commit} to {}", source.display());
     Ok(())
+}
+
+/// Builds `stela` without debug information, and returns the path of the binary.
+fn build(source: &Path, target: &Path, name: &str) -> Result<PathBuf> {
+    let status = Command::new("cargo")
+        .args(["build", "--locked", "--package", "stela", "--bin", "stela", "--target-dir"])
+        .arg(target)
+        .current_dir(source)
+        .env("CARGO_PROFILE_DEV_DEBUG", "false")
+        .env("CARGO_INCREMENTAL", "0")
+        // The caller's lints and directories are meant for the current source. An empty value also overrides Cargo's
+        // configuration files.
+        .env("RUSTC_WORKSPACE_WRAPPER", "")
+        .env("CARGO_ENCODED_RUSTFLAGS", "")
+        .env_remove("CARGO_TARGET_DIR")
+        .env_remove("CARGO_BUILD_BUILD_DIR")
+        .env_remove("CARGO_BUILD_TARGET")
+        .status()
+        .context("cannot run cargo: install Rust")?;
+    ensure!(
+        status.success(),
+        "the build of {name} failed ({status}): see the errors above, or set STELA_RELEASE_{name}=PATH"
+    );
+    Ok(target.join("debug/stela"))
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
-use stela_common::golden::{self, RELEASED, Variants};
+use stela_common::golden::{self, Variants};
 use stela_types::ids::PartitionKey;
 use stela_types::level::Level;
 use stela_types::route::murmur64;
@@ -203,7 +203,7 @@ fn replay(history: &str) -> BTreeSet<Name> {
 #[test]
 fn what_a_release_applied_is_applied_alike() {
     let mut carried_out = BTreeSet::new();
-    for level in RELEASED {
+    for level in golden::levels() {
         let file = format!("level-{level}/history.txt");
         carried_out.extend(replay(&golden::text(&file, || record(level))));
         let mut missing = names(&commands(), level);
