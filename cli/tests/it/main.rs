@@ -9,3 +9,4 @@ mod http;
 mod import;
 mod process;
 mod servers;
+mod settings;

@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 /// Generous: whatever is waited for takes milliseconds on an idle machine.
 pub const LONGEST_WAIT: Duration = Duration::from_secs(30);
@@ -14,7 +14,13 @@ pub const LONGEST_WAIT: Duration = Duration::from_secs(30);
 /// The binary, with nothing of the test's own environment that would change what it does.
 pub fn stela(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_stela"));
-    command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    isolate(command.args(args));
+    command
+}
+
+/// Captures the output of a command, and hides the test's `STELA_` variables from it.
+pub fn isolate(command: &mut Command) {
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     for (name, _) in
         std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("STELA_"))
     {
@@ -22,7 +28,6 @@ pub fn stela(args: &[&str]) -> Command {
     }
     // Terminals keep no history.
     command.env("STELA_LOG", "warn").env("STELA_HISTFILE", "");
-    command
 }
 
 /// Runs it to its end.
@@ -93,7 +98,12 @@ pub struct Server {
 impl Server {
     /// Starts one.
     pub fn start(args: &[&str]) -> Self {
-        let mut child = stela(args).stdin(Stdio::piped()).spawn().unwrap();
+        Self::spawn(stela(args))
+    }
+
+    /// Starts a command that [`isolate`] has prepared.
+    pub fn spawn(mut command: Command) -> Self {
+        let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
         let (send, lines) = channel();
         let out = BufReader::new(child.stdout.take().unwrap());
         thread::spawn(move || {
@@ -115,6 +125,11 @@ impl Server {
         }
     }
 
+    /// Skips standard output up to and including the line that contains this text.
+    pub fn wait_for_line(&mut self, text: &str) {
+        while !self.line().contains(text) {}
+    }
+
     /// Gives it a line to read.
     pub fn send(&mut self, line: &str) {
         let input = self.child.stdin.as_mut().unwrap();
@@ -124,6 +139,26 @@ impl Server {
     /// SIGHUP.
     pub fn hang_up(&self) {
         signal(self.child.id(), Signal::HUP);
+    }
+
+    /// Sends SIGSTOP and waits until all threads of the process have stopped.
+    pub fn pause(&self) {
+        signal(self.child.id(), Signal::STOP);
+        let (_, status) =
+            waitpid(Some(Pid::from_child(&self.child)), WaitOptions::UNTRACED).unwrap().unwrap();
+        assert!(status.stopped(), "the server exited instead of pausing: {status:?}");
+    }
+
+    /// Sends SIGCONT.
+    pub fn resume(&self) {
+        signal(self.child.id(), Signal::CONT);
+    }
+
+    /// Sends SIGKILL and waits until the process has exited.
+    pub fn kill(&mut self) {
+        // The process may have exited already.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 
     /// SIGTERM: its status, and what it had to say on standard error.
@@ -152,8 +187,6 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // It may have ended by itself.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.kill();
     }
 }

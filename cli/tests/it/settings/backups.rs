@@ -1,0 +1,115 @@
+//! The effects of the `confset` keys of backups.
+
+use serde_json::{Value, json};
+use stela_common::clock::wall_ms;
+use stela_common::fs::{self, Disk};
+
+use super::cluster::{Cluster, rows, wait_until};
+use crate::process::run;
+
+const HOUR_MS: u64 = 3_600_000;
+/// Longer than the 5 s between two checks of the schedule, so that a nameserver that ignores the delay acts too early.
+const DELAY_MS: u64 = 5_500;
+
+/// Starts a cluster with one row, and returns it with an empty directory for backups.
+fn cluster_with_location() -> (Cluster, String) {
+    let cluster = Cluster::start(1);
+    cluster.command("create t 0 1 1");
+    cluster.command("put t k 1 v");
+    let location = cluster.root().join("backups");
+    fs::create_dir_all(&Disk::real(), &location).unwrap();
+    (cluster, location.to_str().unwrap().to_owned())
+}
+
+fn complete_backups(location: &str) -> Vec<Value> {
+    let mut backups = rows(&run(&["backup", "list", "--from", location, "--output=json"]));
+    backups.retain(|backup| backup["status"] == "complete");
+    backups
+}
+
+/// Waits for the first backup in a location and returns its time.
+fn wait_for_backup(location: &str) -> u64 {
+    wait_until("a backup is complete", || !complete_backups(location).is_empty());
+    complete_backups(location)[0]["state_of"].as_u64().unwrap()
+}
+
+/// Returns whether `stela doctor` reports the finding with this identifier.
+fn doctor_reports(cluster: &Cluster, finding: &str) -> bool {
+    rows(&cluster.try_stela(&["doctor"])).iter().any(|found| found["row"] == finding)
+}
+
+/// The nameserver makes a backup that can be restored once there is a schedule.
+pub fn backup_schedule() {
+    let (cluster, location) = cluster_with_location();
+    assert!(complete_backups(&location).is_empty());
+    cluster.confset(
+        "backup_schedule",
+        json!({"to": location, "every_s": 3600, "keep": 0, "log": false}),
+    );
+    wait_for_backup(&location);
+    cluster.stela(&["restore", "--from", &location, "--table=t", "--as=restored"]);
+    assert_eq!(cluster.scan("restored", "k"), ["v"]);
+}
+
+/// The next scheduled backup is due one interval after this time. Without the key, it is due immediately.
+pub fn backup_last() {
+    let (cluster, location) = cluster_with_location();
+    let due = wall_ms() + DELAY_MS;
+    cluster.confset("backup_last", due - HOUR_MS);
+    cluster.stela(&["backup", "schedule", "--to", &location, "--every=1h"]);
+    let time = wait_for_backup(&location);
+    assert!(time >= due, "the backup was made {} ms before it was due", due - time);
+}
+
+/// Backups carry the first identity that was set, which distinguishes clusters of the same name in one location.
+pub fn backup_id() {
+    let (named, location) = cluster_with_location();
+    named.confset("backup_id", "first");
+    named.confset("backup_id", "second");
+    named.stela(&["backup", "create", "--to", &location]);
+    let unnamed = Cluster::start(1);
+    unnamed.command("create t 0 1 1");
+    unnamed.stela(&["backup", "create", "--to", &location]);
+
+    let backups = complete_backups(&location);
+    let clusters: Vec<_> = backups.iter().map(|row| row["cluster"].as_str().unwrap()).collect();
+    assert_eq!(clusters.len(), 2, "{backups:?}");
+    assert_eq!(
+        clusters.iter().filter(|name| **name == "openmldb (first)").count(),
+        1,
+        "{backups:?}"
+    );
+}
+
+/// The record of the newest backup decides whether `stela doctor` warns about its age or its location.
+pub fn backup_made() {
+    let (cluster, _) = cluster_with_location();
+    let warnings = || ["no-backup", "backup-here"].map(|finding| doctor_reports(&cluster, finding));
+    assert_eq!(warnings(), [true, false]);
+    for (age_hours, elsewhere, expected) in
+        [(1, false, [false, true]), (1, true, [false, false]), (25, true, [true, false])]
+    {
+        let made = json!({"time": wall_ms() - age_hours * HOUR_MS, "elsewhere": elsewhere});
+        cluster.confset("backup_made", &made);
+        assert_eq!(warnings(), expected, "{made}");
+    }
+}
+
+/// The record of the last test restore ends the note of `stela doctor`, and the next one is due one interval after it.
+pub fn backup_proven() {
+    let (cluster, location) = cluster_with_location();
+    cluster.stela(&["backup", "create", "--to", &location]);
+    cluster.confset("backup_last", wall_ms());
+    assert!(doctor_reports(&cluster, "backup-unproven"));
+
+    let due = wall_ms() + DELAY_MS;
+    cluster.confset("backup_proven", json!({"time": due - HOUR_MS, "at": due - HOUR_MS}));
+    cluster.stela(&["backup", "schedule", "--to", &location, "--every=1d", "--rehearse=1h"]);
+    assert!(!doctor_reports(&cluster, "backup-unproven"));
+    wait_until("the new backup is verified by a test restore", || {
+        let age_seconds = cluster.nameserver_metric("stela_backup_proven_age_seconds");
+        age_seconds.is_some_and(|age| age < 1800.0)
+    });
+    let now = wall_ms();
+    assert!(now >= due, "the test restore ran {} ms before it was due", due - now);
+}

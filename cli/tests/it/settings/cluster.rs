@@ -1,0 +1,164 @@
+//! A cluster of one nameserver and a few tablets, and the commands that operators run against it.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use tempfile::TempDir;
+
+use super::http::metric;
+use crate::process::{Outcome, Server, address, run};
+use crate::servers::{nameserver, words};
+
+/// The time after which a test gives up waiting. It is generous because the machine may be busy.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Polls until a condition holds, and fails the test if it never does.
+#[track_caller]
+pub fn wait_until(condition: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while !holds() {
+        assert!(Instant::now() < deadline, "timed out waiting until {condition}");
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// The rows that a command printed with `--output=json`.
+#[track_caller]
+pub fn rows(outcome: &Outcome) -> Vec<Value> {
+    serde_json::from_str(&outcome.out).unwrap_or_else(|error| panic!("{error}: {outcome:?}"))
+}
+
+/// The servers run with the longest timeouts, so that a busy machine causes no failover.
+pub struct Cluster {
+    /// The tablets, in the order in which they were started.
+    pub tablets: Vec<Server>,
+    /// The only nameserver.
+    pub nameserver: Server,
+    ip: String,
+    root: TempDir,
+}
+
+impl Cluster {
+    /// Starts a cluster with this number of tablets.
+    pub fn start(tablets: usize) -> Self {
+        Self::start_with(tablets, |ip, root| {
+            let flags = nameserver(ip, root);
+            Server::start(&[&words(&flags)[..], &["--tablet_heartbeat_timeout=10000"]].concat())
+        })
+    }
+
+    /// Starts a cluster whose nameserver is started by a function, which receives the IP address and the directory.
+    pub fn start_with(
+        tablets: usize,
+        start_nameserver: impl FnOnce(&str, &Path) -> Server,
+    ) -> Self {
+        let (root, ip) = (tempfile::tempdir().unwrap(), address());
+        let mut nameserver = start_nameserver(&ip, root.path());
+        nameserver.wait_for_line("nameserver ready");
+        let mut cluster = Self { tablets: Vec::new(), nameserver, ip, root };
+        (0..tablets).for_each(|_| cluster.add_tablet());
+        wait_until("the cluster has format level 3", || {
+            cluster.nameserver_metric("stela_format_level") >= Some(3.0)
+        });
+        cluster
+    }
+
+    /// Starts another tablet and waits until it is registered.
+    pub fn add_tablet(&mut self) {
+        let number = self.tablets.len();
+        let mut tablet = Server::start(&[
+            "--role=tablet",
+            &format!("--endpoint={}", self.tablet_endpoint(number)),
+            &format!("--nameservers={}", self.nameserver_endpoint()),
+            &format!("--db_root_path={}/tablet{number}", self.root().display()),
+            "--replica_lag_ms=60000",
+            "--slow_follower_ms=0",
+            "--make_snapshot_time=24",
+        ]);
+        tablet.wait_for_line("tablet ready");
+        self.tablets.push(tablet);
+        self.wait_for_online_tablets(number + 1);
+    }
+
+    /// Waits until the nameserver counts exactly this many tablets as online.
+    pub fn wait_for_online_tablets(&self, count: usize) {
+        wait_until(&format!("{count} tablets are online"), || {
+            self.nameserver_metric(r#"stela_tablets{state="online"}"#) == Some(count as f64)
+        });
+    }
+
+    /// A directory that is deleted with the cluster.
+    pub fn root(&self) -> &Path {
+        self.root.path()
+    }
+
+    /// The address of the nameserver.
+    pub fn nameserver_endpoint(&self) -> String {
+        format!("{}:6527", self.ip)
+    }
+
+    /// The address of a tablet.
+    pub fn tablet_endpoint(&self, number: usize) -> String {
+        format!("{}:{}", self.ip, 9527 + number)
+    }
+
+    /// A metric of the nameserver, or `None` if it is not reported.
+    pub fn nameserver_metric(&self, name: &str) -> Option<f64> {
+        metric(&self.nameserver_endpoint(), name)
+    }
+
+    /// A metric of a tablet.
+    pub fn tablet_metric(&self, number: usize, name: &str) -> f64 {
+        metric(&self.tablet_endpoint(number), name).unwrap_or_else(|| panic!("no metric {name}"))
+    }
+
+    /// Runs a subcommand of `stela` against this cluster, with JSON output.
+    pub fn try_stela(&self, args: &[&str]) -> Outcome {
+        let nameservers = format!("--nameservers={}", self.nameserver_endpoint());
+        run(&[args, &[&nameservers, "--output=json"]].concat())
+    }
+
+    /// Runs a subcommand of `stela` that must succeed.
+    #[track_caller]
+    pub fn stela(&self, args: &[&str]) -> Outcome {
+        let outcome = self.try_stela(args);
+        assert_eq!(outcome.status, 0, "{args:?}: {outcome:?}");
+        outcome
+    }
+
+    /// Runs a command of `ns_client` that must succeed.
+    #[track_caller]
+    pub fn command(&self, command: &str) -> Outcome {
+        let command = format!("--cmd={command}");
+        self.stela(&["ns-client", "--strict_exit", "--zk_session_timeout=30000", &command])
+    }
+
+    /// Sets a key with `confset`.
+    #[track_caller]
+    pub fn confset(&self, key: &str, value: impl std::fmt::Display) {
+        self.command(&format!("confset {key} '{value}'"));
+    }
+
+    /// The endpoint of each replica of a table, and whether the replica is a live leader.
+    pub fn replicas(&self, table: &str) -> Vec<(String, bool)> {
+        let replica = |row: &Value| {
+            let leads = row["role"] == "leader" && row["is_alive"] == true;
+            (row["endpoint"].as_str().unwrap().to_owned(), leads)
+        };
+        rows(&self.command(&format!("showtable {table}"))).iter().map(replica).collect()
+    }
+
+    /// The number of partitions of a table that a tablet leads.
+    pub fn led_by(&self, number: usize, table: &str) -> usize {
+        let leader = (self.tablet_endpoint(number), true);
+        self.replicas(table).iter().filter(|replica| **replica == leader).count()
+    }
+
+    /// The values that a scan returns for a key, newest first.
+    pub fn scan(&self, table: &str, key: &str) -> Vec<String> {
+        let found = rows(&self.command(&format!("scan {table} {key} 0 0")));
+        found.iter().map(|row| row["data"].as_str().unwrap().to_owned()).collect()
+    }
+}

@@ -1,0 +1,74 @@
+//! Every `confset` key, table option and ttl kind has a test that observes its effect on real processes.
+//!
+//! Each name in the lists below becomes a test that calls the function of the same name. That function must fail if the
+//! servers store the setting and ignore it, so reading the value back is not enough.
+
+mod backups;
+mod clock;
+mod cluster;
+mod completeness;
+mod expiry;
+mod http;
+mod options;
+mod switches;
+
+use stela_types::schema::{Options, TtlKind};
+
+/// Declares the test `NAME` for each `MODULE::NAME`, and the constant `NAMES` that lists them.
+macro_rules! effect_tests {
+    ($($module:ident::$name:ident),+) => {
+        pub const NAMES: &[&str] = &[$(stringify!($name)),+];
+        $(
+            #[test]
+            fn $name() {
+                super::$module::$name();
+            }
+        )+
+    };
+}
+
+/// Declares a test for each field of [`Options`].
+macro_rules! option_tests {
+    ($($name:ident),+) => {
+        effect_tests!($(options::$name),+);
+        // If this pattern lacks a field, write its test in `options.rs` and add its name to `mod table_option` below.
+        const _: fn(super::Options) = |super::Options { $($name: _),+ }| {};
+    };
+}
+
+/// Declares a test for each variant of [`TtlKind`].
+macro_rules! ttl_tests {
+    ($($kind:ident => $name:ident),+) => {
+        $(
+            #[test]
+            fn $name() {
+                super::expiry::$name();
+            }
+        )+
+        // If this match lacks a variant, write its test in `expiry.rs` and add it to `mod ttl` below.
+        const _: fn(super::TtlKind) = |kind| match kind {
+            $(super::TtlKind::$kind => {})+
+        };
+    };
+}
+
+mod confset {
+    effect_tests!(
+        switches::auto_failover,
+        switches::auto_balance,
+        switches::leaders_together,
+        backups::backup_schedule,
+        backups::backup_last,
+        backups::backup_id,
+        backups::backup_made,
+        backups::backup_proven
+    );
+}
+
+mod table_option {
+    option_tests!(ack, sync, min_insync, read, replace);
+}
+
+mod ttl {
+    ttl_tests!(Absolute => absolute, Latest => latest, AbsAndLat => absandlat, AbsOrLat => absorlat);
+}

@@ -1,0 +1,177 @@
+//! The effects of the table options.
+
+use std::time::Duration;
+
+use super::cluster::{Cluster, wait_until};
+use super::http::Request;
+
+const LEADER: usize = 0;
+const FOLLOWER: usize = 1;
+/// The table with the default options.
+const CONTROL: &str = "control";
+/// The tables that receive the option from `stela table set` and from `create`.
+const CONFIGURED: [&str; 2] = ["changed", "created"];
+/// The time for which a follower's read permit is valid.
+const PERMIT_DURATION: Duration = Duration::from_millis(300);
+
+/// Starts a cluster in which every tablet has a replica of the three tables, and the first tablet leads them.
+fn cluster_with(option: &str, tablets: usize) -> Cluster {
+    let cluster = Cluster::start(tablets);
+    cluster.confset("leaders_together", true);
+    cluster.command(&format!("create {CONTROL} 0 1 {tablets}"));
+    cluster.command(&format!("create changed 0 1 {tablets}"));
+    cluster.stela(&["table", "set", "changed", option]);
+    // Tablets apply metadata in order, so they know of the change above when they serve this table.
+    cluster.command(&format!("create created 0 1 {tablets} {option}"));
+    for table in ["created", "changed", CONTROL] {
+        put(&cluster, table).expect_ok();
+        assert_eq!(cluster.led_by(LEADER, table), 1, "{table}");
+    }
+    cluster
+}
+
+fn put(cluster: &Cluster, table: &str) -> Request {
+    let row = r#"{"key": "k", "value": "v", "time": 1}"#;
+    Request::send(&cluster.tablet_endpoint(LEADER), "POST", &format!("/tables/{table}/rows"), row)
+}
+
+fn get(cluster: &Cluster, table: &str) -> Request {
+    Request::send(
+        &cluster.tablet_endpoint(LEADER),
+        "GET",
+        &format!("/tables/{table}/rows?key=k"),
+        "",
+    )
+}
+
+/// The number of tables whose in-sync set lacks the follower.
+fn under_replicated(cluster: &Cluster) -> f64 {
+    cluster.tablet_metric(LEADER, "stela_tablet_under_replicated")
+}
+
+/// Pauses the follower and calls `observe`, which returns requests that must wait for the follower. Checks that they are
+/// outstanding, and that they succeed when the follower resumes.
+///
+/// The leader removes a silent follower from the in-sync set after 4 s, and then nothing waits for it. A pause that a busy
+/// machine has stretched that far shows nothing, nor does one for which `observe` returns `None`, so another pause follows.
+fn check_waits_for_follower(
+    cluster: &Cluster,
+    condition: &str,
+    observe: impl Fn() -> Option<Vec<Request>>,
+) {
+    wait_until(condition, || {
+        if under_replicated(cluster) > 0.0 {
+            return false;
+        }
+        cluster.tablets[FOLLOWER].pause();
+        let requests = observe();
+        let answered: Vec<bool> = requests.iter().flatten().map(Request::is_answered).collect();
+        let stayed_in_sync = under_replicated(cluster) == 0.0;
+        cluster.tablets[FOLLOWER].resume();
+        let Some(requests) = requests.filter(|_| stayed_in_sync) else { return false };
+        assert!(!answered.contains(&true), "answered without the in-sync follower: {answered:?}");
+        for request in requests {
+            request.expect_ok();
+        }
+        true
+    });
+}
+
+/// With `ack=leader` a write is acknowledged while an in-sync follower is paused. With `ack=all` it waits.
+pub fn ack() {
+    let cluster = cluster_with("ack=leader", 2);
+    check_waits_for_follower(&cluster, "ack=leader acknowledges without the follower", || {
+        let waiting = put(&cluster, CONTROL);
+        wait_until("the leader has the write", || {
+            cluster.tablet_metric(LEADER, "stela_tablet_waiting_writes") > 0.0
+                || waiting.is_answered()
+        });
+        // These writes come later in the leader's log, so the waiting one is synced too when they are acknowledged.
+        for table in CONFIGURED {
+            put(&cluster, table).expect_ok();
+        }
+        Some(vec![waiting])
+    });
+}
+
+/// With `sync=commit` each write needs a sync of the log. With `sync=interval` writes are acknowledged without one.
+pub fn sync() {
+    const WRITES: u32 = 20;
+    let cluster = cluster_with("sync=interval:60000", 1);
+    let syncs = || cluster.tablet_metric(LEADER, "stela_tablet_sync_seconds_count");
+    let syncs_for_writes = |table: &str| {
+        let before = syncs();
+        for _ in 0..WRITES {
+            put(&cluster, table).expect_ok();
+        }
+        syncs() - before
+    };
+    for table in CONFIGURED {
+        let count = syncs_for_writes(table);
+        assert!(count < f64::from(WRITES / 4), "{count} syncs for {WRITES} writes to {table}");
+    }
+    // The last sync may be counted after its write is acknowledged.
+    let count = syncs_for_writes(CONTROL);
+    assert!(count >= f64::from(WRITES - 1), "{count} syncs for {WRITES} writes with sync=commit");
+
+    // A short interval syncs each write soon, although no later write asks for it.
+    cluster.command("create short 0 1 1 sync=interval:20");
+    for _ in 0..3 {
+        let before = syncs();
+        put(&cluster, "short").expect_ok();
+        wait_until("the write is synced", || syncs() > before);
+    }
+}
+
+/// With one replica left, `min_insync=2` rejects writes and `min_insync=1` accepts them.
+pub fn min_insync() {
+    let mut cluster = cluster_with("min_insync=2", 2);
+    cluster.tablets[FOLLOWER].kill();
+    wait_until("the follower has left all in-sync sets", || under_replicated(&cluster) == 3.0);
+    put(&cluster, CONTROL).expect_ok();
+    for table in CONFIGURED {
+        // The client retries this error until its timeout. On a busy machine it may time out before the first response.
+        wait_until("the write is rejected for lack of replicas", || {
+            let command = format!("--cmd=put {table} rejected 1 v");
+            let flags = ["ns-client", "--strict_exit", "--request_timeout_ms=300", &command];
+            let outcome = cluster.try_stela(&flags);
+            assert_ne!(outcome.status, 0, "{table} accepted a write with one replica in sync");
+            outcome.err.contains("not enough replicas in sync")
+        });
+        cluster.stela(&["table", "set", table, "min_insync=1"]);
+        put(&cluster, table).expect_ok();
+    }
+}
+
+/// With `read=permit` the leader still answers just after its follower was paused. With `read=confirm` it waits.
+pub fn read() {
+    let cluster = cluster_with("read=confirm", 2);
+    check_waits_for_follower(&cluster, "read=permit answers without the follower", || {
+        let waiting = CONFIGURED.map(|table| get(&cluster, table));
+        // Reading until the permit expires gives the requests above all the time in which it could have served them.
+        let mut served = false;
+        while under_replicated(&cluster) == 0.0 {
+            let request = get(&cluster, CONTROL);
+            if !request.is_answered_within(PERMIT_DURATION) {
+                break;
+            }
+            request.expect_ok();
+            served = true;
+        }
+        served.then(|| waiting.into())
+    });
+}
+
+/// With `replace=time` a row replaces the one with the same key and time. With `replace=nothing` both are kept.
+pub fn replace() {
+    let cluster = Cluster::start(1);
+    for (value, expected) in
+        [("nothing", &["corrected", "first", "other"][..]), ("time", &["corrected", "other"])]
+    {
+        cluster.command(&format!("create {value} 0 1 1 replace={value}"));
+        for row in ["1 other", "2 first", "2 corrected"] {
+            cluster.command(&format!("put {value} k {row}"));
+        }
+        assert_eq!(cluster.scan(value, "k"), expected, "replace={value}");
+    }
+}
