@@ -13,6 +13,7 @@ use tokio::runtime::Runtime;
 use crate::begun::{Begun, Part};
 use crate::keep::{self, BackupFolder};
 use crate::manifest::{Backup, PartitionBackup, TableBackup};
+use crate::noted::{Made, Proven};
 use crate::piece::{self, Piece};
 use crate::place::{Error, Place};
 
@@ -52,7 +53,7 @@ impl Scene {
     }
 }
 
-fn partition() -> PartitionBackup {
+fn partition(level: u32) -> PartitionBackup {
     let rows = Piece {
         path: format!("{NAME}/5_0_300_0a1b2c3d.snapshot.zst"),
         rows: true,
@@ -77,7 +78,8 @@ fn partition() -> PartitionBackup {
         epoch: 6,
         uncleans: 1,
         pieces: vec![rows, log],
-        ..PartitionBackup::default()
+        rows: (level >= 3).then_some(1 << 33),
+        memory: if level >= 3 { 1 << 34 } else { 0 },
     }
 }
 
@@ -85,7 +87,7 @@ fn partition() -> PartitionBackup {
 fn the_description_of_a_complete_backup() {
     let backup = |level| {
         let table = Table { hidden: Some(Hidden::Dropped(NOW)), ..Table::new("t1", 2, 3) };
-        let partitions = vec![partition(), PartitionBackup::default()];
+        let partitions = vec![partition(level), PartitionBackup::default()];
         Backup {
             format: Backup::format(),
             name: NAME.into(),
@@ -99,7 +101,7 @@ fn the_description_of_a_complete_backup() {
             databases: vec!["db1".into(), "db2".into()],
             settings: vec![("auto_failover".into(), "true".into())],
             tables: vec![TableBackup { table, partitions }],
-            scheduled: false,
+            scheduled: level >= 3,
         }
     };
     let write = |backup: &Backup| {
@@ -145,7 +147,28 @@ fn a_backup_that_was_begun() {
         let part = serde_json::from_slice::<Part>(bytes)?;
         Ok::<Fields, serde_json::Error>((part.tid, part.pid, part.created_index, part.partition))
     };
-    alike(FILE, "part", since(2, |_| vec![("file".into(), (5, 0, 300, partition()))]), write, read);
+    alike(
+        FILE,
+        "part",
+        since(2, |level| vec![("file".into(), (5, 0, 300, partition(level)))]),
+        write,
+        read,
+    );
+}
+
+/// The cluster stores these notes as JSON in its settings.
+#[test]
+fn the_notes_about_the_last_backups() {
+    let made = since(3, |_| vec![("setting".into(), Made { time: NOW, elsewhere: true })]);
+    alike(FILE, "Made", made, |it| serde_json::to_vec(it).unwrap(), |b| serde_json::from_slice(b));
+    let proven = since(3, |_| vec![("setting".into(), Proven { time: NOW, at: NOW + 1 })]);
+    alike(
+        FILE,
+        "Proven",
+        proven,
+        |it| serde_json::to_vec(it).unwrap(),
+        |b| serde_json::from_slice(b),
+    );
 }
 
 /// What a piece contains, and how it is packed. Another version of the library may pack it in another way.

@@ -174,12 +174,13 @@ fn the_checksum_of_a_state() {
 /// A setting has it as JSON.
 #[test]
 fn the_schedule_of_backups() {
-    let sample = || Schedule {
+    let sample = |level| Schedule {
         to: "/backups".into(),
         every_s: 3600,
         keep: 24,
         log: true,
-        ..Schedule::default()
+        rehearse_s: (level >= 3).then_some(86_400),
+        by_admin: (level >= 3).then_some(true),
     };
     let read = |bytes: &[u8]| {
         let value = String::from_utf8(bytes.to_vec()).unwrap();
@@ -190,7 +191,7 @@ fn the_schedule_of_backups() {
     alike(
         FILE,
         "Schedule",
-        since(2, |_| vec![("setting".into(), sample())]),
+        since(2, |level| vec![("setting".into(), sample(level))]),
         |it| serde_json::to_vec(it).unwrap(),
         read,
     );

@@ -12,9 +12,12 @@ use stela_common::golden::{alike, since};
 use stela_common::log::Position;
 use stela_common::variants;
 use stela_proto::tablet as pb;
+use stela_types::history::{Before, IndexBefore};
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId};
 use stela_types::level::Level;
-use stela_types::schema::{Column, ColumnType, Hidden, Index, Options, Table, Ttl, TtlKind};
+use stela_types::schema::{
+    Column, ColumnType, Hidden, Index, Options, Replace, Table, Ttl, TtlKind,
+};
 use tempfile::tempdir;
 
 use crate::config::Format;
@@ -186,6 +189,8 @@ fn entries() {
                 },
             ),
             ("", Body::Replace { when: When::Always, rows: rows() }),
+            ("absent", Body::Replace { when: When::Absent(NOW), rows: rows() }),
+            ("none", Body::Replace { when: When::Newest(NOW, Expected::Nothing), rows: rows() }),
             ("newest", Body::Replace { when: When::Newest(NOW, row), rows: rows() }),
             ("", Body::Expiry { parts: vec![part(0, 0..=u64::MAX), part(3, 5..=1 << 60)] }),
         ]
@@ -232,7 +237,12 @@ fn requests_at(level: u32) -> Vec<(String, Vec<u8>)> {
     if level >= 2 {
         let once = pb::PutRequest { seq: 0, once: true, ..request.clone() };
         entries.push(("put_once", put(once, None)));
-        entries.push(("put_if_newest", put(request, Some(&Expected::Nothing))));
+        entries.push(("put_if_newest", put(request.clone(), Some(&Expected::Nothing))));
+    }
+    if level >= 3 {
+        let replacing = Store::new(Arc::new(Table { options: table(3).options, ..table(1) }));
+        let entry = replacing.put(&request, None, Format::Summed, NOW, Level(level)).unwrap();
+        entries.push(("put_replacing", entry));
     }
     let named = |(name, entry): (&str, Bytes)| (format!("{name}.{level}"), entry.to_vec());
     entries.into_iter().map(named).collect()
@@ -277,8 +287,16 @@ fn table(level: u32) -> Table {
         ttl: TTL,
         deleted: false,
         added: Default::default(),
-        escaped: false,
+        escaped: level >= 3,
     };
+    let before = Before {
+        until: NOW,
+        name: "t0".into(),
+        dropped: NOW - 1,
+        columns: 0,
+        indexes: vec![IndexBefore { ttl: TTL, deleted: true, filling: true }],
+    };
+    let replace = if level >= 3 { Replace::Time } else { Replace::Nothing };
     Table {
         tid: TableId(5),
         db: "db1".into(),
@@ -287,12 +305,12 @@ fn table(level: u32) -> Table {
         indexes: vec![index],
         partition_num: 8,
         replica_num: 3,
-        options: Options::default(),
+        options: Options { replace, ..Options::default() },
         created_index: 300,
         added_columns: 0,
         hidden: (level >= 2).then_some(Hidden::Dropped(NOW)),
         created: if level >= 3 { NOW - 1 } else { 0 },
-        before: Vec::new(),
+        before: if level >= 3 { vec![before] } else { Vec::new() },
     }
 }
 

@@ -23,6 +23,8 @@ mod level;
 mod look;
 mod marks;
 mod put;
+#[cfg(test)]
+mod released;
 mod texts;
 
 use std::path::PathBuf;

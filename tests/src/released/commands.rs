@@ -59,6 +59,16 @@ pub const SECOND: &[&str] = &[
     "export --db db2 --table none --to -",
 ];
 
+/// The commands for what level 3 added.
+pub const THIRD: &[&str] = &[
+    "table show db3.samples",
+    "table show db3.samples --output=json",
+    "table set db3.changed replace=time",
+    "export --db db3 --table changed --to -",
+    "export --db db2 --table notes --to - --without-time",
+    "lost remove",
+];
+
 /// Commands that take no cluster.
 const ALONE: [&str; 7] = [
     "backup list",
@@ -96,6 +106,8 @@ const NS_CLIENT: &[&str] = &[
     "confget",
     "scan notes k 0 0 2",
     "preview notes 2",
+    "agg readings key=s1 by=sensor every=1d avg=celsius count=true",
+    "confget auto_balance",
 ];
 /// The same for the client of a tablet.
 const CLIENT: &[&str] = &["gettablestatus 1 0", "showschema 2 0"];
@@ -225,6 +237,11 @@ async fn printed(mut command: Command, input: &str) -> Result<Printed> {
 pub fn fields(json: &str) -> Result<Value> {
     let value = serde_json::from_str(json).with_context(|| format!("no JSON: {json}"))?;
     Ok(kinds(value))
+}
+
+/// Whether a value is one of the types that [`fields`] prints.
+pub fn is_kind(value: &Value) -> bool {
+    matches!(value.as_str(), Some("true or false" | "number" | "text"))
 }
 
 fn kinds(value: Value) -> Value {

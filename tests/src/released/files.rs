@@ -8,7 +8,7 @@ use stela_common::{fs, golden};
 use super::commands::Runner;
 use super::level::Level;
 use super::level_2::{self, data};
-use super::{LIMIT, http, level_1, listing, pack, same, sessions};
+use super::{LIMIT, http, level_1, level_3, listing, pack, same, sessions};
 use crate::cluster::{Cluster, Setup};
 use crate::workload::await_whole;
 
@@ -27,7 +27,7 @@ pub async fn open(level: Level) -> Result<usize> {
     let nameservers = cluster.nameservers().to_owned();
     let stela = Runner { nameservers, token: None, dir: dir.path().to_owned() };
     let calls = http::session(&cluster.servers[1].endpoint).await?;
-    sessions::compare(level.name(), "http", &calls)?;
+    sessions::compare(&level.name(), "http", &calls)?;
 
     let moment = level.known("moment")?;
     let restore = format!("restore --from backups --at {moment} --replicas 1");
@@ -40,7 +40,7 @@ pub async fn open(level: Level) -> Result<usize> {
         &restore,
         &restore,
     ];
-    sessions::compare(level.name(), "backup", &stela.session(&commands).await?)?;
+    sessions::compare(&level.name(), "backup", &stela.session(&commands).await?)?;
     let client = cluster.client().await?;
     await_whole(&client, LIMIT).await?;
     let rows = |facts: &str| -> String {
@@ -51,6 +51,10 @@ pub async fn open(level: Level) -> Result<usize> {
     let restored = level_1::read(&client).await?;
     ensure!(!restored.contains(TOO_LATE), "rows are restored that came after the moment");
     same(&rows(&released), &rows(&restored))?;
+    if level >= Level(3) {
+        let facts = released.lines().filter(|line| line.starts_with(level_3::DB));
+        same(&facts.collect::<Vec<_>>().join("\n"), &level_3::data::read(&client).await?)?;
+    }
 
     let readings = data::rows(&*client.table(level_2::DB, "readings").await?).await?;
     for ending in EXPORTED {

@@ -15,6 +15,8 @@ use tonic::codegen::http::Request;
 use super::commands::fields;
 use crate::cluster::{Cluster, Role};
 
+const REPLACING_TABLE: &str = r#"{"name":"s","columns":[{"name":"site","type":"string"},{"name":"room","type":"string"},{"name":"at","type":"timestamp"},{"name":"v","type":"double"}],"indexes":[{"columns":["site","room"],"time":"at"}],"partitions":1,"replace":"time","exist_ok":true}"#;
+
 /// Calls in this order, on a cluster without tables. A word behind the path is the id of the request.
 const CALLS: &[(&str, &str, &str)] = &[
     ("POST", "/dbs", r#"{"name":"web"}"#),
@@ -77,6 +79,31 @@ const CALLS: &[(&str, &str, &str)] = &[
     ("POST", "/tables/notes/rows", r#"{"key":"k","value":{"base64":"/wA="},"time":1766200000000}"#),
     ("GET", "/tables/notes/rows?key=k", ""),
     ("DELETE", "/tables/notes", ""),
+    // From level 3 on.
+    ("POST", "/tables", REPLACING_TABLE),
+    ("POST", "/tables", REPLACING_TABLE),
+    (
+        "POST",
+        "/tables/s/rows",
+        r#"[{"site":"a|b","room":"c","at":1766200000000,"v":1},{"site":"a","room":"b|c","at":1766200000000,"v":"NaN"},{"site":"a|b","room":"c","at":1766203600000,"v":9}]"#,
+    ),
+    ("POST", "/tables/s/rows", r#"{"site":"a|b","room":"c","at":"1766203600000","v":3}"#),
+    ("POST", "/tables/s/rows", r#"[{"site":"a","at":1766200000000},{"site":"a","v":"x"}]"#),
+    ("GET", "/tables/s", ""),
+    ("GET", "/tables/s/rows?site=a&room=b%7Cc", ""),
+    ("GET", "/tables/s/rows?site=a%7Cb&room=c&oldest_first=true&limit=1", ""),
+    ("GET", "/tables/s/rows?site=a%7Cb&room=c&start=1766200000000&end=1766203600000", ""),
+    ("GET", "/tables/s/rows?site=a%7Cb&room=c&where=v%3E1", ""),
+    ("GET", "/tables/s/rows?site=a%7Cb&room=c&where=v%3E", ""),
+    ("GET", "/tables/s/count?site=a%7Cb&room=c&where=v%3E1", ""),
+    ("GET", "/tables/s/rows?site=a%7Cb&room=c&every=1h&window=2h&avg=v&count=true", ""),
+    ("GET", "/tables/s/rows?by=site&every=1d&zone=Asia/Tokyo&max=v", ""),
+    ("GET", "/tables/s/rows?sum=none", ""),
+    ("DELETE", "/tables/s/rows?site=a&room=b%7Cc&end=1766200000", ""),
+    ("PATCH", "/tables/s", r#"{"add_columns":[{"name":"note","type":"string"}],"ttl_rows":5}"#),
+    ("PATCH", "/tables/s", r#"{"drop_indexes":["none"]}"#),
+    ("GET", "/tables/s", ""),
+    ("DELETE", "/tables/s", ""),
     ("GET", "/nowhere", ""),
     ("GET", "/livez", ""),
     ("GET", "/readyz", ""),

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail};
 use stela_client::{Client, ConnectError};
 use stela_common::{fs, golden};
 
-use super::{LIMIT, level_1, level_2};
+use super::{LIMIT, level_1, level_2, level_3};
 use crate::cluster::{Cluster, Role, Setup};
 
 /// By which the servers of a cluster know each other.
@@ -15,36 +15,30 @@ const SECRET: &str = "secret-of-the-release";
 
 /// A level. Its cluster also has what programs for the levels below have stored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Level {
-    One,
-    Two,
-}
+pub struct Level(pub u32);
 
-pub const LEVELS: [Level; 2] = [Level::One, Level::Two];
+/// The released levels, lowest first.
+pub fn levels() -> Vec<Level> {
+    golden::levels().into_iter().map(Level).collect()
+}
 
 impl Level {
     /// The folder of its files.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::One => "level-1",
-            Self::Two => "level-2",
-        }
+    pub fn name(self) -> String {
+        format!("level-{}", self.0)
     }
 
     /// A directory belongs to an endpoint, so this is for ever. Clusters of other drills are at 127.1.0.0 to
     /// 127.254.255.255.
-    fn place(self) -> [u8; 3] {
-        match self {
-            Self::One => [255, 1, 1],
-            Self::Two => [255, 2, 1],
-        }
+    fn place(self) -> Result<[u8; 3]> {
+        Ok([255, self.0.try_into()?, 1])
     }
 
     /// One nameserver and some tablets, at the place where the released ones were.
     pub fn cluster(self, tablets: usize) -> Result<Cluster> {
         let mut cluster =
-            Cluster::place(&Setup { nameservers: 1, tablets, ..Setup::default() }, self.place())?;
-        if self > Self::One {
+            Cluster::place(&Setup { nameservers: 1, tablets, ..Setup::default() }, self.place()?)?;
+        if self >= Self(2) {
             let secrets = cluster.root().join("secrets");
             fs::write(&secrets, SECRET)?;
             for server in &mut cluster.servers {
@@ -84,8 +78,8 @@ impl Level {
         let deadline = Instant::now() + LIMIT;
         loop {
             let connected = match self {
-                Self::One => level_1::connect(nameservers).await,
-                Self::Two => level_2::data::connect(nameservers).await,
+                Self(1) => level_1::connect(nameservers).await,
+                _ => level_2::data::connect(nameservers).await,
             };
             match connected {
                 Err(e) if e.is::<ConnectError>() && Instant::now() < deadline => {
@@ -99,8 +93,11 @@ impl Level {
     /// Everything that is stored there, a fact on a line.
     pub async fn read(self, client: &Client) -> Result<String> {
         let mut facts = level_1::read(client).await?;
-        if self >= Self::Two {
+        if self >= Self(2) {
             facts += &level_2::data::read(client).await?;
+        }
+        if self >= Self(3) {
+            facts += &level_3::data::read(client).await?;
         }
         Ok(facts)
     }
@@ -109,9 +106,12 @@ impl Level {
     pub async fn use_again(self, client: &Client, tablet: &str) -> Result<()> {
         level_1::write(client, "another").await?;
         level_1::operate(&client.admin(), tablet).await?;
-        if self >= Self::Two {
+        if self >= Self(2) {
             level_2::requests::run(client, level_2::DB).await?;
             level_2::manage::run(client, level_2::DB).await?;
+        }
+        if self >= Self(3) {
+            level_3::run(client).await?;
         }
         Ok(())
     }

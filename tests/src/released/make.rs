@@ -15,7 +15,7 @@ use stela_proto::nameserver::{ChangeUserRequest, TableName};
 use super::commands::Runner;
 use super::files::{ARCHIVE, EXPORTED, TOO_LATE};
 use super::level::Level;
-use super::{ENDS, LIMIT, MOVED, archive, level_1, level_2, listing, pack, same};
+use super::{ENDS, LIMIT, MOVED, archive, level_1, level_2, level_3, listing, pack, same};
 use crate::cluster::{Cluster, Role};
 use crate::workload::await_whole;
 
@@ -25,7 +25,7 @@ const SCHEDULE: &str = r#"{"to":"/backups","every_s":3153600000,"keep":7,"log":t
 
 /// Makes all files of a level, with this version.
 pub async fn make(level: Level) -> Result<()> {
-    fs::create_dir_all(&Disk::real(), golden::path(level.name()))?;
+    fs::create_dir_all(&Disk::real(), golden::path(&level.name()))?;
     // The last tablet is forgotten later.
     let mut cluster = level.cluster(3)?;
     Level::await_place(&cluster).await?;
@@ -45,6 +45,9 @@ pub async fn make(level: Level) -> Result<()> {
     level_1::write(&client, DB).await?;
     alter(&client).await?;
     level_2::data::write(&client, level_2::DB).await?;
+    level_3::data::write(&client).await?;
+    // Otherwise the tablet that is to be forgotten would get replicas.
+    client.admin().conf_set("auto_balance", "false").await?;
     forget(&mut cluster, forgotten, &client).await?;
     let admin = client.admin();
     admin.conf_set("backup_last", &wall_ms().to_string()).await?;

@@ -1,7 +1,7 @@
 //! This version opens what released versions stored, and answers what they answered (`docs/compatibility.md`).
 //!
 //! The directories of a small cluster, once stopped cleanly and once killed, are opened with all their data: `level` has
-//! the levels, `level_1` and `level_2` the programs that wrote the data and read it again, `pack` the directories in
+//! the levels, `level_N` the programs that wrote the data and read it again, `pack` the directories in
 //! archives, `make` makes them. `files`: backups and exported rows, which a new cluster takes. `commands` and `http`: what
 //! is printed and answered, compared in `sessions`. Without a cluster: `wire`, the messages.
 //!
@@ -15,6 +15,7 @@ mod level;
 #[expect(deprecated, reason = "it is written against the first release")]
 mod level_1;
 mod level_2;
+mod level_3;
 mod make;
 mod pack;
 mod sessions;
@@ -29,7 +30,7 @@ use futures::future::join_all;
 use stela_common::{fs, golden};
 
 use self::commands::Runner;
-use self::level::{LEVELS, Level};
+use self::level::{Level, levels};
 use crate::check::Outcome;
 use crate::cluster::{Cluster, Role};
 use crate::workload::await_whole;
@@ -37,7 +38,7 @@ use crate::workload::await_whole;
 const LIMIT: Duration = Duration::from_secs(60);
 /// How the servers had ended.
 const ENDS: [&str; 2] = ["killed", "stopped"];
-/// The position of the tablet that has moved, at level 2.
+/// The position of the tablet that has moved, from level 2 on.
 const MOVED: usize = 2;
 
 fn archive(level: Level, end: &str) -> PathBuf {
@@ -53,24 +54,23 @@ fn listing(level: Level) -> PathBuf {
 /// # Errors
 /// The harness failed.
 pub async fn run() -> Result<Outcome> {
-    for level in LEVELS.into_iter().filter(|level| !fs::exists(listing(*level))) {
+    for level in levels().into_iter().filter(|level| !fs::exists(listing(*level))) {
         let name = level.name();
-        ensure!(
-            golden::writes(),
-            "{name} has no data: STELA_GOLDEN=write makes it, before its release"
-        );
+        ensure!(golden::writes(), "{name} has no data: released/freeze records it");
         Box::pin(make::make(level)).await?;
     }
-    let directories = LEVELS.map(async |level| {
+    let directories = levels().into_iter().map(async |level| {
         let mut outcome = Outcome::Pass;
         for end in ENDS {
             outcome = outcome.max(verdict(level, end, open(level, end)).await);
         }
         outcome
     });
-    let files = verdict(Level::Two, "files", files::open(Level::Two));
-    let (directories, files) = futures::join!(Box::pin(join_all(directories)), Box::pin(files));
-    Ok(directories.into_iter().fold(files, Outcome::max))
+    // Level 1 had no backups.
+    let with_files = levels().into_iter().filter(|level| *level >= Level(2));
+    let files = with_files.map(|level| verdict(level, "files", files::open(level)));
+    let (directories, files) = futures::join!(join_all(directories), join_all(files));
+    Ok(directories.into_iter().chain(files).fold(Outcome::Pass, Outcome::max))
 }
 
 /// Prints how a part went.
@@ -91,12 +91,12 @@ async fn verdict(level: Level, what: &str, part: impl Future<Output = Result<usi
 /// Everything is there, and can be used as then; tells how many facts that are.
 async fn open(level: Level, end: &str) -> Result<usize> {
     let mut cluster = level.cluster(2)?;
-    if level >= Level::Two {
+    if level >= Level(2) {
         cluster.move_away(MOVED)?;
     }
     Level::await_place(&cluster).await?;
     pack::unpack(&archive(level, end), cluster.root())?;
-    let token = if level >= Level::Two { Some(level.known("token")?) } else { None };
+    let token = if level >= Level(2) { Some(level.known("token")?) } else { None };
     let nameservers = cluster.nameservers().to_owned();
     let stela = Runner { nameservers, token, dir: cluster.root().to_owned() };
     for at in cluster.of(Role::Tablet) {
@@ -118,15 +118,19 @@ async fn open(level: Level, end: &str) -> Result<usize> {
 
 /// What commands and metrics say about the cluster.
 async fn answers(level: Level, cluster: &Cluster, stela: &Runner) -> Result<()> {
-    let name = level.name();
-    if level == Level::One {
+    let name = &level.name();
+    if level == Level(1) {
         return sessions::compare(name, "stela", &stela.session(commands::FIRST).await?);
     }
     http::metrics(name, cluster, stela.token.clone()).await?;
     let health = http::health(cluster).await?;
     let fields = stela.fields(&cluster.servers[1].endpoint).await?;
     sessions::compare(name, "json", &(health + &fields))?;
-    sessions::compare(name, "stela", &stela.session(commands::SECOND).await?)
+    let mut session = stela.session(commands::SECOND).await?;
+    if level >= Level(3) {
+        session += &stela.session(commands::THIRD).await?;
+    }
+    sessions::compare(name, "stela", &session)
 }
 
 /// Every fact is there, and no other but operations that came since.

@@ -12,6 +12,8 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 use stela_common::golden;
 
+use super::commands::is_kind;
+
 /// Session and command of each result that was wrong in a release and has been corrected since, and why it was.
 const CORRECTED: [(&str, &str, &str); 1] =
     [("ns_client", "> createdb a/b", "it did not say what is wrong with the name")];
@@ -68,6 +70,8 @@ fn has(present: &Value, released: &Value) -> bool {
             present.len() == released.len()
                 && zip(present, released).all(|(new, old)| has(new, old))
         }
+        // In a list of types, null marks a cell that happened to be empty when it was recorded.
+        (present, Value::Null) if is_kind(present) => true,
         _ => present == released,
     }
 }
@@ -106,7 +110,7 @@ pub fn compare(level: &str, session: &str, present: &str) -> Result<()> {
 mod tests {
     use stela_common::fs;
 
-    use super::super::LEVELS;
+    use super::super::levels;
     use super::*;
 
     #[test]
@@ -114,8 +118,8 @@ mod tests {
         for session in ["client", "downtime_and_recovery", "manual_mode", "ns_client"] {
             let path = format!("{}/golden/{session}.txt", env!("CARGO_MANIFEST_DIR"));
             let present = fs::read_to_string(path).unwrap();
-            for level in LEVELS {
-                compare(level.name(), session, &present).unwrap();
+            for level in levels() {
+                compare(&level.name(), session, &present).unwrap();
             }
         }
     }
@@ -139,7 +143,10 @@ mod tests {
         let same = |present| same_line(released, present);
         assert!(same(r#"[{"name":"a","size":1,"at":*,"more":{"b":null}}]"#));
         assert!(same(r#"[{"new":[],"more":{"b":null,"new":1},"at":*,"size":1,"name":"a"}]"#));
+        assert!(same_line(r#"{"why":null}"#, r#"{"why":"text"}"#));
+        assert!(!same_line(r#"{"why":"text"}"#, r#"{"why":null}"#));
         for changed in [
+            r#"[{"name":"a","size":1,"at":*,"more":{"b":1}}]"#,
             r#"[{"name":"a","at":*,"more":{"b":null}}]"#,
             r#"[{"name":"a","size":"1","at":*,"more":{"b":null}}]"#,
             r#"[{"name":"a","size":1,"at":"x","more":{"b":null}}]"#,

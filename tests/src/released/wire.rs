@@ -10,7 +10,7 @@ use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 use stela_common::golden;
 
-use super::level::LEVELS;
+use super::level::levels;
 
 fn field(of: &str, message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
     let kind = match field.r#type() {
@@ -74,7 +74,7 @@ fn gone<'a>(released: &'a str, present: &str) -> Vec<&'a str> {
 #[test]
 fn every_message_of_a_release_is_there_and_the_same() {
     let present = listing();
-    for level in LEVELS {
+    for level in levels() {
         let kept = golden::text(&format!("{}/wire.txt", level.name()), || present.clone());
         let changed = gone(&kept, &present);
         assert!(changed.is_empty(), "a release has these, and this version has not:\n{changed:#?}");

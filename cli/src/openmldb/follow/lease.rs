@@ -180,3 +180,30 @@ async fn pass_on_wishes(marks: &Marks, follower: u64, tell: &watch::Sender<Wish>
         }
     }
 }
+
+#[cfg(test)]
+mod released {
+    use serde_json::{from_value, to_value};
+    use stela_common::variants;
+
+    use super::{Answer, Follower, Request, Wish};
+    use crate::openmldb::released::compare;
+
+    #[test]
+    fn the_lease_and_the_requests_to_its_holder() {
+        let follower = |ended| Follower { id: 7, beat: 9, listen: "10.0.0.1:9600".into(), ended };
+        compare("Follower", |_| {
+            vec![("running".into(), follower(None)), ("ended".into(), follower(Some(3)))]
+        });
+        let wishes = [Wish::GoOn, Wish::Compare(5), Wish::Finish, Wish::GiveWay].map(|it| ("", it));
+        let variants = variants!(Wish { 3: GoOn Compare Finish GiveWay; });
+        compare("Wish", |level| variants.named(level, wishes.to_vec()));
+        // These two types have no equality, so their JSON values are compared.
+        let request = to_value(Request { follower: 7, wish: Wish::Finish }).unwrap();
+        compare("Request", |_| vec![("finish".into(), request.clone())]);
+        assert_eq!(from_value::<Request>(request).unwrap().wish, Wish::Finish);
+        let answer = to_value(Answer { text: "equal".into(), status: 3 }).unwrap();
+        compare("Answer", |_| vec![("full".into(), answer.clone())]);
+        assert_eq!(from_value::<Answer>(answer).unwrap().status, 3);
+    }
+}

@@ -380,6 +380,24 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_progress_of_a_release() {
+        let full = PartProgress {
+            tid: 5,
+            last: 300,
+            term: 4,
+            put: 1_700_000_000_000,
+            rows: 298,
+            sum: u64::MAX,
+            refused: 2,
+            batch: Some(Last { last: 310, term: 6 }),
+            deleting: Some(Deleting { entry: 301, rows: 3, sum: 7 }),
+        };
+        crate::openmldb::released::compare("PartProgress", |_| {
+            vec![("empty".into(), PartProgress::default()), ("full".into(), full.clone())]
+        });
+    }
+
+    #[test]
     fn entries_that_a_new_leader_lacks_are_noticed() {
         let term = |term, first| Term { term, first };
         let terms = [term(3, 0), term(5, 101), term(8, 90)];

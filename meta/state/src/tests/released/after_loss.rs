@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use stela_common::guard::{ALL, Role, Token, User};
 use stela_types::ids::{Epoch, PartitionKey, TableId, TabletId};
-use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 use stela_types::wire::Member;
 
@@ -15,9 +14,8 @@ use crate::order::{Adopted, Order, TableRef};
 use crate::state::State;
 
 /// The state with which the nameserver begins, and what it has applied since.
-pub(super) fn history() -> (State, World) {
-    let mut world = World::new();
-    world.done(Command::SetLevel { level: Level(2) });
+pub(super) fn history(level: u32) -> (State, World) {
+    let mut world = super::history::world_at(level);
     let tablets = ["a:1", "b:1", "c:1"].map(|endpoint| world.register(endpoint));
     let tid = world.create("t", &[&tablets[..2], &tablets[1..]]);
     world.state = world.state.clone().recovered(1 << 30, world.now);
@@ -34,7 +32,11 @@ pub(super) fn history() -> (State, World) {
 /// The tablet with the directory of `known`, now at `endpoint`.
 fn register_at(world: &mut World, known: &str, endpoint: &str) -> TabletId {
     let registration = world.registration(known);
-    world.register_as(Register { endpoint: endpoint.into(), level: Level(2), ..registration })
+    world.register_as(Register {
+        endpoint: endpoint.into(),
+        level: world.state.level,
+        ..registration
+    })
 }
 
 fn adopt(world: &mut World, tid: TableId) {
@@ -61,7 +63,7 @@ fn move_and_forget(world: &mut World) {
     // It takes the address of another one, which then comes back at a new address.
     register_at(world, "b:1", "c:1");
     let displaced = Register { dir_uuid: "dir of c:1".into(), ..world.registration("c:2") };
-    world.register_as(Register { level: Level(2), ..displaced });
+    world.register_as(Register { level: world.state.level, ..displaced });
     let gone = register_at(world, "d:1", "d:1");
     world.offline(gone);
     world.done(Command::Order(Order::Forget { endpoint: "d:1".into() }));

@@ -17,7 +17,7 @@ use stela_types::route::murmur64;
 
 use super::super::World;
 use super::super::random::{all_reported, outline, step, world_after};
-use super::{access_changes, after_loss, commands, decode, encode, objects, orders};
+use super::{access_changes, after_loss, commands, decode, encode, level_3, objects, orders};
 use crate::command::{Batch, Command};
 use crate::order::{Alter, Order, Row, TableRef};
 use crate::plan::plan;
@@ -116,13 +116,24 @@ fn by_hand(world: &mut World) {
     }
 }
 
+fn raise(world: &mut World, level: u32) {
+    for next in 2..=level {
+        world.done(Command::SetLevel { level: Level(next) });
+    }
+}
+
+/// A new cluster in which a level is active.
+pub(super) fn world_at(level: u32) -> World {
+    let mut world = World::new();
+    raise(&mut world, level);
+    world
+}
+
 fn record(level: u32) -> String {
     let outlines = prop::collection::vec(prop::collection::vec(outline(), 1..3), STEPS);
     let outlines = outlines.new_tree(&mut TestRunner::deterministic()).unwrap().current();
     let mut world = world_after(&[]);
-    if level >= 2 {
-        world.done(Command::SetLevel { level: Level(level) });
-    }
+    raise(&mut world, level);
     for (turn, batch) in outlines.iter().enumerate() {
         step(&mut world, batch);
         if turn.is_multiple_of(3) {
@@ -136,11 +147,18 @@ fn record(level: u32) -> String {
     by_hand(&mut world);
     let mut text = lines(State::default(), &world.log);
     if level >= 2 {
-        let (start, world) = after_loss::history();
-        text += &golden::line(&format!("snapshot-{}", hash(&start)), &encode(&start));
-        text += &lines(start, &world.log);
+        let (start, world) = after_loss::history(level);
+        text += &from_snapshot(start, &world.log);
+    }
+    if level >= 3 {
+        text += &from_snapshot(State::default(), &level_3::history().log);
     }
     text
+}
+
+/// A snapshot, and the batches that were applied to it.
+fn from_snapshot(start: State, log: &[Batch]) -> String {
+    golden::line(&format!("snapshot-{}", hash(&start)), &encode(&start)) + &lines(start, log)
 }
 
 /// The batches that were applied to a state.

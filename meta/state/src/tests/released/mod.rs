@@ -3,6 +3,7 @@
 mod after_loss;
 mod history;
 mod level_2;
+mod level_3;
 mod objects;
 mod orders;
 mod samples;
@@ -15,7 +16,7 @@ use stela_common::golden::{Variants, alike, since};
 use stela_common::guard::Role;
 use stela_common::variants;
 use stela_types::ids::{NodeId, OpId, PartitionId, PartitionKey, TableId, TabletId};
-use stela_types::schema::{Ack, ColumnType, Hidden, Read, Sync, TtlKind};
+use stela_types::schema::{Ack, ColumnType, Hidden, Read, Replace, Sync, TtlKind};
 
 use crate::apply::ACCESS;
 use crate::command::{AccessChange, Batch, Command, Proposal, Reply, RequestId};
@@ -70,7 +71,7 @@ fn compare<T: Serialize + DeserializeOwned + PartialEq + Debug>(
 fn commands_and_their_answers() {
     compare(&commands(), samples::commands);
     compare(&orders(), orders::orders);
-    compare(&access_changes(), |_| level_2::access_changes());
+    compare(&access_changes(), |_| [level_2::access_changes(), level_3::access_changes()].concat());
     let replies = variants!(Reply { 1: Done Created Registered Controller Job Version Refused; });
     compare(&replies, |_| samples::replies());
 
@@ -114,6 +115,7 @@ fn what_commands_are_made_of() {
     words!(TtlKind { 1: Absolute Latest AbsAndLat AbsOrLat; });
     words!(Ack { 1: All Leader; });
     words!(Read { 1: Permit Confirm; });
+    words!(Replace { 3: Nothing Time; });
     words!(Role { 2: Reader Writer Operator Admin; });
 }
 
@@ -147,8 +149,10 @@ fn objects_and_whole_states() {
 /// A setting has it as JSON.
 #[test]
 fn who_may_do_what() {
-    let samples =
-        |_| vec![("empty".into(), Default::default()), ("full".into(), level_2::access())];
+    let samples = |level| {
+        let full = if level >= 3 { level_3::access() } else { level_2::access() };
+        vec![("empty".into(), Default::default()), ("full".into(), full)]
+    };
     let read = |bytes: &[u8]| {
         let value = String::from_utf8(bytes.to_vec()).map_err(|e| e.to_string())?;
         let setting = Setting { value, by: String::new(), at: 0 };

@@ -12,7 +12,7 @@ use stela_types::schema::{
 };
 use stela_types::wire::Member;
 
-use super::{key, level_2, node, tablet};
+use super::{key, level_2, level_3, node, tablet};
 use crate::command::Reply;
 use crate::job::{Job, JobKind, Moved};
 use crate::object::{Key, Meta, Object};
@@ -101,7 +101,7 @@ fn partition(all: bool, level: u32) -> Partition {
             unclean: all,
             surrendered: all.then_some(tablet(2)),
             start: all.then_some(Offset(17)),
-            spread: false,
+            spread: all && level >= 3,
         }],
         refused_shrink_at: if all { 1_700_000_000_000 } else { 0 },
         refused_shrink_epoch: Epoch(if all { 3 } else { 0 }),
@@ -183,7 +183,14 @@ pub(super) fn objects(level: u32) -> Vec<(&'static str, Key, Object)> {
     let other = stela_types::ids::PartitionKey::new(5, 0);
     let meta = Meta {
         cluster: "openmldb".into(),
-        counters: Counters { table: 70_000, tablet: 3, op: 301, job: 2, session: 9, uncleans: 0 },
+        counters: Counters {
+            table: 70_000,
+            tablet: 3,
+            op: 301,
+            job: 2,
+            session: 9,
+            uncleans: if level >= 3 { 4 } else { 0 },
+        },
         controller: Controller { epoch: 6, node: node() },
         applied: 1 << 33,
         level: Level(level),
@@ -205,7 +212,7 @@ pub(super) fn objects(level: u32) -> Vec<(&'static str, Key, Object)> {
         ("plain", Key::Tablet(tablet(2)), Object::Tablet(a_tablet(false, level))),
         ("", Key::Tombstone(TableId(4)), Object::Tombstone(tombstone)),
         ("", Key::Removal(key()), Object::Removal(BTreeMap::from([(tablet(2), removal)]))),
-        ("", Key::Op(OpId(300)), Object::Op(op(true))),
+        ("", Key::Op(OpId(300)), Object::Op(Op { maintains: level >= 3, ..op(true) })),
         ("plain", Key::Op(OpId(301)), Object::Op(op(false))),
         ("", Key::Job(JobId(1)), Object::Job(job(true))),
         ("plain", Key::Job(JobId(2)), Object::Job(job(false))),
@@ -215,6 +222,9 @@ pub(super) fn objects(level: u32) -> Vec<(&'static str, Key, Object)> {
     ];
     if level >= 2 {
         objects.extend(level_2::objects());
+    }
+    if level >= 3 {
+        objects.extend(level_3::objects());
     }
     objects
 }

@@ -1,0 +1,29 @@
+//! The progress that a released `stela openmldb` stored in a cluster is read and written unchanged
+//! (`docs/compatibility.md`). `follow::part` and `follow::lease` check their own types with [`compare`].
+
+use std::fmt::Debug;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use stela_common::golden::{alike, since};
+use stela_common::variants;
+
+use super::marks::{Mark, State};
+
+/// Compares the JSON of the samples of each level with the recorded JSON.
+pub(super) fn compare<T: Serialize + DeserializeOwned + PartialEq + Debug>(
+    kind: &str,
+    samples: impl Fn(u32) -> Vec<(String, T)>,
+) {
+    let write = |value: &T| serde_json::to_vec(value).unwrap();
+    alike("openmldb.txt", kind, since(3, samples), write, |bytes| serde_json::from_slice(bytes));
+}
+
+#[test]
+fn the_progress_of_an_import() {
+    let mark = Mark { copy: "4 300 5 70000".into(), read: 300, refused: 2, sum: u64::MAX };
+    compare("Mark", |_| vec![("full".into(), mark.clone())]);
+    let states = [State::Begun, State::Follows, State::Complete].map(|state| ("", state));
+    let variants = variants!(State { 3: Begun Follows Complete; });
+    compare("State", |level| variants.named(level, states.to_vec()));
+}
