@@ -1,0 +1,131 @@
+import java.time.Duration;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Set;
+import java.util.concurrent.Executors;
+import java.util.concurrent.Future;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.regex.Matcher;
+import java.util.regex.Pattern;
+import java.util.stream.IntStream;
+import stela.Client;
+import stela.NotStoredException;
+import stela.Table;
+
+/** Servers fail under load. Every put must succeed, and every row must be there once. */
+final class FailoverTest {
+    private static final int WRITERS = 8;
+    private static final int BATCH = 5;
+    private static final int MAX_ROWS_OF_A_WRITER = 30_000;
+    private static final int PUTS_OF_A_PHASE = 100;
+
+    private interface Fault {
+        void inject() throws Exception;
+    }
+
+    private final Cluster cluster;
+
+    FailoverTest(Cluster cluster) {
+        this.cluster = cluster;
+    }
+
+    public void killOfTheLeader() throws Exception {
+        String leader = createAndFindLeader("leader");
+        underLoad("leader", cluster.nameserver, () -> cluster.kill(leader));
+    }
+
+    public void killOfTheServerInUse() throws Exception {
+        String server = otherThan(createAndFindLeader("server"));
+        underLoad("server", server, () -> cluster.kill(server));
+    }
+
+    public void killOfTheServerInUseThatAlsoLeads() throws Exception {
+        String leader = createAndFindLeader("both");
+        underLoad("both", leader, () -> cluster.kill(leader));
+    }
+
+    public void pauseOfTheServerInUse() throws Exception {
+        String server = otherThan(createAndFindLeader("pause"));
+        underLoad("pause", server, () -> cluster.signal(server, "STOP"), () -> cluster.signal(server, "CONT"));
+    }
+
+    private String otherThan(String leader) {
+        return cluster.tablets.stream().filter(tablet -> !tablet.equals(leader)).findFirst().orElseThrow();
+    }
+
+    private String createAndFindLeader(String name) throws Exception {
+        cluster.startTablets();
+        Client client = cluster.client();
+        Check.eventually("three tablets take the table", () -> {
+            try {
+                client.createTable(Reading.table(name).partitions(1).replicas(3).existOk());
+                return true;
+            } catch (NotStoredException tooFewTablets) {
+                return false;
+            }
+        });
+        Matcher leader = Pattern.compile("(\\S+)\\s+leader\\s+yes").matcher("");
+        Check.eventually("there is a leader", () -> leader.reset(cluster.command("showtable " + name)).find());
+        return leader.group(1);
+    }
+
+    private void underLoad(String name, String firstServer, Fault... faults) throws Exception {
+        String servers = firstServer + "," + String.join(",", cluster.tablets);
+        AtomicBoolean stop = new AtomicBoolean();
+        AtomicInteger puts = new AtomicInteger();
+        var threads = Executors.newFixedThreadPool(WRITERS);
+        var builder = Client.builder(servers).timeout(Check.DEADLINE).attemptTimeout(Duration.ofSeconds(1));
+        try (Client client = builder.connect()) {
+            var table = client.table(name, Reading.class);
+            List<Future<List<Reading>>> writers = IntStream.range(0, WRITERS)
+                    .mapToObj(writer -> threads.submit(() -> write(table, "writer" + writer, puts, stop))).toList();
+            awaitPuts(puts, writers);
+            for (Fault fault : faults) {
+                fault.inject();
+                awaitPuts(puts, writers);
+            }
+            stop.set(true);
+            Set<Reading> acknowledged = new HashSet<>();
+            for (var writer : writers) {
+                acknowledged.addAll(writer.get());
+            }
+            List<Reading> stored = table.all().list();
+            Set<Reading> distinct = new HashSet<>(stored);
+            long lost = acknowledged.stream().filter(row -> !distinct.contains(row)).count();
+            String verdict = stored.size() + " rows, " + lost + " lost, "
+                    + (stored.size() - distinct.size()) + " doubled";
+            System.out.println("   " + verdict);
+            Check.equal(acknowledged.size() + " rows, 0 lost, 0 doubled", verdict);
+        } finally {
+            stop.set(true);
+            threads.shutdown();
+        }
+    }
+
+    private static List<Reading> write(Table<Reading> table, String key, AtomicInteger puts, AtomicBoolean stop) {
+        int rows = 0;
+        for (; rows < MAX_ROWS_OF_A_WRITER && !stop.get(); rows += BATCH) {
+            table.putAll(Reading.range(key, rows, rows + BATCH));
+            puts.incrementAndGet();
+        }
+        return Reading.range(key, 0, rows);
+    }
+
+    private void awaitPuts(AtomicInteger puts, List<Future<List<Reading>>> writers) throws Exception {
+        int goal = puts.get() + PUTS_OF_A_PHASE;
+        long began = System.nanoTime();
+        Check.eventually("more puts are acknowledged", () -> {
+            // On a crowded machine, the tablet that was killed may have been the only one in sync.
+            if (System.nanoTime() - began > Check.DEADLINE.toNanos() / 4) {
+                cluster.startTablets();
+            }
+            for (var writer : writers) {
+                if (writer.isDone()) {
+                    writer.get(); // Throws what has ended it.
+                }
+            }
+            return puts.get() >= goal;
+        });
+    }
+}

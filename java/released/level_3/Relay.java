@@ -1,0 +1,78 @@
+import com.sun.net.httpserver.HttpExchange;
+import com.sun.net.httpserver.HttpServer;
+import java.io.IOException;
+import java.net.InetSocketAddress;
+import java.net.URI;
+import java.net.http.HttpClient;
+import java.net.http.HttpRequest;
+import java.net.http.HttpResponse;
+import java.nio.charset.StandardCharsets;
+import java.util.List;
+import java.util.Queue;
+import java.util.concurrent.ConcurrentLinkedQueue;
+
+/** Passes requests on to the nameserver, with planned faults. */
+final class Relay implements AutoCloseable {
+    /** With the first three, the request is applied. */
+    enum Fault { LOSE_ANSWER, STALL_IN_ANSWER, BAD_GATEWAY, BUSY, DISK_FULL, NONE }
+
+    final String address;
+    private final Queue<Fault> faults = new ConcurrentLinkedQueue<>();
+    private final HttpClient http = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
+    private final HttpServer server;
+    private final String target;
+
+    Relay(Cluster cluster) throws IOException {
+        target = "http://" + cluster.nameserver;
+        server = HttpServer.create(new InetSocketAddress(cluster.host, 0), 0);
+        server.createContext("/", this::handle);
+        server.start();
+        address = cluster.host + ":" + server.getAddress().getPort();
+    }
+
+    /** The faults of the next writes. */
+    void plan(Fault... next) {
+        faults.addAll(List.of(next));
+    }
+
+    private void handle(HttpExchange exchange) throws IOException {
+        byte[] body = exchange.getRequestBody().readAllBytes();
+        Fault fault = exchange.getRequestMethod().equals("GET") || faults.isEmpty() ? Fault.NONE : faults.remove();
+        HttpResponse<String> real = fault == Fault.BUSY || fault == Fault.DISK_FULL ? null : forward(exchange, body);
+        // No connection outlives the relay.
+        exchange.getResponseHeaders().set("Connection", "close");
+        switch (fault) {
+            case LOSE_ANSWER -> exchange.close();
+            case STALL_IN_ANSWER -> {
+                exchange.sendResponseHeaders(200, 100);
+                exchange.getResponseBody().flush();
+            }
+            case BAD_GATEWAY -> answer(exchange, 502, "<h1>Bad Gateway</h1>");
+            case BUSY -> answer(exchange, 503, "{\"code\":174,\"msg\":\"busy\",\"stored\":0}");
+            case DISK_FULL -> answer(exchange, 507, "{\"code\":175,\"msg\":\"disk is full\",\"stored\":0}");
+            case NONE -> answer(exchange, real.statusCode(), real.body());
+        }
+    }
+
+    private HttpResponse<String> forward(HttpExchange exchange, byte[] body) {
+        var request = HttpRequest.newBuilder(URI.create(target + exchange.getRequestURI()))
+                .method(exchange.getRequestMethod(), HttpRequest.BodyPublishers.ofByteArray(body));
+        String id = exchange.getRequestHeaders().getFirst("Idempotency-Key");
+        if (id != null) {
+            request.header("Idempotency-Key", id);
+        }
+        return http.sendAsync(request.build(), HttpResponse.BodyHandlers.ofString()).join();
+    }
+
+    private static void answer(HttpExchange exchange, int status, String text) throws IOException {
+        byte[] bytes = text.getBytes(StandardCharsets.UTF_8);
+        exchange.sendResponseHeaders(status, bytes.length);
+        exchange.getResponseBody().write(bytes);
+        exchange.close();
+    }
+
+    @Override
+    public void close() {
+        server.stop(0);
+    }
+}
