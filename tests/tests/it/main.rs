@@ -5,3 +5,4 @@ mod drills;
 mod interleavings;
 mod places;
 mod scripts;
+mod time_limit;

@@ -1,0 +1,36 @@
+//! The script `tests/time-limit`, through which Cargo starts every test binary.
+
+use std::os::unix::fs::symlink;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{Command, Output};
+
+use stela_common::fs::{self, Disk};
+
+/// Runs shell commands in place of a test binary, and waits until all their processes have closed the output.
+fn run_as_test_binary(commands: &str, timeout_seconds: &str) -> Output {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    fs::create_dir_all(&Disk::real(), dir.path().join("deps")).expect("a directory");
+    let binary = dir.path().join("deps/sh");
+    symlink("/bin/sh", &binary).expect("a link to the shell");
+    let mut runner = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/time-limit"));
+    runner.arg(binary).args(["-c", commands]);
+    runner.env("STELA_TEST_TIMEOUT", timeout_seconds).env_remove("NEXTEST");
+    runner.output().expect("the runner starts")
+}
+
+#[test]
+fn the_output_and_the_exit_status_are_those_of_the_test_binary() {
+    let output = run_as_test_binary("printf ' one\\ntwo'; exit 101", "300");
+    assert_eq!((output.status.code(), &output.stdout[..]), (Some(101), &b" one\ntwo"[..]));
+}
+
+#[test]
+fn a_hanging_test_is_killed_together_with_its_servers() {
+    let output = run_as_test_binary("(sleep 60; echo survived >&2) & wait", "1");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.signal(), Some(9));
+    assert!(
+        stderr.contains("no test has ended for 1 s") && !stderr.contains("survived"),
+        "{stderr}"
+    );
+}
