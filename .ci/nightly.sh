@@ -13,6 +13,12 @@ long_drills() {
     in_memory target/release/stela-tests nightly --again
 }
 
+# The model and crash tests of the tablet, at many times the length that `cargo test` gives them.
+long_storage_tests() {
+    STELA_STEPS=500000 STELA_STATES=5000 STELA_TEST_TIMEOUT=7200 in_memory with_clippy \
+        cargo test --workspace --locked --lib -- node::tests::model node::tests::crash
+}
+
 fuzzing() {
     need_program c++ g++
     fuzz/run
@@ -61,6 +67,7 @@ part dependency_audit
 part instruction_budget
 part long_package_test
 part long_image_test
+part long_storage_tests
 part fuzzing
 part long_drills
 check_parts

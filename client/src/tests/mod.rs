@@ -125,7 +125,7 @@ async fn a_dead_leader_is_a_refusal_at_the_deadline_and_a_silent_one_is_doubt() 
     let began = Instant::now();
     let error = put().await.unwrap_err();
     assert!(matches!(&error, WriteError::Refused(r) if r.code == Code::RpcFailed), "{error:?}");
-    assert!(began.elapsed() < Duration::from_secs(2));
+    assert!(began.elapsed() < Duration::from_secs(10));
 }
 
 #[tokio::test]

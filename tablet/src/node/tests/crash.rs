@@ -250,7 +250,7 @@ fn missing<'a>(
 async fn a_power_cut_at_any_step_of_a_busy_tablet_loses_nothing_that_was_acknowledged() {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let seed = number("STELA_SEED").unwrap_or_else(rand::random);
-    let states = usize::try_from(number("STELA_STATES").unwrap_or(1000)).unwrap();
+    let states = usize::try_from(number("STELA_STATES").unwrap_or(300)).unwrap();
     println!("seed {seed}, {states} states");
     let run = Busy::record(seed, None, Replace::Nothing).await;
     let mut random = StdRng::seed_from_u64(seed);

@@ -387,13 +387,13 @@ fn number(name: &str, default: u64) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hundred_thousand_steps_agree_with_a_list_of_rows() {
-    agrees(Replace::Nothing, 100_000).await;
+async fn random_steps_agree_with_a_list_of_rows() {
+    agrees(Replace::Nothing, 25_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_that_replace_each_other_agree_with_a_list_of_rows() {
-    agrees(Replace::Time, 50_000).await;
+    agrees(Replace::Time, 15_000).await;
 }
 
 async fn agrees(replace: Replace, steps: u64) {
@@ -407,7 +407,7 @@ async fn agrees(replace: Replace, steps: u64) {
     let model = Model { replace, ..Model::default() };
     let mut scene = Scene { rng, dir, running, model, epoch: 1, made: 0, rows_read: 0 };
     let (mut done, mut restarts, mut snapshots) = (0, 0, 0);
-    while done < steps {
+    while done < steps || restarts == 0 || snapshots == 0 {
         let most = scene.rng.random_range(1..=AT_ONCE);
         scene.write(most).await;
         done += most as u64;
@@ -437,5 +437,5 @@ async fn agrees(replace: Replace, steps: u64) {
     }
     scene.read_all();
     println!("{restarts} restarts, {snapshots} snapshots, {} rows read", scene.rows_read);
-    assert!(restarts > 0 && snapshots > 0 && scene.rows_read > done / 2, "too little was done");
+    assert!(scene.rows_read > done / 2, "too few rows were read");
 }
