@@ -9,5 +9,9 @@ need_s3rver
 step "compiling the release build"
 build_release
 
-step drills
-in_memory target/release/stela-tests suite
+part in_memory target/release/stela-tests suite
+
+for script in rolling-restart kill-and-return all-down-and-up manual-mode; do
+    part in_memory "deploy/drills/$script.sh" 1
+done
+check_parts

@@ -2,7 +2,7 @@
 # Common functions of the drills: a cluster of three nameservers and three tablets on 127.0.0.1 with a table of three
 # replicas, a writer that records the acknowledged rows, a check that reads all of them back, and the verdict.
 #
-# The last line of a drill begins with PASS (status 0), FAIL (1) or UNKNOWN (2: too few rows were written to decide).
+# The last line of a drill begins with PASS (status 0), FAIL (1) or UNKNOWN (2: the writer ended before the drill did).
 #   openmldb_bin_path   the binary to test; default: target/release/stela
 #   drill_untimed=1     print times without checking them: for a machine that is busy with other work
 
@@ -22,7 +22,7 @@ partitions=4
 tablets=()
 # A drill fails if reads and writes do not work again within this time after a failure, in ms.
 limit=10000
-# The rows that must be acknowledged before a drill can pass.
+# A drill continues until this many rows are acknowledged.
 enough=200
 # The rows of a batch, and the most batches that the writer sends: enough for more than a minute in each round.
 together=20 most=$((rounds * 600))
@@ -208,8 +208,8 @@ is_writing() { kill -0 "$writer_pid" 2>/dev/null || unknown 'the writer reached 
 
 # Stops the writer, reads everything back, and sets figures to the results.
 check() {
-    local deadline=$(($(now) + 20000)) lost
-    while (($(now) < deadline && $(wc -l <"$work/acknowledged") < enough)); do sleep 0.1; done
+    local deadline lost
+    until has_written "$enough"; do await_written; done
     : >"$work/enough"
     deadline=$(($(now) + 60000))
     while kill -0 "$writer_pid" 2>/dev/null; do
@@ -225,7 +225,6 @@ check() {
     figures="$written rows acknowledged, $lost lost, longest pause of the writer $pause ms"
     ! grep -l 'panicked at' "$work"/*.log || fail "a server panicked; $figures"
     ((lost == 0)) || fail "$figures"
-    ((written >= enough)) || unknown "too few rows were written: $figures"
 }
 
 # Rows that are written and read back to check that all partitions work.

@@ -15,18 +15,22 @@ mod put;
 mod released;
 mod sim;
 mod stopped;
+mod suite;
 mod terminal;
 mod workload;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
+use anyhow::Context as _;
 use clap::Parser;
 
 use crate::drills::{Drill, Outcome, Plan, Sizes};
 use crate::history::Stored;
 
-/// Drills and checks of Stela. Each prints what it does, then PASS, FAIL or UNKNOWN (too little work to tell).
+/// Drills and checks of Stela. Each prints what it does, then PASS (exit status 0), FAIL (1) or UNKNOWN (2: too
+/// little evidence). The exit status 3 means invalid arguments, or an error before the verdict.
 #[derive(Parser)]
 #[command(name = "stela-tests", version, max_term_width = 100)]
 enum Command {
@@ -50,6 +54,9 @@ enum Command {
         /// Show times without judging them, for a machine that is busy with something else
         #[arg(long)]
         untimed: bool,
+        /// Fail if the drill takes longer than this many seconds
+        #[arg(long, value_name = "SECONDS")]
+        timeout: Option<u64>,
         #[command(flatten)]
         sizes: Sizes,
     },
@@ -60,6 +67,8 @@ enum Command {
     },
     /// The simulation of replication and failover: the code that decides, under a seeded scheduler
     Sim(sim::Args),
+    /// Every drill in its short form, timed and one at a time, with the upgrades from each release
+    Suite(suite::Args),
     /// Every drill and the simulation with many seeds; goes on where it was interrupted, and ends with a table
     Nightly(nightly::Args),
     /// Puts through the code of a leader and a follower, in one thread and without a network, for tests/peers/cost
@@ -81,7 +90,16 @@ fn main() -> ExitCode {
         }
         return stela::main_with(args.into_iter().skip(1).map(Into::into));
     }
-    match run(Command::parse()) {
+    let command = match Command::try_parse() {
+        Ok(command) => command,
+        // The exit status that clap uses for invalid arguments is that of an inconclusive drill.
+        Err(error) if error.use_stderr() => {
+            let _ = error.print();
+            return ExitCode::from(3);
+        }
+        Err(help) => help.exit(),
+    };
+    match run(command) {
         Ok(Outcome::Pass) => ExitCode::SUCCESS,
         Ok(Outcome::Fail) => ExitCode::from(1),
         Ok(Outcome::Unknown) => ExitCode::from(2),
@@ -94,10 +112,14 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> anyhow::Result<Outcome> {
     match command {
-        Command::Drill { drill, seed, rounds, seconds, longest, untimed, sizes } => {
-            tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(
-                Drill::run(Plan { drill, seed, rounds, seconds, longest, times: !untimed, sizes }),
-            )
+        Command::Drill { drill, seed, rounds, seconds, longest, untimed, timeout, sizes } => {
+            let plan = Plan { drill, seed, rounds, seconds, longest, times: !untimed, sizes };
+            let timeout = timeout.map_or(Duration::MAX, Duration::from_secs);
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            // Dropping the drill kills its servers.
+            let result =
+                runtime.block_on(async { tokio::time::timeout(timeout, Drill::run(plan)).await });
+            result.with_context(|| format!("the drill {drill} did not end within {timeout:?}"))?
         }
         Command::Recheck { history } => {
             let stored = Stored::read(&history)?;
@@ -108,6 +130,7 @@ fn run(command: Command) -> anyhow::Result<Outcome> {
             Ok(found.iter().map(|found| found.outcome).max().unwrap_or(Outcome::Unknown))
         }
         Command::Sim(args) => sim::run_command(&args),
+        Command::Suite(args) => suite::run(&args),
         Command::Nightly(args) => nightly::run(&args),
         Command::Put { puts } => put::run(puts).map(|()| Outcome::Pass),
         Command::Peer(peer) => {

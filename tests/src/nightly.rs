@@ -124,8 +124,8 @@ fn step(part: &str, seed: u64, args: &Args) -> Result<Ended> {
     fs::write(log(&args.dir, part, seed), [output.stdout, output.stderr].concat())?;
     let outcome = match output.status.code() {
         Some(0) => Outcome::Pass,
-        Some(1) => Outcome::Fail,
-        _ => Outcome::Unknown,
+        Some(2) => Outcome::Unknown,
+        _ => Outcome::Fail,
     };
     Ok(Ended { part: part.to_owned(), seed, outcome, seconds: begun.elapsed().as_secs() })
 }

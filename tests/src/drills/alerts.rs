@@ -3,7 +3,7 @@
 //! Every query of the dashboard is run, and `stela doctor` finds the same troubles.
 //!
 //! Pass: every alert has fired, none did before the first trouble, and no query is invalid. What depends on the machine
-//! (slow syncs, elections, a full disk) may fire before. Without `prometheus` on the PATH the verdict is UNKNOWN.
+//! (slow syncs, elections, a full disk) may fire before. The drill needs `prometheus` on the PATH.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -68,10 +68,10 @@ impl Alerts {
 }
 
 pub(super) async fn run(_: Plan) -> Result<Outcome> {
-    if !Prometheus::is_installed().await {
-        println!("prometheus is not on the PATH; Debian has it as a package of this name");
-        return Ok(Outcome::Unknown);
-    }
+    anyhow::ensure!(
+        Prometheus::is_installed().await,
+        "prometheus is not on the PATH: install the Debian package prometheus"
+    );
     let mut cluster = Cluster::start(&Setup { faults: true, ..Setup::default() }).await?;
     let client = cluster.client().await?;
     let table = create_table(&client, "watched", 4, 3).await?;

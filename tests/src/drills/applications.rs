@@ -45,6 +45,5 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     }
     let mut found = programs.finish().await?;
     found.verdicts.push(("no server panicked", cluster.panics()));
-    let enough = found.rows > 1000 && found.increments > 20;
-    Ok(found.judge().max(if enough { Outcome::Pass } else { Outcome::Unknown }))
+    Ok(found.judge())
 }

@@ -1,4 +1,4 @@
-//! Backups of a cluster that is written, to a directory and to an S3-compatible store. A tablet, the leading nameserver
+//! Backups of a cluster that is written, to a directory or to an S3-compatible store. A tablet, the leading nameserver
 //! and the command are killed meanwhile. Then somebody deletes rows by mistake, everything is wiped, and a new cluster
 //! with another number of tablets gets the state of the moment before the mistake.
 //!
@@ -7,7 +7,7 @@
 //! another one gets other indexes and columns.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,8 +36,6 @@ const WRITTEN: Duration = Duration::from_secs(2);
 const WHOLE: Duration = Duration::from_secs(60);
 /// How far the clocks of this program and of the cluster may differ, ms.
 const CLOCKS: u64 = 500;
-/// The package with the store, from the registry of Node.
-const STORE: &str = "s3rver@3.7.1";
 const BUCKET: &str = "backups";
 /// A database whose tables change between two backups.
 const CHANGED: &str = "changed";
@@ -71,13 +69,19 @@ struct Somewhere {
     _store: Option<Child>,
 }
 
+/// Runs the drill with backups in a directory.
 pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     let home = tempfile::tempdir()?;
-    let mut places = vec![directory(home.path())?];
-    match bucket(home.path()).await {
-        Ok(place) => places.push(place),
-        Err(e) => println!("no S3-compatible store, since npm does not give one: {e:#}"),
-    }
+    back_up_and_restore(plan, &directory(home.path())?).await
+}
+
+/// Runs the drill with backups in an S3-compatible store.
+pub(super) async fn run_with_s3(plan: Plan) -> Result<Outcome> {
+    let home = tempfile::tempdir()?;
+    back_up_and_restore(plan, &bucket(home.path()).await?).await
+}
+
+async fn back_up_and_restore(plan: Plan, place: &Somewhere) -> Result<Outcome> {
     let mut cluster = Cluster::start(&Setup::default()).await?;
     let client = cluster.client().await?;
     client.create_db(DB).await?;
@@ -100,10 +104,8 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     let names = wrong_names(&cluster)?;
     ensure!(names.is_empty(), "the names of the metrics: {names:?}");
 
-    for place in &places {
-        tokio::time::sleep(WRITTEN).await;
-        succeed(cluster.nameservers(), place, &["backup", "create", "--to", &place.url]).await?;
-    }
+    tokio::time::sleep(WRITTEN).await;
+    succeed(cluster.nameservers(), place, &["backup", "create", "--to", &place.url]).await?;
     // From here on, the rows come from snapshots and the log behind them.
     for partition in client.admin().show_table(DB, TABLE, false).await?.tables[0].partitions.iter()
     {
@@ -112,7 +114,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     }
     let interruptions = plan.rounds.unwrap_or(5);
     for round in 0..interruptions {
-        interrupt(&mut cluster, &places[round % places.len()], round).await?;
+        interrupt(&mut cluster, place, round).await?;
     }
     tokio::time::sleep(WRITTEN).await;
     let moment = wall_ms();
@@ -120,11 +122,9 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     table.delete("writer0").await?;
     let moments = change(&client, moment).await?;
     tokio::time::sleep(WRITTEN / 2).await;
-    for place in &places {
-        let args = ["backup", "create", "--log", "--to", &place.url];
-        succeed(cluster.nameservers(), place, &args).await?;
-        succeed("", place, &["backup", "verify", "--from", &place.url]).await?;
-    }
+    let args = ["backup", "create", "--log", "--to", &place.url];
+    succeed(cluster.nameservers(), place, &args).await?;
+    succeed("", place, &["backup", "verify", "--from", &place.url]).await?;
     stop.store(true, Ordering::Relaxed);
     let mut written = BTreeMap::new();
     while let Some(writer) = writers.join_next().await {
@@ -139,16 +139,10 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         written.values().map(Written::len).sum::<usize>()
     );
 
-    let mut outcome = Outcome::Pass;
-    for place in &places {
-        let wrong = restored(place, moment, &written, &moments).await?;
-        println!("restored from {}: {}", place.url, if wrong.is_empty() { "ok" } else { "BROKEN" });
-        wrong.iter().take(10).for_each(|line| println!("  {line}"));
-        if !wrong.is_empty() {
-            outcome = Outcome::Fail;
-        }
-    }
-    Ok(outcome)
+    let wrong = restored(place, moment, &written, &moments).await?;
+    println!("restored from {}: {}", place.url, if wrong.is_empty() { "ok" } else { "BROKEN" });
+    wrong.iter().take(10).for_each(|line| println!("  {line}"));
+    Ok(if wrong.is_empty() { Outcome::Pass } else { Outcome::Fail })
 }
 
 fn directory(home: &Path) -> Result<Somewhere> {
@@ -158,23 +152,14 @@ fn directory(home: &Path) -> Result<Somewhere> {
     Ok(Somewhere { url, environment: Vec::new(), _store: None })
 }
 
-/// Installs and starts an S3-compatible store.
+/// Starts an S3-compatible store.
 async fn bucket(home: &Path) -> Result<Somewhere> {
-    let dir = home.join("store");
-    fs::create_dir_all(&fs::Disk::real(), &dir)?;
-    let mut install = Command::new("npm");
-    install
-        .args(["install", "--silent", "--no-fund", "--no-audit", "--prefix"])
-        .arg(&dir)
-        .arg(STORE);
-    let installed = install.output().await.context("npm cannot be started")?;
-    ensure!(installed.status.success(), "{}", String::from_utf8_lossy(&installed.stderr));
     // Nobody else listens at this address.
     let [a, b]: [u8; 2] = rand::random();
     let (host, port) = (format!("127.201.{a}.{}", b.clamp(1, 254)), 4568);
-    let data: PathBuf = dir.join("data");
+    let data = home.join("bucket");
     fs::create_dir_all(&fs::Disk::real(), &data)?;
-    let mut store = Command::new(dir.join("node_modules/.bin/s3rver"));
+    let mut store = Command::new("s3rver");
     store.args([
         "--silent",
         "--configure-bucket",
@@ -186,7 +171,8 @@ async fn bucket(home: &Path) -> Result<Somewhere> {
         "-d",
     ]);
     store.arg(&data).stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
-    let store = store.spawn()?;
+    let store =
+        store.spawn().context("s3rver is not on the PATH: `.ci/run clients` installs it")?;
     let begun = Instant::now();
     while tokio::net::TcpStream::connect((host.as_str(), port)).await.is_err() {
         ensure!(begun.elapsed() < WHOLE, "the store does not listen");

@@ -68,7 +68,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         Promise::new("no row expires by a wrong clock", are_there(&stage, &perishable).await?),
         Promise::within("pause of a partition", pause, PAUSE),
     ];
-    stage.conclude(&promises, rounds > 0).await
+    stage.conclude(&promises).await
 }
 
 async fn put_perishable(stage: &Stage) -> Result<Arc<TableHandle>> {

@@ -488,14 +488,17 @@ async fn watch_ends(admin: &Client, at: &str) -> Result<bool> {
     Ok(ended)
 }
 
-/// The last release, which knows other servers by the secret itself.
+/// The last release that knows other servers by the secret itself.
 const OLDER: &str = "3aefb4a";
 
+/// Runs the drill on servers of this version.
 pub(super) async fn run(_: Plan) -> Result<Outcome> {
-    // With a nameserver of that release, its format level stays in force.
-    let older = other::binary(OLDER)?;
-    let (new, mixed) = tokio::try_join!(round(None), round(Some(older)))?;
-    Ok(if new && mixed { Outcome::Pass } else { Outcome::Fail })
+    Ok(if round(None).await? { Outcome::Pass } else { Outcome::Fail })
+}
+
+/// Runs the drill with one nameserver of an older release, which keeps its format level active.
+pub(super) async fn run_mixed(_: Plan) -> Result<Outcome> {
+    Ok(if round(Some(other::binary(OLDER)?)).await? { Outcome::Pass } else { Outcome::Fail })
 }
 
 /// Asks one cluster. One of its nameservers may run another program.

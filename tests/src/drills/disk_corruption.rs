@@ -56,7 +56,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { tablet, ..Setup::default() };
     let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
     let (mut wholes, mut rounds, mut unnoticed) = (Gaps::default(), 0, Vec::new());
-    while plan.goes_on(rounds, stage.elapsed(), 60) {
+    while rounds < 2 || plan.goes_on(rounds, stage.elapsed(), 60) {
         // Combines every target with every kind of damage.
         let target = TARGETS[rounds % TARGETS.len()];
         let damage = DAMAGES[rounds % DAMAGES.len()];
@@ -105,7 +105,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         format!("damage is detected {rounds} times of {rounds} {unnoticed:?}"),
         unnoticed.is_empty(),
     )];
-    stage.conclude(&promises, rounds > 1).await
+    stage.conclude(&promises).await
 }
 
 /// A file of that kind that is not empty.

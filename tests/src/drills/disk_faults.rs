@@ -38,7 +38,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { faults: true, ..Setup::default() };
     let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
     let (mut shown, mut rounds) = (Shown::default(), 0);
-    while plan.goes_on(rounds, stage.elapsed(), 60) {
+    while rounds < 3 || plan.goes_on(rounds, stage.elapsed(), 60) {
         match rounds % 3 {
             0 => syncs_fail(&mut stage, &mut shown).await?,
             1 => syncs_hang(&mut stage, &mut shown).await?,
@@ -57,7 +57,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         ),
     ];
     promises.append(&mut shown.full);
-    stage.conclude(&promises, rounds > 2).await
+    stage.conclude(&promises).await
 }
 
 fn disk(disk: Disk) -> Faults {
@@ -91,7 +91,6 @@ async fn syncs_hang(stage: &mut Stage, shown: &mut Shown) -> Result<()> {
     shown.hangs.add(gap, "syncs hang");
     tokio::time::sleep_until((hung + HANGS).into()).await;
     stage.cluster.order(at, Faults::default()).await?;
-    stage.excuse(gap);
     println!("syncs hang for {HANGS:?}: longest gap {gap:.3?}");
     Ok(())
 }
@@ -119,7 +118,6 @@ async fn disk_is_full(stage: &mut Stage, shown: &mut Shown) -> Result<()> {
     let places: std::collections::BTreeSet<Place> = led;
     stage.await_gaps(&places, freed, "the disk was full", &mut Gaps::default()).await?;
     let again = freed.elapsed();
-    stage.excuse(full.elapsed());
     println!("the disk has space again: every partition accepts writes {again:.3?} later");
     let typed = match &refused {
         // Another tablet may lead by now, and has accepted the write.

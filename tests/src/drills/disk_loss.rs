@@ -16,7 +16,7 @@ use crate::cluster::Role;
 pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     let mut stage = Stage::begin(plan, Scene::default()).await?;
     let (mut gaps, mut wholes, mut rounds) = (Gaps::default(), Gaps::default(), 0);
-    while plan.goes_on(rounds, stage.elapsed(), 60) {
+    while rounds < 2 || plan.goes_on(rounds, stage.elapsed(), 60) {
         rounds += 1;
         let (busiest, led) = stage.busiest().await?;
         let tablets = stage.cluster.of(Role::Tablet);
@@ -44,5 +44,5 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         wholes.add(whole, format!("round {rounds}"));
     }
     println!("{gaps}\nuntil fully replicated: {wholes}");
-    stage.conclude(&[], rounds > 1).await
+    stage.conclude(&[]).await
 }

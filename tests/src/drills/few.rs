@@ -21,7 +21,7 @@ pub(super) async fn run(plan: Plan, tablets: usize) -> Result<Outcome> {
     let (mut gaps, mut wholes, mut rounds) = (Gaps::default(), Gaps::default(), 0);
     let tables = 0..TABLES.len();
     let places = tables.flat_map(|table| (0..PARTITIONS).map(move |pid| (table, pid))).collect();
-    while plan.goes_on(rounds, stage.elapsed(), 30) {
+    while rounds < 2 || plan.goes_on(rounds, stage.elapsed(), 30) {
         let servers = stage.cluster.of(Role::Tablet);
         let at = servers[rounds % servers.len()];
         rounds += 1;
@@ -49,5 +49,5 @@ pub(super) async fn run(plan: Plan, tablets: usize) -> Result<Outcome> {
         wholes.add(whole, cause);
     }
     println!("{gaps}\nuntil fully replicated: {wholes}");
-    stage.conclude(&[], rounds > 1).await
+    stage.conclude(&[]).await
 }

@@ -81,5 +81,5 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         ),
         Promise::within("until a client detects it", told.worst(), NOTICED),
     ];
-    stage.conclude(&promises, rounds > 0).await
+    stage.conclude(&promises).await
 }

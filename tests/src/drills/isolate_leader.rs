@@ -65,7 +65,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         Promise::within("until a cut-off leader refuses", refusals.worst(), LEASE),
         Promise::within("every gap", gaps.worst(), Duration::from_secs(4)),
     ];
-    stage.conclude(&promises, cycles > 0).await
+    stage.conclude(&promises).await
 }
 
 /// Writes to each partition of the isolated leader from its side. Returns the time after the cut at which it refused

@@ -64,5 +64,5 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         Promise::within("every gap with one leader cut off", gaps.worst(), GAP),
         Promise::within("every pause with all cut off", pauses.worst(), PAUSE),
     ];
-    stage.conclude(&promises, rounds > 0).await
+    stage.conclude(&promises).await
 }

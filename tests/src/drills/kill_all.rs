@@ -22,7 +22,6 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         stage.load.await_acked(3000).await?;
         let mut order: Vec<usize> = (0..stage.cluster.servers.len()).collect();
         order.shuffle(&mut stage.random);
-        let killed = Instant::now();
         for at in &order {
             stage.cluster.kill(*at)?;
         }
@@ -34,7 +33,6 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         stage.await_whole().await?;
         let whole = restarted.elapsed();
         stage.load.await_acked(1).await?;
-        stage.excuse(killed.elapsed());
         println!(
             "round {rounds}: all six killed, restarted in the order {order:?}; fully replicated {whole:.3?} later"
         );
@@ -42,5 +40,5 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     }
     let worst = wholes.worst();
     let promises = [Promise::within("until every partition is fully replicated", worst, LIMIT)];
-    stage.conclude(&promises, rounds > 0).await
+    stage.conclude(&promises).await
 }

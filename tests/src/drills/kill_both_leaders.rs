@@ -42,5 +42,5 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     println!("{gaps}");
     let most = Duration::from_millis(4500);
     let promises = [Promise::within("95th percentile", gaps.quantile(950), most)];
-    stage.conclude(&promises, gaps.len() > 0).await
+    stage.conclude(&promises).await
 }

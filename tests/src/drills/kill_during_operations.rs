@@ -118,8 +118,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     ensure!(bench.cluster.panics().is_empty(), "panics: {:?}", bench.cluster.panics());
     Ok(match (missed.is_empty(), noted >= 2 * ACTS.len()) {
         (true, true) => Outcome::Pass,
-        (false, _) => Outcome::Unknown,
-        (_, false) => Outcome::Unknown,
+        _ => Outcome::Unknown,
     })
 }
 

@@ -28,7 +28,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     };
     let mut stage = Stage::begin(plan, scene).await?;
     let (mut gaps, mut wholes, mut rounds, mut fetched) = (Gaps::default(), Gaps::default(), 0, 0);
-    while plan.goes_on(rounds, stage.elapsed(), 60) {
+    while rounds < 2 || plan.goes_on(rounds, stage.elapsed(), 60) {
         rounds += 1;
         let (at, led) = stage.busiest().await?;
         let killed = Instant::now();
@@ -56,7 +56,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     println!(
         "{gaps}\nuntil fully replicated: {wholes}\n{fetched} replicas were rebuilt from snapshots"
     );
-    stage.conclude(&[], rounds > 1).await
+    stage.conclude(&[]).await
 }
 
 /// How often the tablets report that a copy came from a snapshot.

@@ -36,8 +36,8 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     }
     println!("{gaps}");
     let promises = [
-        Promise::within("median gap", gaps.median(), Duration::from_millis(500)),
+        Promise::strictly_within("median gap", gaps.median(), Duration::from_millis(500)),
         Promise::within("95th percentile", gaps.quantile(950), Duration::from_millis(1500)),
     ];
-    stage.conclude(&promises, gaps.len() > 0).await
+    stage.conclude(&promises).await
 }

@@ -92,7 +92,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
             wrong.is_empty(),
         ),
     ];
-    stage.conclude(&promises, kills > 0).await
+    stage.conclude(&promises).await
 }
 
 /// Creates tables one at a time, and drops every second one again.

@@ -69,7 +69,8 @@ fn turn(file: &File) -> std::io::Result<Delay> {
 }
 
 impl Delay {
-    fn length(&self) -> Duration {
+    /// The total delay.
+    pub fn length(&self) -> Duration {
         self.late + self.sync
     }
 }

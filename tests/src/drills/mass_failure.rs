@@ -53,7 +53,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     let mut random = rand::rngs::StdRng::seed_from_u64(plan.seed);
     let began = Instant::now();
     let (mut rounds, mut worst, mut alarms, mut healed) = (0, 0.0_f64, 0, Duration::ZERO);
-    while plan.goes_on(rounds, began.elapsed(), 75) {
+    while rounds < 2 || plan.goes_on(rounds, began.elapsed(), 75) {
         rounds += 1;
         let before = epochs(&client).await?;
         let at = cluster.find(&client.leader().await?).context("a nameserver that is not ours")?;
@@ -93,7 +93,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         println!("the servers' directories and output are in {}", cluster.keep().display());
         return Ok(Outcome::Fail);
     }
-    Ok(if rounds > 1 { Outcome::Pass } else { Outcome::Unknown })
+    Ok(Outcome::Pass)
 }
 
 /// The tablets go away one after the other within a second, and return after all have been away for some time.

@@ -71,7 +71,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         Promise::new("auto_failover is on", switch.iter().all(|row| row.value == "true")),
         Promise::new(format!("{tables} tables are there"), tables == TABLES.len()),
     ];
-    stage.conclude(&promises, true).await
+    stage.conclude(&promises).await
 }
 
 /// Changes the members, as soon as that is possible.

@@ -59,7 +59,6 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     command(&["cluster", "adopt", "--yes", "--nameservers", &endpoint]).await?;
     stage.await_whole().await?;
     println!("every partition is served {:.3?} after the loss", begun.elapsed());
-    stage.excuse(begun.elapsed());
     for at in others {
         stage.cluster.launch(*at)?;
         stage.cluster.await_ready(*at).await?;
@@ -80,7 +79,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         Promise::new("the table that was created later has its row", found[0]),
         Promise::new("the table that was moved has its rows", found[1] && found[2]),
     ];
-    stage.conclude(&promises, true).await
+    stage.conclude(&promises).await
 }
 
 /// Moves the only replica of a table to another tablet, and writes a row there.

@@ -76,7 +76,9 @@ use anyhow::{Context as _, Result};
 use clap::ValueEnum as _;
 use stela_common::fs::{self, LockError};
 
+pub use self::rolling_restart::OTHER as UPGRADE_FROM_VARIABLE;
 pub use self::sizes::Sizes;
+pub use self::upgrade::other::{binary as release_binary, releases};
 pub use crate::check::Outcome;
 use crate::history::History;
 
@@ -209,12 +211,16 @@ pub enum Drill {
     Everything,
     /// backups under load and kills; everything is wiped and restored to a moment
     Backup,
+    /// the drill `backup` with an S3-compatible store; needs s3rver
+    BackupS3,
     /// the speed of a backup and of a restore beside that of the disk
     BackupSpeed,
     /// users, TLS and secrets turned on under load, secrets and certificates replaced, a user removed
     Secure,
     /// everything that answers is asked by everybody, at servers in every state
     Closed,
+    /// the drill `closed` with one nameserver of format level 2
+    ClosedMixed,
     /// connections, floods and calls of those who do not belong
     Hostile,
     /// every alert that is shipped, each fired by its trouble; needs prometheus
@@ -268,9 +274,10 @@ impl Plan {
     }
 
     /// Returns whether another fault follows after `done` of them and this time. `seconds` is the drill's default
-    /// duration.
+    /// duration. There is always a first fault.
     fn goes_on(&self, done: usize, elapsed: Duration, seconds: u64) -> bool {
         match (self.rounds, self.seconds) {
+            _ if done == 0 => true,
             (Some(rounds), None) => done < rounds,
             (rounds, given) => {
                 done < rounds.unwrap_or(usize::MAX)
@@ -346,9 +353,11 @@ impl Drill {
             Self::Applications => applications::run(plan).await?,
             Self::Everything => everything::run(plan).await?,
             Self::Backup => backup::run(plan).await?,
+            Self::BackupS3 => backup::run_with_s3(plan).await?,
             Self::BackupSpeed => backup_speed::run(plan).await?,
             Self::Secure => secure::run(plan).await?,
             Self::Closed => closed::run(plan).await?,
+            Self::ClosedMixed => closed::run_mixed(plan).await?,
             Self::Hostile => hostile::run(plan).await?,
             Self::Alerts => alerts::run(plan).await?,
             Self::Runbook => runbook::run(plan).await?,

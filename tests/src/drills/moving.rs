@@ -42,7 +42,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         wholes.add(begun.elapsed(), before);
     }
     let promises = [Promise::new(format!("{there} of {ROWS} rows moved at once"), there == ROWS)];
-    stage.conclude(&promises, true).await
+    stage.conclude(&promises).await
 }
 
 /// Moves a whole cluster. Returns the number of rows that are there afterwards, and the time until it served.

@@ -31,7 +31,7 @@ const TOLD: Duration = Duration::from_secs(1);
 pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     let mut stage = Stage::begin(plan, Scene::default()).await?;
     let (mut wholes, mut rounds) = (Gaps::default(), 0);
-    while plan.goes_on(rounds, stage.elapsed(), 90) {
+    while rounds < 2 || plan.goes_on(rounds, stage.elapsed(), 90) {
         rounds += 1;
         let (at, led) = stage.busiest().await?;
         let image = stage.cluster.root().join(format!("image-{rounds}"));
@@ -39,7 +39,6 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         tokio::time::sleep(AGE).await;
         stage.load.await_acked(1000).await?;
         let together = rounds % 2 == 0;
-        let killed = Instant::now();
         let mut others = if together { stage.cluster.of(Role::Tablet) } else { Vec::new() };
         others.retain(|other| *other != at);
         // That one first: if it was left alone, it could acknowledge rows that only its lost disk has.
@@ -58,9 +57,6 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         }
         stage.await_whole().await?;
         let whole = complete.elapsed();
-        if together {
-            stage.excuse(killed.elapsed());
-        }
         println!(
             "round {rounds}: {}, which led {} partitions, returned on an older disk{}; fully replicated {whole:.3?} later",
             stage.cluster.servers[at].endpoint,
@@ -74,7 +70,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     let databases = stage.client.admin().show_db().await?.names;
     let there = (1..=rounds).filter(|round| databases.contains(&database(*round))).count();
     let promise = format!("{there} of {rounds} databases are there");
-    stage.conclude(&[Promise::new(promise, there == rounds)], rounds > 1).await
+    stage.conclude(&[Promise::new(promise, there == rounds)]).await
 }
 
 fn database(round: usize) -> String {
@@ -96,7 +92,6 @@ async fn nameservers(stage: &mut Stage, round: usize) -> Result<()> {
     tokio::time::sleep(TOLD).await;
     stage.cluster.kill(old)?;
     stage.cluster.kill(whole)?;
-    let killed = Instant::now();
     exchange(stage, old, image)?;
     stage.cluster.launch(old)?;
     stage.cluster.launch(behind)?;
@@ -106,7 +101,6 @@ async fn nameservers(stage: &mut Stage, round: usize) -> Result<()> {
         stage.cluster.await_ready(at).await?;
     }
     stage.await_whole().await?;
-    stage.excuse(killed.elapsed());
     println!("round {round}: {} returned on an older disk", stage.cluster.servers[old].endpoint);
     Ok(())
 }

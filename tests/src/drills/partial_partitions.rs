@@ -89,7 +89,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     println!("{elected} elections of nameservers");
     let seldom = format!("at most one election of a partition in 10 s (worst {worst:.2})");
     let promises = [Promise::new(seldom, worst <= 1.0)];
-    stage.conclude(&promises, rounds > 0).await
+    stage.conclude(&promises).await
 }
 
 /// The epoch of each partition.

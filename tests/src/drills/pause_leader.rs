@@ -28,7 +28,6 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         let cause = format!("pause {rounds} of {:.1} s", time.as_secs_f64());
         let gap = stage.await_gaps(&led, paused, &cause, &mut gaps).await?;
         let whole = stage.await_whole().await?;
-        stage.excuse(gap);
         println!(
             "{cause}: it led {}, longest gap {gap:.3?}, fully replicated {whole:.3?} later",
             led.len()
@@ -36,5 +35,5 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     }
     println!("{gaps}");
     let promises = [Promise::within("every gap", gaps.worst(), Duration::from_secs(5))];
-    stage.conclude(&promises, rounds > 0).await
+    stage.conclude(&promises).await
 }

@@ -24,12 +24,12 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { power: true, ..Setup::default() };
     let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
     let (mut wholes, mut rounds, mut taken) = (Gaps::default(), 0, 0);
-    while plan.goes_on(rounds, stage.elapsed(), 60) {
+    // The drill proves nothing until a power loss has undone an unsynced operation.
+    while rounds < 2 || taken == 0 || plan.goes_on(rounds, stage.elapsed(), 60) {
         rounds += 1;
         stage.load.await_acked(3000).await?;
         let mut order: Vec<usize> = (0..stage.cluster.servers.len()).collect();
         order.shuffle(&mut stage.random);
-        let killed = Instant::now();
         for at in &order {
             stage.cluster.kill(*at)?;
         }
@@ -53,10 +53,9 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         wholes.add(whole, format!("round {rounds}"));
         if let Err(e) = recovered {
             println!("round {rounds}: power loss of all six, and they do not recover: {e:#}");
-            break;
+            return stage.conclude(&[Promise::new("the cluster recovers", false)]).await;
         }
         stage.load.await_acked(1).await?;
-        stage.excuse(killed.elapsed());
         println!(
             "round {rounds}: power loss of all six; {undone} of {open} unsynced operations undone; restarted \
              in the order {order:?}, fully replicated {whole:.3?} later"
@@ -64,7 +63,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     }
     let worst = wholes.worst();
     let promises = [Promise::within("until every partition is fully replicated", worst, LIMIT)];
-    stage.conclude(&promises, rounds > 1 && taken > 0).await
+    stage.conclude(&promises).await
 }
 
 /// sled's unsynced data may be arbitrary after a power loss, and all of its data may be lost (R31).

@@ -23,6 +23,10 @@ use crate::workload::{DB, await_whole};
 
 /// The table of these programs.
 pub(super) const TABLE: &str = "numbers";
+/// A writer that is asked to stop continues until this many of its rows are acknowledged.
+const MIN_ROWS_PER_WRITER: u64 = 250;
+/// A counter that is asked to stop continues until this many of its increments have succeeded.
+const MIN_INCREMENTS_PER_COUNTER: u64 = 10;
 /// The writers of each kind.
 const WRITERS: u64 = 8;
 const COUNTERS: u64 = 4;
@@ -66,10 +70,6 @@ pub(super) struct Programs {
 
 /// What they found.
 pub(super) struct Findings {
-    /// The number of acknowledged rows.
-    pub(super) rows: u64,
-    /// How often a counter was replaced.
-    pub(super) increments: u64,
     /// What must be true, with examples of what is wrong.
     pub(super) verdicts: Vec<(&'static str, Vec<String>)>,
 }
@@ -148,7 +148,7 @@ impl Programs {
             let (sure, perhaps) = counter??;
             (increments, unclear) = (increments + sure, unclear + perhaps);
         }
-        let rows = acknowledged.values().sum();
+        let rows: u64 = acknowledged.values().sum();
         println!("{rows} rows acknowledged, {increments} increments, {unclear} of unknown outcome");
 
         let mut stored = Rows::new();
@@ -175,7 +175,7 @@ impl Programs {
         let wrong = !(increments..=increments + unclear).contains(&total);
         let wrong = wrong.then(|| format!("they count {total}")).into_iter().collect();
         verdicts.push(("the counters", wrong));
-        Ok(Findings { rows, increments, verdicts })
+        Ok(Findings { verdicts })
     }
 }
 
@@ -252,7 +252,7 @@ async fn write(
     stop: Arc<AtomicBool>,
 ) -> Result<(String, u64)> {
     let mut n = 0;
-    while !stop.load(Ordering::Relaxed) {
+    while n < MIN_ROWS_PER_WRITER || !stop.load(Ordering::Relaxed) {
         table.put(&Number::new(&writer, n)).await?;
         tokio::time::sleep(rest).await;
         n += 1;
@@ -271,7 +271,7 @@ async fn post(
     let http: Http<HttpConnector, Full<bytes::Bytes>> =
         Http::builder(TokioExecutor::new()).build_http();
     let mut n = 0;
-    while !stop.load(Ordering::Relaxed) {
+    while n < MIN_ROWS_PER_WRITER || !stop.load(Ordering::Relaxed) {
         let body = serde_json::to_vec(&Number::new(&writer, n))?;
         let deadline = Instant::now() + WHOLE;
         loop {
@@ -315,7 +315,7 @@ async fn count(
         }
     };
     let (mut sure, mut perhaps) = (0, 0);
-    while !stop.load(Ordering::Relaxed) {
+    while sure < MIN_INCREMENTS_PER_COUNTER || !stop.load(Ordering::Relaxed) {
         tokio::time::sleep(rest).await;
         let name = counter(began.elapsed().as_secs() / SLOT);
         let call = invoke(Op::Read { key: name.clone() });

@@ -7,36 +7,78 @@ use std::time::Duration;
 #[derive(Clone, Debug)]
 pub struct Promise {
     what: String,
-    kept: bool,
-    /// It limits a duration, which depends on how busy the machine is.
-    timed: bool,
+    result: Observed,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Observed {
+    /// A condition that does not depend on the speed of the machine.
+    Condition { held: bool },
+    /// A duration and its limit. `is_strict` means that a stall of the machine does not extend the limit.
+    Duration { took: Duration, limit: Duration, is_strict: bool },
 }
 
 impl Promise {
     /// A condition that does not depend on the speed of the machine.
     pub fn new(what: impl Into<String>, kept: bool) -> Self {
-        Self { what: what.into(), kept, timed: false }
+        Self { what: what.into(), result: Observed::Condition { held: kept } }
     }
 
-    /// A limit for a duration.
-    pub fn within(what: &str, took: Duration, most: Duration) -> Self {
-        let what = format!("{what}: at most {most:?} ({took:.3?})");
-        Self { what, kept: took <= most, timed: true }
+    /// A limit for a duration that a single stall of the machine prolongs, such as the longest failover.
+    pub fn within(what: &str, took: Duration, limit: Duration) -> Self {
+        Self { what: what.into(), result: Observed::Duration { took, limit, is_strict: false } }
+    }
+
+    /// A limit that no stall of the machine extends: for a median, or for a percentile of many requests.
+    pub fn strictly_within(what: &str, took: Duration, limit: Duration) -> Self {
+        Self { what: what.into(), result: Observed::Duration { took, limit, is_strict: true } }
+    }
+
+    /// Extends the limit by the longest stall of the machine in the same run, which is not the servers' fault.
+    pub fn allowing(&self, stall: Duration) -> Self {
+        let mut promise = self.clone();
+        if let Observed::Duration { limit, is_strict: false, .. } = &mut promise.result {
+            *limit += stall;
+        }
+        promise
     }
 
     /// Returns whether the drill fails because of this. `times`: whether limits for durations count.
     pub fn broken(&self, times: bool) -> bool {
-        !self.kept && (times || !self.timed)
+        match self.result {
+            Observed::Condition { held } => !held,
+            Observed::Duration { took, limit, .. } => times && took > limit,
+        }
     }
 }
 
 impl fmt::Display for Promise {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let word = match (self.kept, self.timed) {
-            (true, _) => "kept",
-            (false, false) => "BROKEN",
-            (false, true) => "TOO SLOW",
-        };
-        write!(f, "{word}: {}", self.what)
+        let what = &self.what;
+        match self.result {
+            Observed::Condition { held: true } => write!(f, "kept: {what}"),
+            Observed::Condition { held: false } => write!(f, "BROKEN: {what}"),
+            Observed::Duration { took, limit, .. } => {
+                let verdict = if took <= limit { "kept" } else { "TOO SLOW" };
+                write!(f, "{verdict}: {what}: at most {limit:.3?} ({took:.3?})")
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stall_extends_only_limits_that_are_not_strict() {
+        let ms = Duration::from_millis;
+        let failover = Promise::within("failover", ms(600), ms(500));
+        assert!(failover.broken(true) && !failover.broken(false));
+        assert!(failover.allowing(ms(99)).broken(true));
+        assert!(!failover.allowing(ms(100)).broken(true));
+        let median = Promise::strictly_within("median", ms(600), ms(500));
+        assert!(median.allowing(ms(100)).broken(true));
+        assert!(Promise::new("no row is lost", false).allowing(ms(100)).broken(false));
     }
 }

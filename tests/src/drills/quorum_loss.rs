@@ -36,7 +36,6 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     command(&["cluster", "adopt", "--yes", "--nameservers", &endpoint]).await?;
     stage.await_whole().await?;
     println!("every partition is served {:.3?} after the loss", begun.elapsed());
-    stage.excuse(begun.elapsed());
     for at in lost {
         stage.cluster.launch(*at)?;
         stage.cluster.await_ready(*at).await?;
@@ -46,5 +45,5 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     stage.load.await_acked(2000).await?;
     let tables = stage.client.admin().show_table(DB, "", false).await?.tables.len();
     let promises = [Promise::new(format!("{tables} tables are there"), tables == TABLES.len())];
-    stage.conclude(&promises, true).await
+    stage.conclude(&promises).await
 }

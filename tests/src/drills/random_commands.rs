@@ -20,8 +20,8 @@ use crate::workload::DB;
 
 /// The longest pause between two commands, ms.
 const PAUSE: u64 = 300;
-/// The number of successful commands that the drill needs for a verdict.
-const ENOUGH: usize = 30;
+/// The drill continues until this many commands have succeeded.
+const MIN_SUCCESSFUL_COMMANDS: usize = 30;
 const REST: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(plan: Plan) -> Result<Outcome> {
@@ -36,14 +36,15 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         .collect();
     let mut answers: BTreeMap<(String, bool), usize> = BTreeMap::new();
     let mut strange = Vec::new();
-    let mut steps = 0;
-    while plan.goes_on(steps, stage.elapsed(), 600) {
+    let (mut steps, mut succeeded) = (0, 0);
+    while succeeded < MIN_SUCCESSFUL_COMMANDS || plan.goes_on(steps, stage.elapsed(), 600) {
         steps += 1;
         let (ok, line) = command(&mut stage, &tablets);
         let printed =
             stage.cluster.ns_client(&[&format!("--cmd={line}"), &format!("--database={DB}")])?;
         let answer = printed.lines().rfind(|l| !l.starts_with("ns leader:")).unwrap_or_default();
         let done = answer.starts_with(ok);
+        succeeded += usize::from(done);
         let word = line.split(' ').next().unwrap_or_default().to_owned();
         *answers.entry((word, done)).or_default() += 1;
         if !done && !answer.contains("error msg") {
@@ -75,13 +76,13 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     let printed: Vec<String> = printed.map(|at| stage.cluster.servers[at].printed()).collect();
     let (epochs, doubled) = two_leaders(&printed);
     println!("{epochs} epochs were served");
-    let carried_out: usize = answers.iter().filter(|((_, done), _)| *done).map(|(_, n)| n).sum();
     let promises = [
+        Promise::new("the tablets have logged the epochs that they served", epochs > 0),
         Promise::new(format!("every replica is where it should be ({wrong:?})"), wrong.is_none()),
         Promise::new(format!("one leader in each epoch ({doubled:?})"), doubled.is_empty()),
         Promise::new(format!("documented answers only ({strange:?})"), strange.is_empty()),
     ];
-    stage.conclude(&promises, carried_out >= ENOUGH.min(steps / 3) && epochs > 0).await
+    stage.conclude(&promises).await
 }
 
 /// A random command, and the beginning of its answer if it succeeds.

@@ -16,7 +16,7 @@ use super::{Outcome, Plan, upgrade};
 use crate::cluster::Role;
 
 /// Names the binary of another version, or a commit to build it from.
-const OTHER: &str = "STELA_OTHER";
+pub const OTHER: &str = "STELA_OTHER";
 /// The longest pause at one server for 99 of 100 partitions.
 const STILL: Duration = Duration::from_secs(1);
 const JOB: Duration = Duration::from_secs(60);
@@ -60,7 +60,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         Promise::within("p99 of the pauses at each server", longest, STILL),
         Promise::new(format!("no error seen by a client ({errors})"), errors == 0),
     ];
-    stage.conclude(&promises, !worst.is_empty()).await
+    stage.conclude(&promises).await
 }
 
 /// The longest time without an acknowledgement that 99 of 100 partitions had.

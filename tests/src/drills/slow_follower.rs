@@ -43,10 +43,14 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         println!(
             "round {rounds}: p99 {before:.1?} before, {at_first:.1?} in the first {LIMIT:?}, {after:.1?} after that; in all sets again {well:.1?} after its disk was well"
         );
-        promises.push(Promise::within("p99 beside a slow disk", after, 2 * before + NOISE));
+        promises.push(Promise::strictly_within(
+            "p99 beside a slow disk",
+            after,
+            2 * before + NOISE,
+        ));
         promises.push(Promise::new("it is in no in-sync set and leads nothing", !counts));
     }
-    stage.conclude(&promises, rounds > 0).await
+    stage.conclude(&promises).await
 }
 
 /// Whether a tablet leads a partition, or is in an in-sync set.

@@ -1,8 +1,8 @@
 //! What the drills share: a cluster under load, faults that are recorded in the history, and the verdict.
 //!
 //! Every verdict includes: the checkers find nothing wrong with the history (see [`check`]), no server panicked, and
-//! every partition is fully replicated within a minute after the last fault. With less than [`ENOUGH`] acknowledged
-//! writes a second it is UNKNOWN.
+//! every partition is fully replicated within a minute after the last fault. The load runs until
+//! [`MIN_ACKED_WRITES`] writes are acknowledged, so a slow machine makes a drill longer and does not change its verdict.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,6 +14,7 @@ use stela_client::Client;
 use stela_types::schema::Options;
 
 use super::gaps::Gaps;
+use super::machine::Machine;
 use super::promise::Promise;
 use super::upgrade::other;
 use super::{Outcome, Plan};
@@ -22,8 +23,8 @@ use crate::cluster::{Cluster, Setup};
 use crate::history::{History, Stored};
 use crate::workload::{Load, Parties, Place, await_whole, create, leaders, read_back};
 
-/// With fewer acknowledged writes per second a drill has no verdict.
-pub const ENOUGH: f64 = 500.0;
+/// The number of acknowledged writes that every verdict is based on, at least.
+const MIN_ACKED_WRITES: usize = 2000;
 /// The tables of the load, each with its number of partitions, on all tablets.
 pub const TABLES: [&str; 2] = ["left", "right"];
 /// The partitions of each table.
@@ -46,12 +47,8 @@ pub struct Stage {
     /// The random numbers of the drill.
     pub random: StdRng,
     began: Instant,
-    /// See [`Plan::times`].
-    times: bool,
-    /// Time in which writes were not expected to succeed.
-    idle: Duration,
-    /// With fewer acknowledged writes per second there is no verdict.
-    pub enough: f64,
+    /// Measures the stalls of the machine, if times are judged ([`Plan::times`]).
+    machine: Option<Machine>,
 }
 
 /// The settings of a drill.
@@ -89,17 +86,9 @@ impl Stage {
         load.await_acked(500).await?;
         let random = StdRng::seed_from_u64(plan.seed);
         let began = Instant::now();
-        Ok(Self {
-            cluster,
-            client,
-            history,
-            load,
-            random,
-            began,
-            times: plan.times,
-            idle: Duration::ZERO,
-            enough: ENOUGH,
-        })
+        let probe_file = cluster.root().join("stall-probe");
+        let machine = plan.times.then(|| Machine::watch(&probe_file)).transpose()?;
+        Ok(Self { cluster, client, history, load, random, began, machine })
     }
 
     /// How long the load has been running.
@@ -170,17 +159,11 @@ impl Stage {
         await_whole(&self.client, WHOLE).await
     }
 
-    /// Excludes a time in which writes are not expected to succeed.
-    pub fn excuse(&mut self, time: Duration) {
-        self.idle += time;
-    }
-
-    /// Ends all faults, stops the load, reads everything back, and returns the verdict. `enough`: whether there were as
-    /// many faults as the drill requires.
+    /// Ends all faults, stops the load, reads everything back, and returns the verdict.
     ///
     /// # Errors
     /// The harness failed.
-    pub async fn conclude(mut self, promises: &[Promise], enough: bool) -> Result<Outcome> {
+    pub async fn conclude(mut self, promises: &[Promise]) -> Result<Outcome> {
         let healed = Instant::now();
         let whole = match self.cluster.heal().await {
             Ok(()) => await_whole(&self.client, WHOLE).await,
@@ -194,14 +177,16 @@ impl Stage {
                 Err(e) => format!("{e:#}"),
             }
         );
+        if whole.is_ok() {
+            self.load.await_total(MIN_ACKED_WRITES).await?;
+        }
+        let stall = self.machine.take().map(|machine| machine.longest(self.began));
         let (tally, elapsed) = self.load.finish().await;
         let healed = Promise::new(
             format!("fully replicated within {WHOLE:?} after the last fault"),
             whole.is_ok(),
         );
-        let busy = elapsed.saturating_sub(self.idle);
-        let rate = tally.count as f64 / busy.as_secs_f64().max(0.001);
-        println!("{} rows acknowledged in {busy:.1?}, {rate:.0}/s", tally.count);
+        println!("{} rows acknowledged in {elapsed:.1?}", tally.count);
         show("write", &tally.errors);
         show("read", &tally.unread);
         if whole.is_ok() {
@@ -210,15 +195,18 @@ impl Stage {
             read_back(&self.client, &TABLES, &tally, &self.history).await?;
         }
         self.history.finish()?;
-        let mut outcome =
-            if rate < self.enough || !enough { Outcome::Unknown } else { Outcome::Pass };
+        let mut outcome = Outcome::Pass;
         for found in check::all(&Stored::read(self.history.path())?) {
             println!("{found}");
             outcome = outcome.max(found.outcome);
         }
+        if let Some(stall) = stall {
+            println!("baseline: {stall}");
+        }
         for promise in promises.iter().chain([&healed]) {
+            let promise = promise.allowing(stall.unwrap_or_default().length());
             println!("{promise}");
-            if promise.broken(self.times) {
+            if promise.broken(stall.is_some()) {
                 outcome = Outcome::Fail;
             }
         }

@@ -64,8 +64,6 @@ struct Observer<'a> {
     stage: &'a Stage,
     machine: Machine,
     phases: Vec<Phase>,
-    /// How long filling the tables took.
-    filling: Duration,
 }
 
 pub(super) async fn run(plan: Plan) -> Result<Outcome> {
@@ -73,15 +71,13 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     // Dropped tables are removed at once.
     let nameserver = Extra { flags: vec!["--drop_keep=0".into()], ..Extra::default() };
     let setup = Setup { nameserver, ..Setup::default() };
-    let mut stage = Stage::begin(plan, Scene { parties, setup, ..Scene::default() }).await?;
+    let stage = Stage::begin(plan, Scene { parties, setup, ..Scene::default() }).await?;
     let machine = Machine::watch(&stage.cluster.root().join("machine"))?;
     let before = epochs(&stage).await?;
-    let mut observer =
-        Observer { stage: &stage, machine, phases: Vec::new(), filling: Duration::ZERO };
+    let mut observer = Observer { stage: &stage, machine, phases: Vec::new() };
     Box::pin(operate(&mut observer, plan)).await?;
-    let Observer { phases, filling, .. } = observer;
+    let Observer { phases, .. } = observer;
     // It leaves little to the load.
-    stage.excuse(filling);
 
     let elections = epochs(&stage).await? - before;
     let offline = stage.cluster.said("tablet is offline").len();
@@ -95,7 +91,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         Promise::new(format!("no call failed ({failed})"), failed == 0),
     ];
     promises.extend(phases.iter().flat_map(Phase::promises));
-    stage.conclude(&promises, true).await
+    stage.conclude(&promises).await
 }
 
 /// All operations, with a client of their own.
@@ -155,7 +151,6 @@ impl Observer<'_> {
         let begun = Instant::now();
         filling.await?;
         println!("  table '{table}' was filled in {:.1?}", begun.elapsed());
-        self.filling += begun.elapsed();
         Ok(())
     }
 }
@@ -167,8 +162,8 @@ impl Phase {
         let about = |limited: &str| format!("{limited} while {what} ({machine})");
         [
             Promise::new(format!("{what}: {outcome}"), done.is_ok()),
-            Promise::within(&about("p99 of the puts"), self.puts.quantile(990), SLOW),
-            Promise::within(&about("longest pause"), self.pause, PAUSE),
+            Promise::strictly_within(&about("p99 of the puts"), self.puts.quantile(990), SLOW),
+            Promise::strictly_within(&about("longest pause"), self.pause, PAUSE),
         ]
     }
 }

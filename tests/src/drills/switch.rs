@@ -48,10 +48,14 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     println!("{switches} switches, {gaps}");
     let errors: usize = stage.load.tally.lock().errors.values().sum();
     let promises = [
-        Promise::within("median of the longest pauses", gaps.median(), Duration::from_millis(100)),
+        Promise::strictly_within(
+            "median of the longest pauses",
+            gaps.median(),
+            Duration::from_millis(100),
+        ),
         Promise::new(format!("no error seen by a client ({errors})"), errors == 0),
     ];
-    stage.conclude(&promises, switches > 0).await
+    stage.conclude(&promises).await
 }
 
 /// Epoch, endpoint, and whether it serves.

@@ -26,7 +26,6 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     let (mut wholes, mut rounds) = (Gaps::default(), 0);
     while plan.goes_on(rounds, stage.elapsed(), 60) {
         rounds += 1;
-        let began = stage.elapsed();
         let mut order: Vec<usize> = (0..stage.cluster.servers.len()).collect();
         let late = Flow::Late(Duration::from_millis(stage.random.random_range(1..80)));
         for flow in [late, Flow::Hold, Flow::Pass] {
@@ -38,7 +37,6 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
             }
         }
         let whole = stage.await_whole().await?;
-        stage.excuse(stage.elapsed() - began);
         println!(
             "round {rounds}: links blocked, and unblocked in the order {order:?}; fully replicated {whole:.3?} later"
         );
@@ -47,5 +45,5 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     }
     println!("until fully replicated: {wholes}");
     let promises = [Promise::within("fully replicated after each round", wholes.worst(), WHOLE)];
-    stage.conclude(&promises, rounds > 0).await
+    stage.conclude(&promises).await
 }

@@ -60,7 +60,8 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         clients.spawn(toggle(client, stage.history.clone(), process, values.clone(), stop.clone()));
     }
     let mut kills = 0;
-    while plan.goes_on(kills, stage.elapsed(), 45) {
+    let has_evidence = |stage: &Stage| values.lock().count() > 5 && !elections(stage).is_empty();
+    while kills < 2 || !has_evidence(&stage) || plan.goes_on(kills, stage.elapsed(), 45) {
         kills += 1;
         let (at, led) = stage.busiest().await?;
         stage.cluster.kill(at)?;
@@ -83,11 +84,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         wrong.len()
     );
     let promises = [Promise::new("no election while it is off", wrong.is_empty())];
-    let enough = kills > 1 && values.count() > 5 && !elected.is_empty();
-    // Half of the time the killed leader is not replaced: writes are not expected to continue.
-    let time = stage.elapsed();
-    stage.excuse(time / 2);
-    stage.conclude(&promises, enough).await
+    stage.conclude(&promises).await
 }
 
 async fn toggle(

@@ -20,6 +20,8 @@ const KEYS: u64 = 32;
 const NEWEST: u32 = 8;
 /// The pause of a reader between two reads, which leaves time for the writers.
 const REST: Duration = Duration::from_millis(5);
+/// The longest time for which a drill waits for the next acknowledged write.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The numbers of writers and readers, and their settings.
 #[derive(Clone, Copy, Debug)]
@@ -109,18 +111,30 @@ impl Load {
     /// Waits until `more` further rows were acknowledged; a fifth of them if the drill is short.
     ///
     /// # Errors
-    /// They were not acknowledged within a minute.
+    /// No write was acknowledged for a minute.
     pub async fn await_acked(&self, more: usize) -> Result<()> {
         let more = if self.short { more.div_ceil(5) } else { more };
-        let goal = self.tally.lock().count + more;
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while self.tally.lock().count < goal {
+        let total = self.tally.lock().count + more;
+        self.await_total(total).await
+    }
+
+    /// Waits until `total` rows were acknowledged since the start, for as long as the writers make progress.
+    ///
+    /// # Errors
+    /// No write was acknowledged for a minute.
+    pub async fn await_total(&self, total: usize) -> Result<()> {
+        let (mut acked, mut last_progress) = (self.tally.lock().count, Instant::now());
+        while acked < total {
             ensure!(
-                Instant::now() < deadline,
-                "writes do not go on: {:?}",
+                last_progress.elapsed() < PROGRESS_TIMEOUT,
+                "no write was acknowledged for {PROGRESS_TIMEOUT:?}; errors: {:?}",
                 self.tally.lock().errors
             );
             tokio::time::sleep(Duration::from_millis(2)).await;
+            let count = self.tally.lock().count;
+            if count > acked {
+                (acked, last_progress) = (count, Instant::now());
+            }
         }
         Ok(())
     }

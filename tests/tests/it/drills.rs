@@ -1,184 +1,139 @@
-//! Short drills for every commit. Those that need much data run in `stela-tests nightly`.
+//! The core drills, which exercise the README's guarantees and the documented recovery procedures on every commit.
+//!
+//! The servers are unoptimized and share the machine, so durations are not judged here. `stela-tests suite` runs every drill
+//! with its time limits.
 
-use std::process::Command;
+use std::process::{Command, Output};
 
 use super::places::{ALL, Places};
 
-/// Runs a drill of the harness; a verdict other than PASS, or none, fails the test with what was printed. What it says about
-/// times is not judged here.
-fn drill(args: &[&str]) {
-    drill_with(args, &[]);
-}
+/// The time limit of one drill. It is below that of `tests/time-limit`, so that the drill's output is reported.
+const DRILL_TIMEOUT_SECONDS: &str = "240";
 
-fn drill_with(args: &[&str], variables: &[(&str, &str)]) {
-    let _places = Places::take(match args[0] {
-        // These judge how a cluster keeps up, or end before rows expire: nothing else may keep the processors busy.
-        "golden" | "mass-failure" => ALL,
-        // These wait for half of their time.
-        "closed" | "pause-leader" | "released" | "rolling-restart" | "tool" | "transcript" => 1,
-        _ => 2,
-    });
+fn run_drill(args: &[&str]) -> Output {
     let output = Command::new(env!("CARGO_BIN_EXE_stela-tests"))
         .args(["drill", "--untimed"])
         .args(args)
-        .envs(variables.iter().copied())
-        .output();
-    let output = output.unwrap_or_else(|e| panic!("the drill cannot be started: {e}"));
-    let (out, err) =
-        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    println!("{out}{err}");
-    // Too little work shows nothing, on a machine that is busy with something else: that is no failure of the code.
-    assert!(matches!(output.status.code(), Some(0 | 2)), "{args:?} ended with {}", output.status);
-    assert!(!out.contains("BROKEN"));
+        .output()
+        .unwrap_or_else(|e| panic!("cannot start the drill {args:?}: {e}"));
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    println!("{}{}", text(&output.stdout), text(&output.stderr));
+    output
+}
+
+/// An inconclusive drill, invalid arguments and an error of the harness are all failures.
+fn has_passed(output: &Output) -> bool {
+    let out = String::from_utf8_lossy(&output.stdout);
+    output.status.success() && out.lines().last() == Some("PASS") && !out.contains("BROKEN")
+}
+
+/// Runs a drill, and fails the test unless it passes.
+fn drill(args: &[&str]) {
+    let _places = Places::take(match args[0] {
+        // Its rows expire unless it keeps up, so nothing else may keep the CPUs busy.
+        "golden" => ALL,
+        // These mostly wait.
+        "closed" | "transcript" => 1,
+        _ => 2,
+    });
+    let output = run_drill(&[args, &["--timeout", DRILL_TIMEOUT_SECONDS]].concat());
+    assert!(has_passed(&output), "the drill {args:?} did not pass: {}", output.status);
 }
 
 #[test]
-fn an_acknowledged_row_outlives_its_leader() {
-    drill(&["kill-leader", "--rounds", "3"]);
+fn a_misspelled_drill_does_not_pass() {
+    let output = run_drill(&["kill-laeder"]);
+    assert!(!has_passed(&output));
+    assert_eq!(output.status.code(), Some(3));
 }
 
 #[test]
-fn a_leader_that_stood_still_acknowledges_nothing_more() {
-    drill(&["pause-leader", "--rounds", "2", "--longest", "4"]);
+fn a_drill_that_exceeds_its_time_limit_does_not_pass() {
+    let output = run_drill(&["one-replica", "--timeout", "0"]);
+    assert!(!has_passed(&output));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("did not end within"));
 }
 
+/// Guarantees 1 and 4.
 #[test]
-fn a_planned_switch_loses_nothing_and_nobody_sees_an_error() {
-    drill(&["switch", "--rounds", "16"]);
+fn an_acknowledged_write_survives_the_kill_of_its_leader() {
+    drill(&["kill-leader", "--rounds", "1"]);
 }
 
+/// Guarantees 1, 2 and 4.
 #[test]
-fn a_closed_cluster_answers_nobody_who_lacks_the_right() {
-    drill(&["closed"]);
+fn a_power_loss_of_all_servers_loses_nothing() {
+    drill(&["power-loss", "--rounds", "2"]);
 }
 
+/// Guarantee 4.
 #[test]
-fn nameservers_that_are_far_apart_say_what_they_need() {
-    drill(&["far-apart"]);
+fn the_cluster_recovers_automatically_after_all_servers_are_killed() {
+    drill(&["kill-all", "--rounds", "1"]);
 }
 
+/// Guarantee 2.
 #[test]
-fn a_failing_disk_loses_nothing_and_says_so() {
-    drill(&["disk-faults", "--rounds", "2"]);
+fn acknowledged_metadata_survives_the_kill_of_the_leading_nameserver() {
+    drill(&["kill-nameserver", "--rounds", "1"]);
 }
 
+/// Guarantees 1 and 3.
 #[test]
-fn rotten_bytes_are_noticed_and_made_good() {
-    drill(&["disk-corruption", "--rounds", "2"]);
+fn a_paused_leader_acknowledges_nothing_in_its_old_epoch() {
+    drill(&["pause-leader", "--rounds", "1", "--longest", "5"]);
 }
 
+/// Guarantees 1 and 3.
 #[test]
-fn the_switch_has_one_value_and_is_obeyed() {
-    drill(&["toggle-failover", "--rounds", "3"]);
+fn an_isolated_leader_rejects_writes_and_serves_no_stale_read() {
+    drill(&["isolate-leader", "--rounds", "1", "--longest", "1"]);
 }
 
+/// Guarantee 5.
 #[test]
-fn two_replicas_go_on_with_one_and_one_comes_back_by_itself() {
-    drill(&["two-replicas", "--rounds", "2"]);
-    drill(&["one-replica", "--rounds", "2"]);
+fn a_replica_that_lost_its_disk_is_never_served_as_empty() {
+    drill(&["disk-loss", "--rounds", "2"]);
 }
 
+/// Guarantees 5 and 6, and the manual recovery commands, as OpenMLDB's acceptance tests expect them.
 #[test]
-fn many_silent_tablets_are_waited_for() {
-    drill(&["mass-failure", "--rounds", "2"]);
-}
-
-#[test]
-fn programs_lose_no_row_and_store_none_twice() {
-    drill(&["applications", "--rounds", "2"]);
-}
-
-#[test]
-fn a_disk_that_returns_as_it_was_earlier_loses_nothing() {
-    drill(&["old-image", "--rounds", "2"]);
-}
-
-#[test]
-fn the_commands_that_doctor_prints_end_the_trouble() {
-    drill(&["runbook", "--rounds", "1"]);
-}
-
-#[test]
-fn a_backup_brings_a_moment_back() {
-    drill(&["backup", "--rounds", "2"]);
-}
-
-#[test]
-fn an_index_that_is_added_has_every_row() {
-    drill(&["index"]);
-}
-
-#[test]
-fn a_corrected_reading_is_there_once_in_every_index() {
-    drill(&["corrections"]);
-}
-
-#[test]
-fn rows_of_every_type_come_back_from_every_way() {
-    drill(&["round-trip", "--rounds", "2"]);
-}
-
-#[test]
-fn questions_are_answered_right_while_tablets_are_killed() {
-    drill(&["questions", "--rounds", "1"]);
-}
-
-#[test]
-fn an_import_from_openmldb_that_is_killed_stores_each_row_once() {
-    drill(&["openmldb-import"]);
-}
-
-#[test]
-fn an_import_from_openmldb_goes_on_after_every_trouble() {
-    drill(&["openmldb-troubles"]);
-}
-
-#[test]
-fn the_document_is_a_session() {
-    drill(&["transcript"]);
-}
-
-#[test]
-fn every_command_answers_as_the_golden_sessions_have_it() {
-    drill(&["golden"]);
-}
-
-#[test]
-fn the_acceptance_tests_of_the_reference() {
+fn the_acceptance_tests_of_openmldb_pass() {
     drill(&["appendix"]);
 }
 
 #[test]
-fn an_operation_outlives_the_nameserver_at_any_step() {
-    drill(&["kill-during-operations", "--rounds", "9"]);
+fn the_nameservers_recover_from_the_loss_of_their_quorum() {
+    drill(&["quorum-loss"]);
 }
 
 #[test]
-fn operators_may_do_what_they_like() {
-    drill(&["random-commands", "--seconds", "15"]);
+fn authentication_and_tls_are_enabled_under_load() {
+    drill(&["secure"]);
 }
 
 #[test]
-fn the_operations_tool_works_call_by_call() {
-    drill(&["tool"]);
+fn every_call_is_denied_to_users_without_its_role() {
+    drill(&["closed"]);
 }
 
 #[test]
-fn what_a_release_stored_opens_whole_and_programs_for_it_run() {
+fn a_backup_is_restored_to_a_point_in_time() {
+    drill(&["backup", "--rounds", "1"]);
+}
+
+/// The recovery procedures of OpenMLDB's manual, with `auto_failover` on and off.
+#[test]
+fn the_recovery_procedures_print_the_golden_transcripts() {
+    drill(&["transcript"]);
+}
+
+#[test]
+fn every_command_prints_its_golden_output() {
+    drill(&["golden"]);
+}
+
+#[test]
+fn data_and_programs_of_every_release_still_work() {
     drill(&["released"]);
-}
-
-#[test]
-fn an_upgrade_from_the_first_release_and_back_loses_nothing() {
-    drill_with(&["rolling-restart", "--rounds", "0"], &[("STELA_OTHER", "27b3895")]);
-}
-
-#[test]
-fn an_upgrade_from_the_second_release_and_back_loses_nothing() {
-    drill_with(&["rolling-restart", "--rounds", "0"], &[("STELA_OTHER", "3aefb4a")]);
-}
-
-#[test]
-fn a_table_moves_in_from_a_running_openmldb() {
-    drill(&["move-in", "--seconds", "10"]);
 }

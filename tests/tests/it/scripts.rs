@@ -121,15 +121,8 @@ impl Place {
 
     fn drill(&self, name: &str) {
         let said = self.run(&format!("drills/{name}.sh"), &["1"]);
-        // On a busy machine a drill may write too few rows to decide.
-        let word = match said.status {
-            Some(0) => "PASS",
-            Some(2) => "UNKNOWN",
-            other => panic!("{name} ended with {other:?}"),
-        };
-        assert!(
-            said.out.lines().last().is_some_and(|l| l.starts_with(&format!("{word} {name}: ")))
-        );
+        assert_eq!(said.status, Some(0), "the drill {name} did not pass");
+        assert!(said.out.lines().last().is_some_and(|l| l.starts_with(&format!("PASS {name}: "))));
     }
 }
 

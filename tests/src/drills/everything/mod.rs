@@ -30,7 +30,7 @@ use super::{Outcome, Plan, membership, upgrade};
 use crate::cluster::{Role, Setup};
 use crate::workload::Parties;
 
-/// The release from which servers are upgraded with odd seeds.
+/// The release from which servers are upgraded with odd seeds: the last one with a lower format level.
 const RELEASED: &str = "3aefb4a";
 /// The default length of the drill, in seconds.
 const LENGTH: u64 = 540;
@@ -38,8 +38,6 @@ const LENGTH: u64 = 540;
 const ROUGH: std::ops::Range<u64> = 10_000..40_000;
 /// The most time between two faults, in ms.
 const PAUSE: u64 = 1500;
-/// Most of the time some partitions cannot be written.
-const ENOUGH: f64 = 10.0;
 /// The pause of a program after each row. The faults are what matters, and not the load.
 const REST: Duration = Duration::from_millis(50);
 /// Clients repeat their requests for longer than any fault lasts.
@@ -54,9 +52,8 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         Setup { tablets: 5, links: true, power: true, program: old.clone(), ..Setup::default() };
     let parties = Parties { writers: 2, readers: 1, ..Parties::default() };
     let mut stage = Stage::begin(plan, Scene { setup, parties, ..Scene::default() }).await?;
-    stage.enough = ENOUGH;
     match play(&mut stage, plan, old).await {
-        Ok((promises, enough)) => stage.conclude(&promises, enough).await,
+        Ok(promises) => stage.conclude(&promises).await,
         Err(e) => {
             let place = stage.cluster.keep();
             Err(e.context(format!("the servers' directories are in {}", place.display())))
@@ -64,8 +61,8 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     }
 }
 
-/// Returns what has to be true besides, and whether enough has happened.
-async fn play(stage: &mut Stage, plan: Plan, old: Option<PathBuf>) -> Result<(Vec<Promise>, bool)> {
+/// Returns what has to be true besides.
+async fn play(stage: &mut Stage, plan: Plan, old: Option<PathBuf>) -> Result<Vec<Promise>> {
     let is_mixed = old.is_some();
     if is_mixed {
         hold_level(stage, true).await?;
@@ -78,7 +75,7 @@ async fn play(stage: &mut Stage, plan: Plan, old: Option<PathBuf>) -> Result<(Ve
     let length = Duration::from_secs(plan.seconds.unwrap_or(LENGTH));
     let mut trouble = Trouble::new(old);
     let (mut wholes, mut phases) = (Gaps::default(), 0);
-    while plan.goes_on(phases, stage.elapsed(), LENGTH) {
+    while phases < 2 || plan.goes_on(phases, stage.elapsed(), LENGTH) {
         phases += 1;
         let began = stage.elapsed();
         if began > length / 2 && trouble.upgrade() {
@@ -102,7 +99,7 @@ async fn play(stage: &mut Stage, plan: Plan, old: Option<PathBuf>) -> Result<(Ve
     let mut promises = work.finish(stage).await?;
     let found = programs.finish().await?;
     promises.push(Promise::new("programs", found.judge() == Outcome::Pass));
-    Ok((promises, phases > 1 && found.increments > 20))
+    Ok(promises)
 }
 
 /// Every nameserver holds the format level back, or releases it.

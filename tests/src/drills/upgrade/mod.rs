@@ -81,9 +81,10 @@ pub async fn run(plan: Plan, old: PathBuf) -> Result<Outcome> {
             differing.is_empty() && told.is_empty(),
         ),
         Promise::new(format!("no error seen by a client ({errors})"), errors == 0),
+        Promise::new("the state of every nameserver was compared twice", this.states.compared >= 6),
         Promise::new("the old version refuses directories of a newer format level", refused),
     ];
-    this.stage.conclude(&promises, this.states.compared >= 6).await
+    this.stage.conclude(&promises).await
 }
 
 impl Upgrade {

@@ -1,0 +1,158 @@
+//! The drills tier: every drill in its short form, with its time limits judged.
+//!
+//! The drills run one at a time, each in a process of its own, so that no drill disturbs the timing of another.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::ValueEnum as _;
+use stela_common::fs::{self, Disk};
+
+use crate::check::Outcome;
+use crate::drills::{Drill, UPGRADE_FROM_VARIABLE, release_binary, releases};
+
+/// The time limit of one drill. The longest short form takes a fraction of it.
+const DRILL_TIMEOUT_SECONDS: u32 = 600;
+/// The number of lines that are printed from the output of a drill that did not pass.
+const FAILURE_EXCERPT_LINES: usize = 40;
+
+/// The arguments of `suite`.
+#[derive(clap::Args)]
+pub struct Args {
+    /// Run only these drills
+    drills: Vec<Drill>,
+    /// The directory for the output of each drill
+    #[arg(long, default_value = "target/suite")]
+    dir: PathBuf,
+}
+
+/// The arguments that shorten a drill, or `None` for a drill that only `nightly` runs. The match has no wildcard, so a new
+/// drill does not compile until it has a short form.
+fn short_form(drill: Drill) -> Option<&'static str> {
+    use Drill::*;
+    Some(match drill {
+        // It misses its latency limit on two cores (docs/drills.md).
+        Stall => return None,
+        Membership | QuorumLoss | MetadataLoss | Move | Appendix | Index | Corrections => "",
+        OpenmldbImport | OpenmldbTroubles | FarApart | Secure | Closed | ClosedMixed => "",
+        Hostile | Alerts | Runbook | Golden | Tool | Transcript | Released | RollingRestart => "",
+        KillDuringOperations => "--rounds 9",
+        KillLeader | KillNameserver | KillBothLeaders | DiskFaults | ToggleFailover => "--rounds 3",
+        PowerLoss | KillAll | DiskLoss | OldImage | KillDuringSnapshots => "--rounds 2",
+        MassFailure | TwoReplicas | OneReplica | Applications | RoundTrip | Everything => {
+            "--rounds 2"
+        }
+        SwizzleClog | HalfOpenConnections | SlowFollower | FailoverSwitch | Questions => {
+            "--rounds 1"
+        }
+        Backup | BackupS3 => "--rounds 3",
+        PauseLeader => "--rounds 2 --longest 5",
+        IsolateLeader | IsolateNameservers => "--rounds 1 --longest 6",
+        PartialPartitions => "--rounds 3 --longest 12",
+        DiskCorruption => "--rounds 4",
+        ClockSkew => "--rounds 5",
+        Switch => "--rounds 16",
+        Installs => "--rounds 20",
+        RandomCommands | MoveIn => "--seconds 10",
+        CrashConsistency => "--rounds 1000",
+        Scale => "--rounds 200",
+        Starts => "--rounds 100",
+        Larger => "--longest 128",
+        Rewrites => "--stored-mb 1000 --log-keep-mb 64",
+        // These compare throughputs, which a run of a few seconds does not measure. `nightly` judges them.
+        BackupSpeed => "--stored-mb 100 --untimed",
+        OpenmldbSpeed => "--imported 200000 --untimed",
+    })
+}
+
+/// One run of a drill.
+struct Run {
+    name: String,
+    drill: Drill,
+    arguments: &'static str,
+    /// The binary of the release that the drill upgrades from.
+    upgrade_from: Option<PathBuf>,
+}
+
+/// Runs the drills, and prints a line for each. The suite passes only if every drill passes.
+///
+/// # Errors
+/// A selected drill has no short form, a release cannot be built, or the output cannot be stored.
+pub fn run(args: &Args) -> Result<Outcome> {
+    let runs = select(&args.drills)?;
+    fs::create_dir_all(&Disk::real(), &args.dir)?;
+    let mut failed = Vec::new();
+    for run in &runs {
+        if !execute(run, &args.dir)? {
+            failed.push(run.name.as_str());
+        }
+    }
+    if !failed.is_empty() {
+        println!("FAIL: {}", failed.join(", "));
+    }
+    println!("{} passed, {} failed", runs.len() - failed.len(), failed.len());
+    Ok(if failed.is_empty() { Outcome::Pass } else { Outcome::Fail })
+}
+
+/// Lists the runs of the selected drills. Releases are built here, before anything is timed.
+fn select(selected: &[Drill]) -> Result<Vec<Run>> {
+    let mut runs = Vec::new();
+    for &drill in if selected.is_empty() { Drill::value_variants() } else { selected } {
+        let Some(arguments) = short_form(drill) else {
+            ensure!(selected.is_empty(), "{drill} has no short form: run `nightly {drill}`");
+            continue;
+        };
+        runs.push(Run { name: drill.to_string(), drill, arguments, upgrade_from: None });
+        if drill == Drill::RollingRestart {
+            for commit in releases() {
+                let upgrade_from = Some(release_binary(&commit)?);
+                let name = format!("upgrade-from-{commit}");
+                runs.push(Run { name, drill, arguments: "--rounds 1", upgrade_from });
+            }
+        }
+    }
+    Ok(runs)
+}
+
+/// Runs one drill, stores its output in `dir`, and returns whether it passed.
+fn execute(run: &Run, dir: &Path) -> Result<bool> {
+    let started = Instant::now();
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args(["drill", &run.drill.to_string()]).args(run.arguments.split_whitespace());
+    command.args(["--timeout", &DRILL_TIMEOUT_SECONDS.to_string()]).stdin(Stdio::null());
+    match &run.upgrade_from {
+        Some(binary) => command.env(UPGRADE_FROM_VARIABLE, binary),
+        None => command.env_remove(UPGRADE_FROM_VARIABLE),
+    };
+    let output =
+        command.output().with_context(|| format!("cannot start the drill {}", run.name))?;
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let log = dir.join(format!("{}.log", run.name));
+    fs::write(&log, &text)?;
+    let passed = output.status.success();
+    let verdict = if passed { Outcome::Pass } else { Outcome::Fail };
+    println!("{verdict} {:<24} {:>4} s", run.name, started.elapsed().as_secs());
+    if !passed {
+        let skipped = text.lines().count().saturating_sub(FAILURE_EXCERPT_LINES);
+        text.lines().skip(skipped).for_each(|line| println!("    {line}"));
+        println!("    {}; the whole output is in {}", output.status, log.display());
+    }
+    Ok(passed)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[test]
+    fn every_short_form_is_a_valid_command_line() {
+        for &drill in Drill::value_variants() {
+            let line = format!("stela-tests drill {drill} {}", short_form(drill).unwrap_or(""));
+            assert!(crate::Command::try_parse_from(line.split_whitespace()).is_ok(), "{line}");
+        }
+    }
+}
