@@ -1,7 +1,6 @@
 //! The script `tests/time-limit`, through which Cargo starts every test binary.
 
 use std::os::unix::fs::symlink;
-use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, Output};
 
 use stela_common::fs::{self, Disk};
@@ -28,7 +27,7 @@ fn the_output_and_the_exit_status_are_those_of_the_test_binary() {
 fn a_hanging_test_is_killed_together_with_its_servers() {
     let output = run_as_test_binary("(sleep 60; echo survived >&2) & wait", "1");
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.signal(), Some(9));
+    assert_eq!(output.status.code(), Some(124));
     assert!(
         stderr.contains("no test has ended for 1 s") && !stderr.contains("survived"),
         "{stderr}"
