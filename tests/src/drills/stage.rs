@@ -23,7 +23,7 @@ use crate::cluster::{Cluster, Setup};
 use crate::history::{History, Stored};
 use crate::workload::{Load, Parties, Place, await_whole, create, leaders, read_back};
 
-/// The number of acknowledged writes that every verdict is based on, at least.
+/// The number of acknowledged writes that every verdict is based on, at least. An untimed drill needs a fifth.
 const MIN_ACKED_WRITES: usize = 2000;
 /// The tables of the load, each with its number of partitions, on all tablets.
 pub const TABLES: [&str; 2] = ["left", "right"];

@@ -20,6 +20,9 @@ const KEYS: u64 = 32;
 const NEWEST: u32 = 8;
 /// The pause of a reader between two reads, which leaves time for the writers.
 const REST: Duration = Duration::from_millis(5);
+/// The pause of every writer and reader of a short drill. Unoptimized servers would otherwise use all CPU time, and starve
+/// those of other tests until they miss their timeouts.
+const SHORT_DRILL_PAUSE: Duration = Duration::from_millis(30);
 /// The longest time for which a drill waits for the next acknowledged write.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -34,7 +37,7 @@ pub struct Parties {
     pub value: usize,
     /// They stop by themselves after this time.
     pub limit: Duration,
-    /// Drills wait for a fifth of the rows between their faults.
+    /// The load is light, and drills wait for a fifth of the rows.
     pub short: bool,
 }
 
@@ -60,6 +63,7 @@ struct Worker {
     tables: Vec<Arc<TableHandle>>,
     number: u64,
     value: usize,
+    short: bool,
     history: History,
     tally: Arc<Mutex<Tally>>,
     stop: CancellationToken,
@@ -93,6 +97,7 @@ impl Load {
             tables: tables.clone(),
             number,
             value: parties.value,
+            short: parties.short,
             history: history.clone(),
             tally: tally.clone(),
             stop: stop.clone(),
@@ -113,16 +118,24 @@ impl Load {
     /// # Errors
     /// No write was acknowledged for a minute.
     pub async fn await_acked(&self, more: usize) -> Result<()> {
-        let more = if self.short { more.div_ceil(5) } else { more };
-        let total = self.tally.lock().count + more;
-        self.await_total(total).await
+        let total = self.tally.lock().count + self.scaled(more);
+        self.await_count(total).await
     }
 
-    /// Waits until `total` rows were acknowledged since the start, for as long as the writers make progress.
+    /// Waits until `total` rows were acknowledged since the start; a fifth of them if the drill is short.
     ///
     /// # Errors
     /// No write was acknowledged for a minute.
     pub async fn await_total(&self, total: usize) -> Result<()> {
+        self.await_count(self.scaled(total)).await
+    }
+
+    fn scaled(&self, rows: usize) -> usize {
+        if self.short { rows.div_ceil(5) } else { rows }
+    }
+
+    /// Waits for as long as the writers make progress.
+    async fn await_count(&self, total: usize) -> Result<()> {
         let (mut acked, mut last_progress) = (self.tally.lock().count, Instant::now());
         while acked < total {
             ensure!(
@@ -158,6 +171,9 @@ impl Worker {
         let at = usize::try_from(*number).unwrap_or(0) / clients % tables;
         let table = &self.tables[at];
         for ts in 1u64.. {
+            if self.short {
+                tokio::time::sleep(SHORT_DRILL_PAUSE).await;
+            }
             if !self.goes_on() {
                 return;
             }
@@ -198,7 +214,7 @@ impl Worker {
     async fn read(self, process: u64) {
         let Self { client, history, .. } = &self;
         while self.goes_on() {
-            tokio::time::sleep(REST).await;
+            tokio::time::sleep(if self.short { SHORT_DRILL_PAUSE } else { REST }).await;
             let Some((key, at)) = pick(&self.tally.lock().keys) else { continue };
             let table = &self.tables[at];
             let (name, limit) = (table.name().to_owned(), NEWEST as usize);

@@ -32,9 +32,9 @@ fn drill(args: &[&str]) {
     let _places = Places::take(match args[0] {
         // Its rows expire unless it keeps up, so nothing else may keep the CPUs busy.
         "golden" => ALL,
-        // These mostly wait.
-        "closed" | "transcript" => 1,
-        _ => 2,
+        // These compute much: they write without a pause, hash passwords, or start several clusters.
+        "backup" | "released" | "secure" => 2,
+        _ => 1,
     });
     let output = run_drill(&[args, &["--timeout", DRILL_TIMEOUT_SECONDS]].concat());
     assert!(has_passed(&output), "the drill {args:?} did not pass: {}", output.status);
@@ -92,14 +92,14 @@ fn an_isolated_leader_rejects_writes_and_serves_no_stale_read() {
 
 /// Guarantee 5.
 #[test]
-fn a_replica_that_lost_its_disk_is_never_served_as_empty() {
-    drill(&["disk-loss", "--rounds", "2"]);
+fn a_missing_directory_is_never_served_as_empty() {
+    drill(&["appendix", "--rounds", "29"]);
 }
 
-/// Guarantees 5 and 6, and the manual recovery commands, as OpenMLDB's acceptance tests expect them.
+/// Guarantee 6.
 #[test]
-fn the_acceptance_tests_of_openmldb_pass() {
-    drill(&["appendix"]);
+fn a_migration_that_a_failover_interrupts_deletes_no_needed_copy() {
+    drill(&["appendix", "--rounds", "17"]);
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! The scripts of `deploy/`, run as an operator runs them: start, stop, recover, their answers to bad input, and each
-//! drill once.
+//! The scripts of `deploy/`, run as an operator runs them: start, stop, recover, and their answers to bad input.
+//! `.ci/run drills` runs those of `deploy/drills/`.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
@@ -88,7 +88,6 @@ impl Place {
             .env("stela_hosts", self.path("hosts"))
             .env_remove("zk_cluster")
             .env("zk_root_path", "/scripts")
-            .env("drill_untimed", "1")
             .env("TMPDIR", self.root.path())
             .stdin(Stdio::null());
         command
@@ -117,12 +116,6 @@ impl Place {
         command.args(["--role=ns_client", "--interactive=false", "--database=db"]);
         command.arg(format!("--zk_cluster={}", self.endpoint(6528)));
         said(command.arg(format!("--cmd={words}"))).out
-    }
-
-    fn drill(&self, name: &str) {
-        let said = self.run(&format!("drills/{name}.sh"), &["1"]);
-        assert_eq!(said.status, Some(0), "the drill {name} did not pass");
-        assert!(said.out.lines().last().is_some_and(|l| l.starts_with(&format!("PASS {name}: "))));
     }
 }
 
@@ -259,24 +252,4 @@ fn symbols_move_into_a_file_beside_the_program() {
     assert!(again.status == Some(0) && again.err.contains("already"), "{}", again.err);
     assert_eq!(std::fs::metadata(root.path().join("stela.debug")).unwrap().len(), symbols);
     assert_eq!(said(Command::new(&program).arg("--help")).status, Some(0));
-}
-
-#[test]
-fn a_rolling_restart_refuses_nothing() {
-    Place::new().drill("rolling-restart");
-}
-
-#[test]
-fn killed_tablets_return_by_themselves() {
-    Place::new().drill("kill-and-return");
-}
-
-#[test]
-fn everything_down_and_up_loses_nothing() {
-    Place::new().drill("all-down-and-up");
-}
-
-#[test]
-fn the_document_by_hand() {
-    Place::new().drill("manual-mode");
 }
