@@ -22,6 +22,7 @@ use stela_client::{Client, NewTable, Options};
 use stela_common::fs;
 use stela_proto::nameserver::ChangeUserRequest;
 use stela_types::code::Code;
+use stela_types::level::Level;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http;
 use tonic::transport::Endpoint;
@@ -30,6 +31,7 @@ use tonic::{Request, Status};
 use super::upgrade::other;
 use super::{Outcome, Plan};
 use crate::cluster::{Cluster, Role as Server, Setup, stela};
+use crate::workload::await_level;
 
 /// The database and the table that most requests are for.
 const DB: &str = "a";
@@ -518,11 +520,13 @@ async fn round(older: Option<PathBuf>) -> Result<bool> {
     let [a, b, c]: [u8; 3] = rand::random();
     let mut cluster = Cluster::place(&setup, [a.clamp(1, 254), b, c.clamp(1, 250)])?;
     let last = cluster.servers.len() - 1;
+    let level = if older.is_some() { Level(2) } else { Level::KNOWN };
     if older.is_some() {
         cluster.servers[last - 1].program = older;
     }
     cluster.launch_all().await?;
     let open = cluster.client().await?;
+    await_level(&open, level).await?;
     open.create_db(DB).await?;
     open.create_table(NewTable::new(TABLE).in_db(DB).partitions(1).replicas(1)).await?;
     let shown = open.admin().show_table(DB, TABLE, false).await?.tables;
