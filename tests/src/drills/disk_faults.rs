@@ -88,10 +88,13 @@ async fn syncs_hang(stage: &mut Stage, shown: &mut Shown) -> Result<()> {
     stage.cluster.order(at, disk(Disk { stall_ms, ..Disk::default() })).await?;
     let hung = Instant::now();
     let gap = stage.await_gaps(&led, hung, "syncs hang", &mut shown.gaps).await?;
-    shown.hangs.add(gap, "syncs hang");
+    // Each writer sends one write at a time, so the gap of a partition also counts waits for other partitions. The slowest
+    // write is the one that waited for the failover.
+    let slowest = stage.load.tally.lock().slowest_write_since(hung);
+    shown.hangs.add(slowest, "syncs hang");
     tokio::time::sleep_until((hung + HANGS).into()).await;
     stage.cluster.order(at, Faults::default()).await?;
-    println!("syncs hang for {HANGS:?}: longest gap {gap:.3?}");
+    println!("syncs hang for {HANGS:?}: slowest write {slowest:.3?}, longest gap {gap:.3?}");
     Ok(())
 }
 

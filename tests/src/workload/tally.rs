@@ -44,6 +44,13 @@ impl Tally {
         longest.or_else(|| Some(times[after].duration_since(at)))
     }
 
+    /// The highest latency of a write that was acknowledged after `from`, with the client's retries.
+    #[must_use]
+    pub fn slowest_write_since(&self, from: Instant) -> Duration {
+        let since = self.took.iter().filter(|(acknowledged, _)| *acknowledged > from);
+        since.map(|(_, latency)| *latency).max().unwrap_or_default()
+    }
+
     /// The longest time between two acknowledgements of one partition, begun after `from` and before `to`.
     #[must_use]
     pub fn longest_pause(&self, from: Instant, to: Instant) -> Duration {

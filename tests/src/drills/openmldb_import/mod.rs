@@ -14,11 +14,12 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use rustix::process::{Pid, Signal, kill_process};
 use stela_client::{Client, Value};
 use stela_openmldb::rows::Value as Field;
 use stela_openmldb::survey::{Column, Index, Kind, Table, Ttl};
 use stela_openmldb::write::{Packing, Writer, table};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 
 use super::{Outcome, Plan};
 use crate::cluster::{Cluster, Setup, stela};
@@ -29,6 +30,8 @@ const KEYS: usize = 2_000;
 const PARTITIONS: u32 = 2;
 /// The import is killed so often at most. Then it gets the time that it needs.
 const KILLS: usize = 4;
+/// How long the import runs between two counts of its rows.
+const RUN_BETWEEN_COUNTS: Duration = Duration::from_millis(20);
 const WHOLE: Duration = Duration::from_secs(60);
 const BEGIN: u64 = 1_700_000_000_000;
 
@@ -57,13 +60,18 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
             if let Some(status) = import.try_wait()? {
                 break Some(status);
             }
-            let there = stored(&client).await.map_or(0, |rows| count(&rows));
-            if killed_at.len() < KILLS && (enough..ROWS).contains(&there) {
-                killed_at.push(there);
-                import.kill().await?;
-                break None;
+            if killed_at.len() < KILLS {
+                // The import is suspended while its rows are counted, or a fast one would end before it is killed.
+                signal(&import, Signal::STOP)?;
+                let there = stored(&client).await.map_or(0, |rows| count(&rows));
+                if (enough..count(&expected)).contains(&there) {
+                    killed_at.push(there);
+                    import.kill().await?;
+                    break None;
+                }
+                signal(&import, Signal::CONT)?;
             }
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            tokio::time::sleep(RUN_BETWEEN_COUNTS).await;
         };
         if let Some(status) = status {
             ensure!(status.success(), "the import ended with {status}");
@@ -92,6 +100,11 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     } else {
         Outcome::Unknown
     })
+}
+
+fn signal(import: &Child, signal: Signal) -> Result<()> {
+    let pid = import.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
+    Ok(kill_process(pid.context("the import has ended")?, signal)?)
 }
 
 /// Writes the files. Returns the rows that stand in them.
