@@ -68,7 +68,6 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     site.ns("create alone 0 3 1").await?;
     // What this machine has, such as a full disk, is no trouble of the cluster.
     let mut before: Vec<String> = Vec::new();
-    let mut outcome = Outcome::Pass;
     for (row, _) in ROWS.into_iter().filter(|(_, quick)| *quick || plan.rounds != Some(1)) {
         if row != ROWS[0].0 && before.is_empty() {
             let known = site.findings().await?.into_iter().flatten();
@@ -82,11 +81,12 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
             ),
             Err(e) => {
                 println!("{row}: BROKEN: {e:#}");
-                outcome = Outcome::Fail;
+                // The problem persists, so every later row would time out.
+                return Ok(Outcome::Fail);
             }
         }
     }
-    Ok(outcome)
+    Ok(Outcome::Pass)
 }
 
 /// Causes a trouble and ends it. Returns how long that took after the cure.
@@ -252,7 +252,11 @@ async fn after(site: &mut Site, row: &str) -> Result<()> {
         "backup-late" => {
             site.run(&format!("stela backup schedule --off --nameservers {nameservers}")).await?;
         }
-        "failed-operations" => drop(site.ns(&format!("addreplica t 0 {endpoint}")).await?),
+        "failed-operations" => {
+            // The tablet was paused, and accepts no replica before its next heartbeat.
+            site.await_end("tablet-offline").await?;
+            site.ns(&format!("addreplica t 0 {endpoint}")).await?;
+        }
         "certificate" => site.restart_with(TABLET, "", "").await?,
         _ => {}
     }
