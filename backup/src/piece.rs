@@ -378,6 +378,10 @@ mod tests {
         assert_eq!(place.length(&piece.path).await.unwrap(), piece.bytes);
         assert_eq!(all(&place, &piece).await.unwrap(), content);
 
+        // zstd itself rejects the changes below. Only the checksum of the piece detects another valid file of its length.
+        let other = Piece { crc32c: !piece.crc32c, ..piece.clone() };
+        assert!(matches!(all(&place, &other).await, Err(Error::Damaged(_))));
+
         let packed = place.read(&piece.path).await.unwrap().to_vec();
         let mut altered = packed.clone();
         altered[packed.len() / 2] ^= 1;

@@ -158,3 +158,23 @@ impl Condition {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_comparison_includes_or_excludes_its_bound() {
+        for (comparison, expected) in [
+            (Comparison::Equal, [false, true, false]),
+            (Comparison::Unequal, [true, false, true]),
+            (Comparison::Less, [true, false, false]),
+            (Comparison::LessOrEqual, [true, true, false]),
+            (Comparison::Greater, [false, false, true]),
+            (Comparison::GreaterOrEqual, [false, true, true]),
+        ] {
+            let orderings = [Ordering::Less, Ordering::Equal, Ordering::Greater];
+            assert_eq!(orderings.map(|it| comparison.holds(it)), expected, "{comparison:?}");
+        }
+    }
+}
