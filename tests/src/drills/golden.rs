@@ -5,6 +5,8 @@
 //! run by `*`. Several blanks count as one, since the column widths depend on the endpoints. Each command is a process
 //! of its own.
 //!
+//! The rows have times in 1970, so a session turns expiry off before it sets an absolute ttl on their table.
+//!
 //! Pass: the output is that of the file, and the file has every command of the reference.
 
 use std::collections::{BTreeMap, BTreeSet};
