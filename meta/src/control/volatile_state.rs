@@ -571,10 +571,10 @@ impl VolatileState {
 }
 
 /// The part of a report that can change a decision.
-fn decisive(report: Report) -> (Incarnation, Epoch, [bool; 5], Epoch, Option<Offset>) {
+fn decisive(report: Report) -> (Incarnation, Epoch, [bool; 6], Epoch, Option<Offset>) {
     let Report { incarnation, epoch, leading, serving, surrendered, start, .. } = report;
-    let Report { waits_for_others, quarantined, set_aside, .. } = report;
-    let flags = [leading, serving, waits_for_others, quarantined, set_aside];
+    let Report { waits_for_others, quarantined, set_aside, unproven, .. } = report;
+    let flags = [leading, serving, waits_for_others, quarantined, set_aside, unproven];
     (incarnation, epoch, flags, surrendered, start)
 }
 

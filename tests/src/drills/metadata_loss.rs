@@ -93,8 +93,6 @@ async fn move_away(stage: &Stage, table: &Arc<TableHandle>) -> Result<()> {
     let to = to.find(|endpoint| *endpoint != from).context("there is no other tablet")?;
     admin.add_replica(name(), vec![0], to).await?;
     await_ops(stage).await?;
-    // A planned switch to a replica that has only just joined can end with the old leader's re-election.
-    stage.await_whole().await?;
     admin.change_leader(DB, MOVED, 0, to).await?;
     await_ops(stage).await?;
     admin.del_replica(name(), vec![0], from).await?;

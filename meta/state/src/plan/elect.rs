@@ -34,7 +34,7 @@ impl Pass<'_> {
         }
         for key in self.open.clone() {
             let Some(partition) = self.state.partitions.get(&key) else { continue };
-            if self.moves_with_this_batch(partition) {
+            if self.moves_with_this_batch(partition) || self.awaits_successor::<R>(key, partition) {
                 continue;
             }
             let Some(elect) = self.election::<R>(key, partition, &load) else {
@@ -142,6 +142,27 @@ impl Pass<'_> {
             .replicas
             .iter()
             .any(|r| self.risen.contains(&r.tablet) && partition.member(r.tablet).is_none())
+    }
+
+    /// Returns whether a planned switch waits for the next report of its successor. A replica that has just joined the
+    /// in-sync set has every committed entry, but its last report may be older than the leader's surrender. Without the
+    /// wait, the old leader would be elected again.
+    fn awaits_successor<R: Mutations>(&self, key: PartitionKey, partition: &Partition) -> bool {
+        let Some(switch) = partition.switch else { return false };
+        let successors = || {
+            let members = partition.in_sync.iter().filter(|member| !member.untrusted);
+            members.map(|member| member.tablet).filter(|id| {
+                *id != partition.leader && switch.target.is_none_or(|target| target == *id)
+            })
+        };
+        self.has_surrendered(key, partition)
+            && !self.observed.overdue.contains(&switch.op)
+            && successors().all(|id| self.candidate::<R>(key, partition, id).is_none())
+            && successors().any(|id| {
+                self.is_alive(id)
+                    && !self.is_quarantined(key, id)
+                    && self.is_behind::<R>(key, partition, id)
+            })
     }
 
     /// Selects a candidate: one that need not be replaced, then the one that an operator wants, then the one that was

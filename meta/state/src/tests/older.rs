@@ -209,6 +209,25 @@ fn a_copy_that_lacks_what_another_one_has_committed_is_not_elected_but_marked() 
 }
 
 #[test]
+fn a_planned_switch_waits_for_a_current_report_of_its_target_until_it_is_overdue() {
+    let (mut w, key, [a, b, c]) = three_synced();
+    w.done(Command::Switch { key, target: Some(c) });
+    let mut o = all_alive(&w);
+    o.committed.insert(key, (Epoch(1), Offset(15)));
+    report(&w, &mut o, a, (1, 15), false);
+    o.replicas.get_mut(&(key, a)).unwrap().surrendered = w.of(key).epoch;
+    report(&w, &mut o, b, (1, 15), false);
+    report(&w, &mut o, c, (0, 0), true);
+    assert_eq!(plan(&w.state, &o), []);
+
+    o.overdue.insert(w.of(key).switch.unwrap().op);
+    assert!(matches!(elected(&plan(&w.state, &o))[..], [(_, leader)] if leader != c));
+    o.overdue.clear();
+    report(&w, &mut o, c, (1, 15), false);
+    assert_eq!(elected(&plan(&w.state, &o)), [(key, c)]);
+}
+
+#[test]
 fn a_late_report_of_a_replica_that_has_followed_is_no_sign_of_an_older_disk() {
     let (mut w, key, [a, b, c]) = three_synced();
     w.offline(a);
