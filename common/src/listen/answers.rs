@@ -222,7 +222,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_connection_that_takes_nothing_gives_way() {
         let patience = Duration::from_millis(500);
         let answers = Answers { patience, ..Answers::default() };

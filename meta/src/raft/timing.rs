@@ -1,10 +1,12 @@
 //! Measures how often a leader sends heartbeats, and how long after the last one the others stand for election: the
-//! library with our settings, and members that answer at once.
+//! library with our settings, and members that answer immediately.
+//!
+//! The clock is paused, and advances only while the member is idle, so the load of the machine affects no result.
 
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use openraft::EntryPayload;
 use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError};
@@ -15,6 +17,7 @@ use openraft::raft::{
 use openraft::testing::log_id;
 use stela_common::fs::{Disk, Recorder};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::time::Instant;
 
 use super::log::LogStore;
 use super::machine::Machine;
@@ -78,12 +81,17 @@ impl RaftNetwork<TypeConfig> for Yes {
 struct Member {
     raft: Raft,
     heard: UnboundedReceiver<(u64, Heard, Instant)>,
+    log: LogStore,
+    /// Keeps a blocking task running, which prevents Tokio from advancing the clock while a thread syncs the log.
+    _clock_guard: std::sync::mpsc::Sender<()>,
     _dir: tempfile::TempDir,
 }
 
 impl Member {
     /// Member 1 of three, with the defaults.
     async fn start() -> Self {
+        let (clock_guard, released) = std::sync::mpsc::channel();
+        tokio::task::spawn_blocking(move || released.recv());
         let dir = tempfile::tempdir().unwrap();
         let config = Config::new("a:1".into(), vec!["a:1".into()], dir.path().into(), "c".into());
         // A disk that syncs at once: others may be busy with the real one.
@@ -97,8 +105,24 @@ impl Member {
             Machine::open(dir.path(), snapshots, &log, owner(dir.path()), Arc::new(())).unwrap();
         let (tell, heard) = unbounded_channel();
         let settings = Arc::new(settings(&config).validate().unwrap());
-        let raft = Raft::new(1, settings, Yes(0, tell), log, machine).await.unwrap();
-        Self { raft, heard, _dir: dir }
+        let raft = Raft::new(1, settings, Yes(0, tell), log.clone(), machine).await.unwrap();
+        Self { raft, heard, log, _clock_guard: clock_guard, _dir: dir }
+    }
+
+    /// Advances the clock by milliseconds until the member sends a message.
+    async fn next_message(&mut self) -> (u64, Heard, Instant) {
+        for _ in 0..10_000 {
+            // A message passes through several tasks and syncs, none of which takes any simulated time.
+            for _ in 0..16 {
+                self.log.synced().await.unwrap();
+                tokio::task::yield_now().await;
+            }
+            if let Ok(message) = self.heard.try_recv() {
+                return message;
+            }
+            tokio::time::advance(Duration::from_millis(1)).await;
+        }
+        panic!("the member sent nothing for 10 s");
     }
 
     fn members() -> BTreeMap<u64, Peer> {
@@ -106,16 +130,13 @@ impl Member {
     }
 }
 
-/// A busy machine makes some gaps longer, but not all of so many.
-const TRIES: usize = 30;
-
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leader_is_heard_every_150_ms() {
     let mut leader = Member::start().await;
     leader.raft.initialize(Member::members()).await.unwrap();
     let mut beat = async || {
         loop {
-            if let (2, Heard::Leader, at) = leader.heard.recv().await.unwrap() {
+            if let (2, Heard::Leader, at) = leader.next_message().await {
                 break at;
             }
         }
@@ -125,21 +146,14 @@ async fn a_leader_is_heard_every_150_ms() {
     for _ in 0..2 {
         last = beat().await;
     }
-    let mut gaps = Vec::new();
-    while gaps.len() < 10 || gaps.len() < 10 * TRIES && gaps.iter().min() > Some(&EXACT) {
+    for _ in 0..10 {
         let at = beat().await;
-        gaps.push(at - last);
+        assert!((149..=152).contains(&(at - last).as_millis()), "{:?}", at - last);
         last = at;
     }
-    let least = gaps.iter().min().unwrap();
-    println!("a heartbeat every {least:.1?}");
-    assert!((140..=190).contains(&least.as_millis()), "{gaps:?}");
 }
 
-/// The longest gap between heartbeats that shows the settings, and not a busy machine.
-const EXACT: Duration = Duration::from_millis(190);
-
-/// How long a follower that hears nothing more waits: since the last heartbeat was sent, at most that.
+/// The time from the last heartbeat until the follower starts an election.
 async fn silence_before_an_election() -> Duration {
     let mut follower = Member::start().await;
     let members = Membership::new(vec![(1..=3).collect()], Member::members());
@@ -152,22 +166,16 @@ async fn silence_before_an_election() -> Duration {
     };
     let sent = Instant::now();
     follower.raft.append_entries(heartbeat).await.unwrap();
-    let (_, heard, at) = follower.heard.recv().await.unwrap();
+    let (_, heard, at) = follower.next_message().await;
     assert_eq!(heard, Heard::Candidate);
     at - sent
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_election_begins_between_650_and_900_ms_after_the_last_heartbeat() {
-    let mut waits = Vec::new();
-    for _ in 0..TRIES {
-        waits.extend(futures::future::join_all((0..8).map(|_| silence_before_an_election())).await);
-        let least = waits.iter().min().unwrap();
-        assert!(*least >= Duration::from_millis(650), "{waits:?}");
-        if *least < Duration::from_millis(900) {
-            println!("elections begin after {least:.0?} and later");
-            return;
-        }
+    // The election timeout is random.
+    for _ in 0..16 {
+        let wait = silence_before_an_election().await;
+        assert!((650..=910).contains(&wait.as_millis()), "{wait:?}");
     }
-    panic!("{waits:?}");
 }

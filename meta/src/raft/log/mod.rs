@@ -238,7 +238,7 @@ impl LogStore {
     }
 
     /// Waits until everything appended so far is synced.
-    async fn synced(&self) -> io::Result<()> {
+    pub(super) async fn synced(&self) -> io::Result<()> {
         let end = self.inner.log.end();
         let mut synced = self.inner.log.watch_synced();
         synced
