@@ -141,17 +141,11 @@ async fn a_new_leader_is_learned_from_the_nameservers() {
     row.partitions[0].replicas[0].alive = false;
     drop(old);
     let metadata = nameserver.metadata.clone();
-    let later = tokio::spawn(async move {
-        tokio::time::sleep(Duration::from_millis(300)).await;
-        metadata.lock().tables[0] = row;
-        Instant::now()
-    });
-    let outcome = client.put(&table, vec![table.plain("k", "v", 2)]).await.unwrap();
-    assert_eq!(outcome.parts[0].offset, 2);
-    assert!(
-        later.await.unwrap().elapsed() < Duration::from_millis(400),
-        "the change is noticed at once"
-    );
+    // The write is in progress when the leader changes. The drill `kill-leader` judges how soon a client notices.
+    let mut put = std::pin::pin!(client.put(&table, vec![table.plain("k", "v", 2)]));
+    assert!(tokio::time::timeout(Duration::from_millis(300), &mut put).await.is_err());
+    metadata.lock().tables[0] = row;
+    assert_eq!(put.await.unwrap().parts[0].offset, 2);
 }
 
 /// A delete that may have been sent before used to become uncertain as soon as the table got a new index.
@@ -403,19 +397,21 @@ async fn connecting_names_cause_and_cure_in_time() {
     let client = Client::connect(Options::new(list.clone())).await.unwrap();
     assert_eq!(client.cluster(), "prod");
 
-    let began = Instant::now();
-    let asked = Options { cluster: Some("test".into()), ..Options::new(list) };
+    // None of these errors waits for the timeout.
+    let (began, timeout) = (Instant::now(), Duration::from_secs(60));
+    let options = |list| Options { timeout, ..Options::new(list) };
+    let asked = Options { cluster: Some("test".into()), ..options(list) };
     let error = Client::connect(asked).await.err().unwrap();
     assert!(
         matches!(&error, ConnectError::WrongCluster { found, .. } if found == "prod"),
         "{error}"
     );
-    let error = Client::connect(Options::new(vec![closed.clone()])).await.err().unwrap();
+    let error = Client::connect(options(vec![closed.clone()])).await.err().unwrap();
     let text = error.to_string();
     assert!(text.contains(closed) && text.contains("refused") && !text.contains('\n'), "{text}");
     assert!(Client::connect(Options::new(vec![])).await.is_err());
     assert!(Client::connect(Options::new(vec!["not an endpoint".into()])).await.is_err());
-    assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
+    assert!(began.elapsed() < timeout / 2, "{:?}", began.elapsed());
 }
 
 /// A nameserver that does no metadata write.

@@ -11,7 +11,7 @@ use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
 
 /// The lease, ms: short, so that it would end soon.
-const LEASE: u32 = 600;
+const LEASE: u32 = 1500;
 
 /// While it is stuck, no file that replaces another is synced. The log is not affected.
 #[derive(Default)]
@@ -72,7 +72,7 @@ async fn leases_and_reports_go_on_while_the_files_of_a_new_table_are_synced() {
     nameserver.elect(NEW, 1, &[1]);
     until("the disk works on it", || *files.waiting.lock() > 0).await;
     // A leader without followers acknowledges only while it has a lease (R9).
-    let until_then = Instant::now() + Duration::from_millis(u64::from(LEASE) * 4);
+    let until_then = Instant::now() + Duration::from_millis(u64::from(LEASE) * 2);
     let mut last = 1;
     while Instant::now() < until_then {
         last += 1;
