@@ -23,6 +23,7 @@ use stela_proto::common::{Column, ColumnType, Index};
 use stela_proto::nameserver::TableName;
 use stela_proto::nameserver::alter_table_request::Change;
 use tokio::process::{Child, Command};
+use tokio::sync::watch;
 
 use super::metrics::wrong_names;
 use super::{Outcome, Plan};
@@ -31,8 +32,10 @@ use crate::workload::{DB, await_whole, busiest_leader};
 
 const TABLE: &str = "readings";
 const WRITERS: usize = 8;
-/// How long rows are written before and after each step.
-const WRITTEN: Duration = Duration::from_secs(2);
+/// The number of rows that each writer gets acknowledged between two steps.
+const ROWS_PER_STEP: usize = 30;
+/// The pause after each write in an untimed run, which shares the CPUs with other tests.
+const UNTIMED_WRITE_INTERVAL: Duration = Duration::from_millis(25);
 const WHOLE: Duration = Duration::from_secs(60);
 /// How far the clocks of this program and of the cluster may differ, ms.
 const CLOCKS: u64 = 500;
@@ -92,8 +95,12 @@ async fn back_up_and_restore(plan: Plan, place: &Somewhere) -> Result<Outcome> {
     let table = client.table(DB, TABLE).await?;
     let stop = Arc::new(AtomicBool::new(false));
     let mut writers = tokio::task::JoinSet::new();
+    let interval = (!plan.times).then_some(UNTIMED_WRITE_INTERVAL);
+    let mut progress = Vec::new();
     for writer in 0..WRITERS {
-        writers.spawn(write(table.clone(), writer, stop.clone()));
+        let (acked, receiver) = watch::channel(0);
+        progress.push(receiver);
+        writers.spawn(write(table.clone(), writer, interval, acked, stop.clone()));
     }
 
     create_changing(&client).await?;
@@ -104,7 +111,7 @@ async fn back_up_and_restore(plan: Plan, place: &Somewhere) -> Result<Outcome> {
     let names = wrong_names(&cluster)?;
     ensure!(names.is_empty(), "the names of the metrics: {names:?}");
 
-    tokio::time::sleep(WRITTEN).await;
+    await_rows(&mut progress).await?;
     succeed(cluster.nameservers(), place, &["backup", "create", "--to", &place.url]).await?;
     // From here on, the rows come from snapshots and the log behind them.
     for partition in client.admin().show_table(DB, TABLE, false).await?.tables[0].partitions.iter()
@@ -116,12 +123,12 @@ async fn back_up_and_restore(plan: Plan, place: &Somewhere) -> Result<Outcome> {
     for round in 0..interruptions {
         interrupt(&mut cluster, place, round).await?;
     }
-    tokio::time::sleep(WRITTEN).await;
+    await_rows(&mut progress).await?;
     let moment = wall_ms();
     tokio::time::sleep(Duration::from_millis(2 * CLOCKS)).await;
     table.delete("writer0").await?;
     let moments = change(&client, moment).await?;
-    tokio::time::sleep(WRITTEN / 2).await;
+    await_rows(&mut progress).await?;
     let args = ["backup", "create", "--log", "--to", &place.url];
     succeed(cluster.nameservers(), place, &args).await?;
     succeed("", place, &["backup", "verify", "--from", &place.url]).await?;
@@ -338,9 +345,22 @@ async fn restored_changes(
     Ok(wrong)
 }
 
+/// Waits until each writer has had [`ROWS_PER_STEP`] more rows acknowledged.
+async fn await_rows(progress: &mut [watch::Receiver<usize>]) -> Result<()> {
+    let targets: Vec<usize> =
+        progress.iter().map(|acked| *acked.borrow() + ROWS_PER_STEP).collect();
+    for (acked, target) in progress.iter_mut().zip(targets) {
+        let reached = tokio::time::timeout(WHOLE, acked.wait_for(|rows| *rows >= target)).await;
+        reached.context("a writer makes no progress")?.context("a write has failed")?;
+    }
+    Ok(())
+}
+
 async fn write(
     table: Arc<TableHandle>,
     writer: usize,
+    interval: Option<Duration>,
+    acked: watch::Sender<usize>,
     stop: Arc<AtomicBool>,
 ) -> Result<(String, Written)> {
     let (name, mut rows) = (format!("writer{writer}"), Written::new());
@@ -348,6 +368,10 @@ async fn write(
         let (n, sent) = (rows.len() as u64, wall_ms());
         table.put(&Reading { writer: name.clone(), at: sent, n }).await?;
         rows.insert(n, (sent, wall_ms()));
+        acked.send_replace(rows.len());
+        if let Some(interval) = interval {
+            tokio::time::sleep(interval).await;
+        }
     }
     Ok((name, rows))
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::{Buf, BufMut, Bytes};
+use futures::{StreamExt as _, TryStreamExt as _};
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::client::legacy::Client as Http;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -198,6 +199,11 @@ impl Caller {
         Self { name, credentials, known: false, here: 0, all: 0 }
     }
 
+    /// The number of concurrent requests. A server without an access policy waits for one before each denial.
+    fn concurrency(&self) -> usize {
+        if self.known { 1 } else { 16 }
+    }
+
     fn may(&self, right: Right) -> bool {
         match right {
             Right::None => true,
@@ -348,6 +354,7 @@ impl Asked<'_> {
         let pool = DescriptorPool::decode(stela_proto::DESCRIPTOR)?;
         let security = Security::new(&caller.credentials).map_err(anyhow::Error::msg)?;
         let channel = security.connect_lazy(&Endpoint::from_shared(format!("http://{}", self.at))?);
+        let mut requests = Vec::new();
         for (path, right, field) in CALLS {
             let is_there = own.iter().any(|own| path.starts_with(own));
             let allowed = caller.may(right);
@@ -366,11 +373,18 @@ impl Asked<'_> {
                 "" => Bytes::new(),
                 field => message(of, field, self.tid)?.encode_to_vec().into(),
             };
-            let refused = is_refused(channel.clone(), path, body, patience).await?;
+            let channel = channel.clone();
+            requests.push(async move {
+                anyhow::Ok((path, allowed, is_refused(channel, path, body, patience).await?))
+            });
+        }
+        let mut results = futures::stream::iter(requests).buffered(caller.concurrency());
+        while let Some((path, allowed, refused)) = results.try_next().await? {
             found.expect(&format!("{path} {}", self.state), caller, allowed, refused);
         }
         let client: Http<HttpConnector, Full<Bytes>> =
             Http::builder(TokioExecutor::new()).build_http();
+        let mut requests = Vec::new();
         for (method, path, right, only) in ROUTES {
             let allowed = caller.may(right);
             let patience = if allowed { REFUSAL_LIMIT } else { REFUSAL };
@@ -385,18 +399,24 @@ impl Asked<'_> {
                 request = request.header("authorization", format!("Bearer {token}"));
             }
             let asked = client.request(request.body(Full::from("{}"))?);
-            let refused = match tokio::time::timeout(patience, asked).await {
-                Err(_) => false,
-                Ok(Err(_)) => true,
-                Ok(Ok(reply)) => match reply.status().as_u16() {
-                    401 | 403 => true,
-                    503 => {
-                        let text = reply.into_body().collect().await?.to_bytes();
-                        String::from_utf8_lossy(&text).contains("who may do what")
-                    }
-                    _ => false,
-                },
-            };
+            requests.push(async move {
+                let refused = match tokio::time::timeout(patience, asked).await {
+                    Err(_) => false,
+                    Ok(Err(_)) => true,
+                    Ok(Ok(reply)) => match reply.status().as_u16() {
+                        401 | 403 => true,
+                        503 => {
+                            let text = reply.into_body().collect().await?.to_bytes();
+                            String::from_utf8_lossy(&text).contains("who may do what")
+                        }
+                        _ => false,
+                    },
+                };
+                anyhow::Ok((method, path, allowed, refused))
+            });
+        }
+        let mut results = futures::stream::iter(requests).buffered(caller.concurrency());
+        while let Some((method, path, allowed, refused)) = results.try_next().await? {
             found.expect(&format!("{method} {path} {}", self.state), caller, allowed, refused);
         }
         Ok(found)

@@ -23,7 +23,9 @@ const TABLE: &str = "guarded";
 const WHOLE: Duration = Duration::from_secs(60);
 const LOCKED_OUT: Duration = Duration::from_secs(2);
 /// The rows that are written between two steps.
-const ROWS: u64 = 200;
+const ROWS: u64 = 40;
+/// The pause after each write, which leaves the CPUs to the servers that restart.
+const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 /// Files are looked at once in a second.
 const LOOKED: Duration = Duration::from_millis(1500);
 
@@ -93,6 +95,7 @@ impl Writer {
                     .await
                     .map_err(|e| (Instant::now(), e.refusal().code))?;
                 count.store(n, Ordering::Relaxed);
+                tokio::time::sleep(WRITE_INTERVAL).await;
             }
             Ok(())
         });

@@ -59,7 +59,7 @@ pub fn unpack(archive: &Path, root: &Path) -> Result<()> {
         let file = disk.create_new(&path)?;
         let (mut at, mut block) = (0, Vec::with_capacity(BLOCK));
         while entry.by_ref().take(BLOCK as u64).read_to_end(&mut block)? > 0 {
-            if block.iter().any(|byte| *byte != 0) {
+            if block[..] != [0; BLOCK][..block.len()] {
                 file.write_at(&block, at)?;
             }
             at += block.len() as u64;

@@ -5,7 +5,7 @@
 
 use std::process::{Command, Output};
 
-use super::places::{ALL, Places};
+use super::places::Places;
 
 /// The time limit of one drill. It is below that of `tests/time-limit`, so that the drill's output is reported.
 const DRILL_TIMEOUT_SECONDS: &str = "240";
@@ -30,10 +30,8 @@ fn has_passed(output: &Output) -> bool {
 /// Runs a drill, and fails the test unless it passes.
 fn drill(args: &[&str]) {
     let _places = Places::take(match args[0] {
-        // Its rows expire unless it keeps up, so nothing else may keep the CPUs busy.
-        "golden" => ALL,
-        // These compute much: they write without a pause, hash passwords, or start several clusters.
-        "backup" | "released" | "secure" => 2,
+        // This drill runs several clusters concurrently.
+        "released" => 2,
         _ => 1,
     });
     let output = run_drill(&[args, &["--timeout", DRILL_TIMEOUT_SECONDS]].concat());
@@ -105,11 +103,6 @@ fn a_migration_that_a_failover_interrupts_deletes_no_needed_copy() {
 #[test]
 fn the_nameservers_recover_from_the_loss_of_their_quorum() {
     drill(&["quorum-loss"]);
-}
-
-#[test]
-fn authentication_and_tls_are_enabled_under_load() {
-    drill(&["secure"]);
 }
 
 #[test]

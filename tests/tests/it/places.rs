@@ -4,7 +4,7 @@
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 /// All places.
-pub(crate) const ALL: usize = 4;
+const ALL: usize = 4;
 static ROOM: Mutex<usize> = Mutex::new(ALL);
 static FREED: Condvar = Condvar::new();
 
