@@ -576,6 +576,8 @@ mod tests {
             (1, 100.0),
         ] {
             for keys in [1000, 1500, 2000, 20_000 / per_key.min(20)] {
+                // With many rows per key, the fill factor of the key table hardly matters.
+                let keys = if per_key > 100 { keys / 10 } else { keys };
                 let names: Vec<String> = (0..keys).map(|key| format!("key-{key:010}")).collect();
                 let mut index = Index::default();
                 for ts in 0..per_key {

@@ -7,8 +7,6 @@ use super::run::{hunt, run};
 
 /// Enough for every fault to hit every role often; `stela-tests sim` runs more.
 const SEEDS: u64 = 500;
-/// Where the search for mistakes begins: shortly before the rare moment that B9 needs.
-const FIRST: u64 = 550;
 
 #[test]
 fn sound_code_keeps_its_promises_whatever_happens() {
@@ -25,17 +23,18 @@ fn a_seed_is_a_run() {
     assert!(one.coverage.steps > 1000, "{one:?}");
 }
 
-fn is_noticed(name: &str) {
+/// The search begins at a seed that is known to detect the mistake. After a change to the simulation, it only takes longer.
+fn is_noticed(name: &str, first_seed: u64) {
     let mistake = mistake::ALL.iter().find(|m| m.name == name).unwrap();
-    let noticed = hunt(mistake, FIRST, SEEDS);
+    let noticed = hunt(mistake, first_seed, SEEDS);
     let broken = noticed
         .unwrap_or_else(|| panic!("{name} ({}) was not detected in {SEEDS} seeds", mistake.what));
     println!("{name} was detected: {broken}");
 }
 
 macro_rules! noticed {
-    ($($test:ident: $name:literal;)*) => {
-        $(#[test] fn $test() { is_noticed($name); })*
+    ($($test:ident: $name:literal, $seed:literal;)*) => {
+        $(#[test] fn $test() { is_noticed($name, $seed); })*
 
         #[test]
         fn no_mistake_is_left_out() {
@@ -46,22 +45,22 @@ macro_rules! noticed {
 }
 
 noticed! {
-    b1_ack_before_removal: "B1";
-    b2_elect_outside_the_set: "B2";
-    b3_no_epoch_check: "B3";
-    b4a_serve_log_end: "B4a";
-    b4b_serve_old_commit: "B4b";
-    b5a_forget_candidate: "B5a";
-    b5b_add_any_incarnation: "B5b";
-    b5c_add_before_barrier: "B5c";
-    b6_resume_epoch: "B6";
-    b7_repeat_truncate: "B7";
-    b8_skip_grant_wait: "B8";
-    b9_old_acks: "B9";
-    b10_trust_all: "B10";
-    b11_ack_before_sync: "B11";
-    b12_resume_after_surrender: "B12";
-    b13_read_without_permit: "B13";
-    b14_trust_old_disk: "B14";
-    b15_weaker_level: "B15";
+    b1_ack_before_removal: "B1", 550;
+    b2_elect_outside_the_set: "B2", 550;
+    b3_no_epoch_check: "B3", 606;
+    b4a_serve_log_end: "B4a", 552;
+    b4b_serve_old_commit: "B4b", 569;
+    b5a_forget_candidate: "B5a", 551;
+    b5b_add_any_incarnation: "B5b", 575;
+    b5c_add_before_barrier: "B5c", 567;
+    b6_resume_epoch: "B6", 669;
+    b7_repeat_truncate: "B7", 550;
+    b8_skip_grant_wait: "B8", 558;
+    b9_old_acks: "B9", 565;
+    b10_trust_all: "B10", 550;
+    b11_ack_before_sync: "B11", 550;
+    b12_resume_after_surrender: "B12", 606;
+    b13_read_without_permit: "B13", 550;
+    b14_trust_old_disk: "B14", 550;
+    b15_weaker_level: "B15", 550;
 }

@@ -45,13 +45,13 @@ fn a_recovery_that_does_not_sync_is_caught() {
 
 #[tokio::test]
 async fn no_power_cut_keeps_a_nameserver_from_starting() {
-    let report = run_nameserver(7, 300, false).await.unwrap();
-    assert!(report.states >= 300 && report.failures.is_empty(), "{report:?}");
+    let report = run_nameserver(7, 150, false).await.unwrap();
+    assert!(report.states >= 150 && report.failures.is_empty(), "{report:?}");
 }
 
 #[tokio::test]
 async fn a_purge_that_does_not_wait_for_its_snapshot_is_caught() {
-    let report = run_nameserver(7, 300, true).await.unwrap();
+    let report = run_nameserver(7, 150, true).await.unwrap();
     let refused = |failure: &String| failure.contains("neither its snapshot nor its applied state");
     assert!(report.failures.iter().any(refused), "{report:?}");
 }

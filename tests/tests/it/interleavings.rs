@@ -78,7 +78,7 @@ fn has_drill(name: &str) -> bool {
 /// Is there a planted mistake of that name that the simulation has to notice?
 fn has_mistake(name: &str) -> bool {
     text("tests/sim/src/mistake.rs").contains(&format!(" {name}: "))
-        && text("tests/sim/src/tests.rs").contains(&format!("\"{name}\";"))
+        && text("tests/sim/src/tests.rs").contains(&format!("\"{name}\","))
 }
 
 fn exists(document: &Document, what: &str) -> bool {
