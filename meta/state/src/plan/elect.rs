@@ -160,6 +160,7 @@ impl Pass<'_> {
             && successors().all(|id| self.candidate::<R>(key, partition, id).is_none())
             && successors().any(|id| {
                 self.is_alive(id)
+                    && !partition.is_held(id)
                     && !self.is_quarantined(key, id)
                     && self.is_behind::<R>(key, partition, id)
             })
