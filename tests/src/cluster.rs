@@ -19,12 +19,11 @@ pub use stela::process::Role;
 use stela_client::{Client, Options};
 use stela_common::fs;
 use stela_proto::tablet::tablet_client::TabletClient;
-use stela_types::level::Level;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::faults::{self, Cut, Faults, Ordered};
 use crate::net::Net;
-use crate::workload::await_level;
+use crate::workload::await_supported_level;
 
 /// The difference between the port of a server behind a proxy and the port of the proxy.
 const BEHIND: usize = 20_000;
@@ -123,8 +122,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a new cluster and waits until every server is ready. Without old servers, it also waits until the newest
-    /// format level is active.
+    /// Starts a new cluster and waits until every server is ready. If all servers run one version, it also waits until
+    /// the format level of that version is active.
     ///
     /// # Errors
     /// A server did not become ready in time: its output is shown.
@@ -132,8 +131,8 @@ impl Cluster {
         let [a, b, c]: [u8; 3] = rand::random();
         let mut cluster = Self::place(setup, [a.clamp(1, 254), b, c.clamp(1, 250)])?;
         cluster.launch_all().await?;
-        if setup.program.is_none() && setup.old_tablet.is_none() {
-            await_level(&cluster.client().await?, Level::KNOWN).await?;
+        if setup.old_tablet.is_none() {
+            await_supported_level(&cluster.client().await?).await?;
         }
         Ok(cluster)
     }

@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use stela_client::Client;
+use stela_proto::nameserver::ShowLevelReply;
+use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 
 const RAISE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -18,6 +20,27 @@ pub async fn await_level(client: &Client, level: Level) -> Result<()> {
     loop {
         let replies = client.admin().show_level().await;
         if replies.iter().any(|(_, reply)| reply.as_ref().is_ok_and(|r| r.level >= level.0)) {
+            return Ok(());
+        }
+        ensure!(started.elapsed() < RAISE_TIMEOUT, "the format level is not raised: {replies:?}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Waits until the highest format level that the nameservers support is active.
+///
+/// # Errors
+/// No nameserver reports its level, or the level is not raised within a minute.
+pub async fn await_supported_level(client: &Client) -> Result<()> {
+    let started = Instant::now();
+    loop {
+        let replies = client.admin().show_level().await;
+        let is_final = |reply: &Result<ShowLevelReply, Refusal>| match reply {
+            Ok(reply) => reply.next > 0 && reply.level >= reply.next,
+            // The first release has one level, and does not know the call.
+            Err(error) => error.code == Code::Malformed,
+        };
+        if replies.iter().any(|(_, reply)| is_final(reply)) {
             return Ok(());
         }
         ensure!(started.elapsed() < RAISE_TIMEOUT, "the format level is not raised: {replies:?}");

@@ -17,7 +17,7 @@ mod whole;
 
 pub use back::read_back;
 pub use bulk::fill;
-pub use level::await_level;
+pub use level::{await_level, await_supported_level};
 pub use load::{Load, Parties};
 pub use tables::{DB, busiest_leader, create, create_table, leaders, plain};
 pub use tally::Place;
