@@ -24,6 +24,8 @@ use crate::workload::{DB, create_table};
 const LIMIT: Duration = Duration::from_secs(30);
 /// The time in which a failpoint may still be reached after everything else has ended.
 const LATE: Duration = Duration::from_secs(5);
+/// Timing decides whether an operation passes some failpoints, so the operation runs again until it does.
+const MAX_OPERATIONS_PER_FAILPOINT: usize = 5;
 
 /// The operations.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -95,14 +97,19 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     for (act, name) in &places {
         let begun = Instant::now();
         points::arm(&bench.points, name)?;
-        bench.round(*act).await.with_context(|| format!("with a kill at {name}"))?;
-        // The last step may come after the state looks complete.
-        let late = Instant::now() + LATE;
-        while points::is_armed(&bench.points, name) && Instant::now() < late {
-            tokio::time::sleep(Duration::from_millis(20)).await;
+        for _ in 0..MAX_OPERATIONS_PER_FAILPOINT {
+            bench.round(*act).await.with_context(|| format!("with a kill at {name}"))?;
+            // The last step may come after the state looks complete.
+            let late = Instant::now() + LATE;
+            while points::is_armed(&bench.points, name) && Instant::now() < late {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            bench.revive().await?;
+            bench.settled().await?;
+            if !points::is_armed(&bench.points, name) {
+                break;
+            }
         }
-        bench.revive().await?;
-        bench.settled().await?;
         if points::is_armed(&bench.points, name) {
             missed.push(name.clone());
             fs::remove_file(bench.points.join(name))?;
