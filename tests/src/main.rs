@@ -17,6 +17,7 @@ mod sim;
 mod stopped;
 mod suite;
 mod terminal;
+mod watchdog;
 mod workload;
 
 use std::path::PathBuf;
@@ -115,6 +116,7 @@ fn run(command: Command) -> anyhow::Result<Outcome> {
         Command::Drill { drill, seed, rounds, seconds, longest, untimed, timeout, sizes } => {
             let plan = Plan { drill, seed, rounds, seconds, longest, times: !untimed, sizes };
             let timeout = timeout.map_or(Duration::MAX, Duration::from_secs);
+            watchdog::start(timeout);
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             // Dropping the drill kills its servers.
             let result =
