@@ -117,7 +117,9 @@ build_release() { cargo build --release --locked -p stela-tests -p stela; }
 # in_memory COMMAND...: runs the command with TMPDIR in memory, if 8 GiB are free there. A shared disk may stall for a
 # second, and a cluster then rightly takes a replica for failed. The durability tests simulate power loss without a disk.
 in_memory() {
-    if [ -w /dev/shm ] && (($(df --output=avail -BG /dev/shm | tr -dc 0-9) >= 8)); then
+    # Some tests execute files in TMPDIR.
+    if [ -w /dev/shm ] && ! grep -qE '^[^ ]+ /dev/shm .*noexec' /proc/mounts &&
+        (($(df --output=avail -BG /dev/shm | tr -dc 0-9) >= 8)); then
         TMPDIR=/dev/shm "$@"
     else
         "$@"

@@ -10,7 +10,7 @@ long_drills() {
     need_program prometheus prometheus
     need_s3rver
     build_release
-    in_memory target/release/stela-tests nightly --again
+    in_memory target/release/stela-tests nightly --again --seeds 2 --seconds 90
 }
 
 # The model and crash tests of the tablet, at many times the length that `cargo test` gives them.

@@ -15,11 +15,14 @@ use stela_common::fs::{self, Disk};
 
 use crate::check::Outcome;
 use crate::drills::Drill;
+use crate::suite::drill_command;
 
 /// The file with a line for each verdict: part, seed, verdict and seconds, separated by tabs.
 const RESULTS: &str = "results";
 /// The seeds of the simulation that one process runs.
 const BATCH: u64 = 2000;
+/// A drill fails if it runs this much longer than `--seconds`. Some drills have a fixed amount of work instead.
+const OVERRUN_TIMEOUT_SECONDS: u64 = 3600;
 /// The simulation, beside the drills.
 const SIM: &str = "sim";
 
@@ -112,13 +115,16 @@ fn log(dir: &Path, part: &str, seed: u64) -> PathBuf {
 
 fn step(part: &str, seed: u64, args: &Args) -> Result<Ended> {
     let begun = Instant::now();
-    let mut command = Command::new(std::env::current_exe()?);
+    let mut command;
     if part == SIM {
         let first = (seed - 1) * BATCH + 1;
+        command = Command::new(std::env::current_exe()?);
         command.args([SIM, "--seed", &first.to_string(), "--seeds", &BATCH.to_string()]);
     } else {
-        command.args(["drill", part, "--seed", &seed.to_string()]);
-        command.args(["--seconds", &args.seconds.to_string()]);
+        let drill = Drill::from_str(part, false).map_err(anyhow::Error::msg)?;
+        let timeout = args.seconds.saturating_add(OVERRUN_TIMEOUT_SECONDS);
+        command = drill_command(drill, timeout, &args.dir)?;
+        command.args(["--seed", &seed.to_string(), "--seconds", &args.seconds.to_string()]);
     }
     let output = command.stdin(Stdio::null()).output().context("the part cannot be started")?;
     fs::write(log(&args.dir, part, seed), [output.stdout, output.stderr].concat())?;

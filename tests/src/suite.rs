@@ -14,7 +14,7 @@ use crate::check::Outcome;
 use crate::drills::{Drill, UPGRADE_FROM_VARIABLE, release_binary, releases};
 
 /// The time limit of one drill. The longest short form takes a fraction of it.
-const DRILL_TIMEOUT_SECONDS: u32 = 600;
+const DRILL_TIMEOUT_SECONDS: u64 = 600;
 /// The number of lines that are printed from the output of a drill that did not pass.
 const FAILURE_EXCERPT_LINES: usize = 40;
 
@@ -109,19 +109,33 @@ fn select(selected: &[Drill]) -> Result<Vec<Run>> {
             for commit in releases() {
                 let upgrade_from = Some(release_binary(&commit)?);
                 let name = format!("upgrade-from-{commit}");
-                runs.push(Run { name, drill, arguments: "--rounds 1", upgrade_from });
+                // Releases are built without optimization. The run above judges the times of a rolling restart.
+                runs.push(Run { name, drill, arguments: "--rounds 1 --untimed", upgrade_from });
             }
         }
     }
     Ok(runs)
 }
 
+/// The command that runs a drill with a time limit. A drill that needs a disk keeps its data in `dir`.
+///
+/// # Errors
+/// The path of this binary or of `dir` cannot be determined.
+pub fn drill_command(drill: Drill, timeout_seconds: u64, dir: &Path) -> Result<Command> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args(["drill", &drill.to_string(), "--timeout", &timeout_seconds.to_string()]);
+    command.stdin(Stdio::null());
+    if drill.needs_disk() {
+        command.env("TMPDIR", std::path::absolute(dir)?);
+    }
+    Ok(command)
+}
+
 /// Runs one drill, stores its output in `dir`, and returns whether it passed.
 fn execute(run: &Run, dir: &Path) -> Result<bool> {
     let started = Instant::now();
-    let mut command = Command::new(std::env::current_exe()?);
-    command.args(["drill", &run.drill.to_string()]).args(run.arguments.split_whitespace());
-    command.args(["--timeout", &DRILL_TIMEOUT_SECONDS.to_string()]).stdin(Stdio::null());
+    let mut command = drill_command(run.drill, DRILL_TIMEOUT_SECONDS, dir)?;
+    command.args(run.arguments.split_whitespace());
     match &run.upgrade_from {
         Some(binary) => command.env(UPGRADE_FROM_VARIABLE, binary),
         None => command.env_remove(UPGRADE_FROM_VARIABLE),

@@ -295,6 +295,11 @@ impl fmt::Display for Drill {
 }
 
 impl Drill {
+    /// Returns whether the drill measures the disk, or stores more than fits into memory, so that it cannot use a tmpfs.
+    pub fn needs_disk(self) -> bool {
+        matches!(self, Self::Rewrites | Self::BackupSpeed | Self::Larger | Self::Stall)
+    }
+
     /// Runs it, prints what happens, and returns the verdict.
     ///
     /// # Errors

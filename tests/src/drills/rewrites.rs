@@ -51,6 +51,11 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         fill(&client, &table, (before.stored / size..stored / size).map(row), BATCH).await?;
         let loaded = begun.elapsed();
         let mark = Mark { stored, written: await_finished(&cluster).await? };
+        ensure!(
+            mark.written >= stored / 2,
+            "the kernel counted {} bytes written for {stored} bytes of rows: set TMPDIR to a directory on a disk",
+            mark.written
+        );
         let (all, last) = (mark.since(Mark::default()), mark.since(before));
         println!(
             "{}: {all:.2} bytes written per byte, {last:.2} since the line before; loaded in {loaded:.1?}, finished after {:.1?}",

@@ -77,7 +77,6 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     let mut observer = Observer { stage: &stage, machine, phases: Vec::new() };
     Box::pin(operate(&mut observer, plan)).await?;
     let Observer { phases, .. } = observer;
-    // It leaves little to the load.
 
     let elections = epochs(&stage).await? - before;
     let offline = stage.cluster.said("tablet is offline").len();

@@ -61,7 +61,7 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     }
 }
 
-/// Returns what has to be true besides.
+/// Runs the scenario, and returns the promises that the verdict includes in addition to the checks of the history.
 async fn play(stage: &mut Stage, plan: Plan, old: Option<PathBuf>) -> Result<Vec<Promise>> {
     let is_mixed = old.is_some();
     if is_mixed {
