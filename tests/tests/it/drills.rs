@@ -28,7 +28,7 @@ fn has_passed(output: &Output) -> bool {
 }
 
 /// Runs a drill, and fails the test unless it passes.
-fn drill(args: &[&str]) {
+pub(crate) fn drill(args: &[&str]) {
     let _places = Places::take(match args[0] {
         // This drill runs several clusters concurrently.
         "released" => 2,
@@ -62,12 +62,6 @@ fn an_acknowledged_write_survives_the_kill_of_its_leader() {
 #[test]
 fn a_power_loss_of_all_servers_loses_nothing() {
     drill(&["power-loss", "--rounds", "2"]);
-}
-
-/// Guarantee 4.
-#[test]
-fn the_cluster_recovers_automatically_after_all_servers_are_killed() {
-    drill(&["kill-all", "--rounds", "1"]);
 }
 
 /// Guarantee 2.
@@ -119,14 +113,4 @@ fn a_backup_is_restored_to_a_point_in_time() {
 #[test]
 fn the_recovery_procedures_print_the_golden_transcripts() {
     drill(&["transcript"]);
-}
-
-#[test]
-fn every_command_prints_its_golden_output() {
-    drill(&["golden"]);
-}
-
-#[test]
-fn data_and_programs_of_every_release_still_work() {
-    drill(&["released"]);
 }

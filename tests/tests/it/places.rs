@@ -1,5 +1,4 @@
-//! The places for tests that run at the same time: two that start a cluster of six processes, or more of those that mostly
-//! wait.
+//! The places for tests that run at the same time: each test takes one for every cluster that it keeps busy.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 

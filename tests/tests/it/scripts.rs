@@ -41,7 +41,7 @@ fn said(command: &mut Command) -> Said {
 
 impl Place {
     fn new() -> Self {
-        let places = Places::take(2);
+        let places = Places::take(1);
         let root =
             tempfile::Builder::new().prefix("stela-scripts-").tempdir().expect("a directory");
         let [a, b, c]: [u8; 3] = rand::random();

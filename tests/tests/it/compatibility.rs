@@ -1,0 +1,15 @@
+//! The drills that compare this version with recorded outputs and data.
+//!
+//! Tests start in alphabetical order. These two take longest, so they come before the other drills.
+
+use super::drills::drill;
+
+#[test]
+fn every_command_prints_its_golden_output() {
+    drill(&["golden"]);
+}
+
+#[test]
+fn data_and_programs_of_every_release_still_work() {
+    drill(&["released"]);
+}
