@@ -11,16 +11,16 @@ step "compiling with clippy"
 build_debug
 
 step "Rust tests and documentation"
-# The documentation is built with the CPU time that the tests leave unused.
-CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=0 RUSTDOCFLAGS="-D warnings" nice -n 19 \
-    cargo doc --quiet --workspace --no-deps --locked &
+# The documentation of the libraries is built with the CPU time that the tests leave unused.
+RUSTDOC=$PWD/.ci/rustdoc with_clippy nice -n 19 cargo test --quiet --workspace --doc --locked &
 doc=$!
 trap wait EXIT
 in_memory with_clippy cargo test --workspace --locked
-wait "$doc" || fail "cargo doc failed: its errors are among the output of the tests"
 
 step Python
 in_memory with_clippy python/test
+
+wait "$doc" || fail "rustdoc failed: its errors are among the output of the tests"
 
 step "shell scripts"
 .ci/shellcheck

@@ -51,6 +51,9 @@ dependency_audit() {
     cargo deny --locked check
 }
 
+# The default tier documents only the libraries.
+all_documentation() { RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked; }
+
 workflow_lint() {
     if [ "$(actionlint --version 2>/dev/null | head -n 1)" != "$ACTIONLINT_VERSION" ]; then
         micromamba create --quiet --yes --prefix "$PWD/target/actionlint" --channel conda-forge \
@@ -63,6 +66,7 @@ workflow_lint() {
 
 need_rust clippy
 part workflow_lint
+part all_documentation
 part dependency_audit
 part instruction_budget
 part long_package_test
