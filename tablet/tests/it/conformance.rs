@@ -21,9 +21,9 @@ use crate::image::{Cut, Image};
 use crate::nameserver::FakeNameserver;
 use crate::one::leading_with;
 
-/// A tablet that leads the one partition of a table.
+/// A tablet that leads the one partition of a table. It does not sweep expired rows while a test counts them.
 async fn leading(table: Described) -> (FakeNameserver, Home, Running, Client) {
-    leading_with(table, |config| config.sweep = Duration::from_millis(200)).await
+    leading_with(table, |config| config.sweep = Duration::from_secs(3600)).await
 }
 
 fn with_ttl(kind: TtlKind, abs: u64, lat: u64) -> Described {
@@ -358,8 +358,9 @@ async fn expire(client: &mut Client, on: bool) {
 
 #[tokio::test]
 async fn c15_the_figures_of_a_partition_are_right() {
+    let sweep_often = |config: &mut Config| config.sweep = Duration::from_millis(200);
     let (_nameserver, _home, running, mut client) =
-        leading(with_ttl(TtlKind::Absolute, 1, 0)).await;
+        leading_with(with_ttl(TtlKind::Absolute, 1, 0), sweep_often).await;
     let now = stela_common::clock::wall_ms();
     // The sweep of this tablet comes soon: not before everything is there and was looked at.
     expire(&mut client, false).await;

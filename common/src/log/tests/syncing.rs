@@ -29,14 +29,12 @@ fn a_failed_sync_is_fatal_once() {
     assert_eq!(*reports.borrow_and_update(), synced);
     assert!(log.close().is_err());
     assert_eq!(place.fatal.load(Ordering::SeqCst), 1);
-    assert!(
-        !place
-            .recorder
-            .ops()
-            .iter()
-            .skip_while(|op| !matches!(op, Op::Write { bytes, .. } if bytes.ends_with(b"lost")))
-            .any(|op| matches!(op, Op::SyncDone { .. }))
-    );
+    // The log is never synced again. Another thread may still prepare a spare segment.
+    let ops = place.recorder.ops();
+    let is_lost = |op: &Op| matches!(op, Op::Write { bytes, .. } if bytes.ends_with(b"lost"));
+    let after = &ops[ops.iter().position(is_lost).unwrap()..];
+    let syncs_log = |op: &Op| matches!(op, Op::SyncStart { why, .. } if *why != Why::Prepare);
+    assert!(!after.iter().any(syncs_log), "{after:?}");
 }
 
 #[test]
