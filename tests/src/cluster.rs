@@ -92,6 +92,18 @@ pub struct Setup {
     pub tablet: Extra,
 }
 
+impl Setup {
+    /// Lengthens the timeouts that detect failures, so that a busy machine causes no election or failover. Use it in
+    /// drills that are not about timing. A killed server is still detected quickly, by its closed port.
+    #[must_use]
+    pub fn with_generous_timeouts(mut self) -> Self {
+        let nameserver = ["--nameserver_round_trip_ms=200", "--tablet_heartbeat_timeout=5000"];
+        self.nameserver.flags.extend(nameserver.map(String::from));
+        self.tablet.flags.push("--replica_lag_ms=5000".into());
+        self
+    }
+}
+
 impl Default for Setup {
     fn default() -> Self {
         Self {

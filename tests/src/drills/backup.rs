@@ -85,7 +85,7 @@ pub(super) async fn run_with_s3(plan: Plan) -> Result<Outcome> {
 }
 
 async fn back_up_and_restore(plan: Plan, place: &Somewhere) -> Result<Outcome> {
-    let mut cluster = Cluster::start(&Setup::default()).await?;
+    let mut cluster = Cluster::start(&Setup::default().with_generous_timeouts()).await?;
     let client = cluster.client().await?;
     client.create_db(DB).await?;
     let table = NewTable::new(TABLE).in_db(DB).column("writer", Varchar).column("at", Timestamp);
@@ -383,7 +383,8 @@ async fn restored(
     written: &BTreeMap<String, Written>,
     moments: &Moments,
 ) -> Result<Vec<String>> {
-    let mut cluster = Cluster::start(&Setup { tablets: 4, ..Setup::default() }).await?;
+    let mut cluster =
+        Cluster::start(&Setup { tablets: 4, ..Setup::default() }.with_generous_timeouts()).await?;
     let at = moment.to_string();
     let args = ["restore", "--from", &place.url, "--schedule", "--at", &at];
     let mut cut_off = command(cluster.nameservers(), place, &args)?;

@@ -124,7 +124,8 @@ const MASKED: [&str; 14] = [
 const LIMIT: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(_: Plan) -> Result<Outcome> {
-    let mut cluster = Cluster::start(&Setup { tablets: 4, ..Setup::default() }).await?;
+    let mut cluster =
+        Cluster::start(&Setup { tablets: 4, ..Setup::default() }.with_generous_timeouts()).await?;
     let client = cluster.client().await?;
     client.admin().create_db(DB).await?;
     let place = tempfile::tempdir()?;

@@ -36,8 +36,10 @@ impl Level {
 
     /// One nameserver and some tablets, at the place where the released ones were.
     pub fn cluster(self, tablets: usize) -> Result<Cluster> {
-        let mut cluster =
-            Cluster::place(&Setup { nameservers: 1, tablets, ..Setup::default() }, self.place()?)?;
+        let mut cluster = Cluster::place(
+            &Setup { nameservers: 1, tablets, ..Setup::default() }.with_generous_timeouts(),
+            self.place()?,
+        )?;
         if self >= Self(2) {
             let secrets = cluster.root().join("secrets");
             fs::write(&secrets, SECRET)?;
