@@ -16,15 +16,7 @@ const RAISE_TIMEOUT: Duration = Duration::from_secs(60);
 /// # Errors
 /// The level is not raised within a minute.
 pub async fn await_level(client: &Client, level: Level) -> Result<()> {
-    let started = Instant::now();
-    loop {
-        let replies = client.admin().show_level().await;
-        if replies.iter().any(|(_, reply)| reply.as_ref().is_ok_and(|r| r.level >= level.0)) {
-            return Ok(());
-        }
-        ensure!(started.elapsed() < RAISE_TIMEOUT, "the format level is not raised: {replies:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    await_reply(client, |reply| reply.as_ref().is_ok_and(|reply| reply.level >= level.0)).await
 }
 
 /// Waits until the highest format level that the nameservers support is active.
@@ -32,15 +24,23 @@ pub async fn await_level(client: &Client, level: Level) -> Result<()> {
 /// # Errors
 /// No nameserver reports its level, or the level is not raised within a minute.
 pub async fn await_supported_level(client: &Client) -> Result<()> {
+    await_reply(client, |reply| match reply {
+        Ok(reply) => reply.next > 0 && reply.level >= reply.next,
+        // The first release has one level, and does not know the call.
+        Err(error) => error.code == Code::Malformed,
+    })
+    .await
+}
+
+/// Polls the nameservers for their format level until the reply of one satisfies the predicate.
+async fn await_reply(
+    client: &Client,
+    predicate: impl Fn(&Result<ShowLevelReply, Refusal>) -> bool,
+) -> Result<()> {
     let started = Instant::now();
     loop {
         let replies = client.admin().show_level().await;
-        let is_final = |reply: &Result<ShowLevelReply, Refusal>| match reply {
-            Ok(reply) => reply.next > 0 && reply.level >= reply.next,
-            // The first release has one level, and does not know the call.
-            Err(error) => error.code == Code::Malformed,
-        };
-        if replies.iter().any(|(_, reply)| is_final(reply)) {
+        if replies.iter().any(|(_, reply)| predicate(reply)) {
             return Ok(());
         }
         ensure!(started.elapsed() < RAISE_TIMEOUT, "the format level is not raised: {replies:?}");
