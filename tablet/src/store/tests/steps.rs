@@ -121,8 +121,7 @@ fn rows_with_one_time_are_deleted_one_by_one_without_reading_all_for_each() {
     let at = scene.entry(1, 0, body.clone());
     let began = std::time::Instant::now();
     steps(&scene, &mut store, &body, at, |_| ());
-    // The linear algorithm takes a fraction of a second, and the quadratic one takes minutes.
-    assert!(began.elapsed() < std::time::Duration::from_secs(20), "{:?}", began.elapsed());
+    assert!(began.elapsed() < std::time::Duration::from_secs(5), "{:?}", began.elapsed());
     assert_eq!((store.stored(0, b"a"), store.stored(1, b"b0")), (Ok(1), Ok(1)));
 }
 
