@@ -30,7 +30,7 @@ use crate::guard::{self, Guard};
 use crate::logging;
 
 /// The longest body, in bytes.
-const LONGEST: usize = 1 << 20;
+pub(crate) const LONGEST: usize = 1 << 20;
 /// The time limit for a body to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 

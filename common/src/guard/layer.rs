@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use axum::body::{Body, Bytes, to_bytes};
+use axum::body::{Body, Bytes, HttpBody as _, to_bytes};
 use axum::extract::{Request, State};
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, Method, StatusCode, request};
@@ -18,7 +18,7 @@ use super::connection::Proven;
 use super::methods::{self, Need};
 use super::{Caller, Guard, audit, lasting};
 use crate::code::{Code, Refusal};
-use crate::http::rejected;
+use crate::http::{self, rejected};
 use crate::listen::{About, Taker};
 
 /// A request with this header is told who the server takes its sender for.
@@ -190,14 +190,17 @@ async fn greet(guard: &Guard, asked: &Asked, request: Request, next: Next) -> Re
 }
 
 async fn received(body: Body, longest: usize) -> Result<Bytes, Refusal> {
-    let Ok(Ok(bytes)) = timeout(MESSAGE_TIMEOUT, to_bytes(body, longest)).await else {
-        let seconds = MESSAGE_TIMEOUT.as_secs();
-        let text = format!(
-            "the message is longer than {longest} bytes, or has not arrived within {seconds} s"
-        );
-        return Err(Refusal::new(Code::TooLarge, text));
-    };
-    Ok(bytes)
+    // A body whose declared length is over the limit is rejected without waiting for it.
+    if body.size_hint().lower() <= longest as u64
+        && let Ok(Ok(bytes)) = timeout(MESSAGE_TIMEOUT, to_bytes(body, longest)).await
+    {
+        return Ok(bytes);
+    }
+    let seconds = MESSAGE_TIMEOUT.as_secs();
+    let text = format!(
+        "the message is longer than {longest} bytes, or has not arrived within {seconds} s"
+    );
+    Err(Refusal::new(Code::TooLarge, text))
 }
 
 async fn checked(guard: &Arc<Guard>, kind: Option<&str>, request: Request, next: Next) -> Response {
@@ -283,7 +286,9 @@ async fn checked(guard: &Arc<Guard>, kind: Option<&str>, request: Request, next:
     let mut message = None;
     let by_message = matches!(asked.need, Some(Need::Database(_, field)) if !field.is_empty());
     if recorded || (asked.grpc && by_message && is_user) {
-        let bytes = match received(body, LONGEST).await {
+        // The routes of OpenMLDB's tools have a lower limit than gRPC and the REST API.
+        let longest = if asked.grpc || kind == Some("http") { LONGEST } else { http::LONGEST };
+        let bytes = match received(body, longest).await {
             Ok(bytes) => bytes,
             Err(refusal) => return refused(&asked, StatusCode::PAYLOAD_TOO_LARGE, refusal),
         };
