@@ -142,11 +142,30 @@ impl Cluster {
     pub async fn start(setup: &Setup) -> Result<Self> {
         let [a, b, c]: [u8; 3] = rand::random();
         let mut cluster = Self::place(setup, [a.clamp(1, 254), b, c.clamp(1, 250)])?;
+        if let Some(old) = &setup.old_tablet {
+            cluster.bootstrap_with(old).await?;
+        }
         cluster.launch_all().await?;
         if setup.old_tablet.is_none() {
             await_supported_level(&cluster.client().await?).await?;
         }
         Ok(cluster)
+    }
+
+    /// Registers the tablets with nameservers of an older version, and then stops those nameservers. Current
+    /// nameservers could raise the format level of a new cluster before its older tablet has registered.
+    async fn bootstrap_with(&mut self, old: &Path) -> Result<()> {
+        let nameservers = self.of(Role::Nameserver);
+        let program = self.servers[nameservers[0]].program.clone();
+        for &at in &nameservers {
+            self.servers[at].program = Some(old.to_owned());
+        }
+        self.launch_all().await?;
+        for at in nameservers {
+            self.stop(at)?;
+            self.servers[at].program.clone_from(&program);
+        }
+        Ok(())
     }
 
     /// Prepares a cluster at the address 127.a.b.c, without starting its servers.
