@@ -45,6 +45,7 @@ use std::process::ExitCode;
 
 pub use invocation::main_with;
 pub use local::process;
+pub use server::set_log_segment_bytes;
 
 /// The version, as `--version` prints it.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -30,6 +30,11 @@ use clap::Parser;
 use crate::drills::{Drill, Outcome, Plan, Sizes};
 use crate::history::Stored;
 
+/// If this environment variable is set, the servers of this binary use short log segments. `cargo test` sets it, and the
+/// drills tier uses the default length.
+const SHORT_SEGMENTS_VARIABLE: &str = "STELA_TESTS_SHORT_SEGMENTS";
+const SHORT_SEGMENT_BYTES: u64 = 2 << 20;
+
 /// Drills and checks of Stela. Each prints what it does, then PASS (exit status 0), FAIL (1) or UNKNOWN (2: too
 /// little evidence). The exit status 3 means invalid arguments, or an error before the verdict.
 #[derive(Parser)]
@@ -88,6 +93,9 @@ fn main() -> ExitCode {
         if let Err(e) = faults::begin() {
             eprintln!("the harness failed: {e:#}");
             return ExitCode::from(3);
+        }
+        if std::env::var_os(SHORT_SEGMENTS_VARIABLE).is_some() {
+            stela::set_log_segment_bytes(SHORT_SEGMENT_BYTES);
         }
         return stela::main_with(args.into_iter().skip(1).map(Into::into));
     }

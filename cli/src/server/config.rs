@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use stela_common::guard::Guard;
@@ -23,6 +23,18 @@ const LONGEST_LEASE: u64 = 10_000;
 
 /// The most threads of a tablet: more processors than a machine has.
 const THREADS: u64 = 1024;
+
+/// The length of a log segment in both servers, if the test harness has replaced the defaults.
+static LOG_SEGMENT_BYTES: OnceLock<u64> = OnceLock::new();
+
+/// Sets the length of the log segments of the servers that this process starts. Only the first call has an effect.
+///
+/// The test harness uses this function because a server fills two segments with zeroes at its start, which makes a
+/// short test wait for the disk.
+#[doc(hidden)]
+pub fn set_log_segment_bytes(bytes: u64) {
+    LOG_SEGMENT_BYTES.get_or_init(|| bytes);
+}
 
 /// The settings that both servers need.
 struct Common {
@@ -75,6 +87,7 @@ pub(super) fn nameserver(flags: &Flags) -> Result<stela_meta::Config, FlagError>
         )));
     }
     config.raft = config.raft.with_round_trip(round_trip);
+    config.raft.segment_bytes = *LOG_SEGMENT_BYTES.get().unwrap_or(&config.raft.segment_bytes);
     config.replace_after_ms = flags.number("replace_after").saturating_mul(60_000);
     config.drop_keep_ms = flags.number("drop_keep").saturating_mul(60_000);
     config.min_password = usize::try_from(flags.number("min_password")).unwrap_or(usize::MAX);
@@ -131,6 +144,7 @@ pub(super) fn tablet(flags: &Flags) -> Result<stela_tablet::Config, FlagError> {
     let Common { endpoint, listen, nameservers, dir, cluster } = common(flags)?;
     let mut config = stela_tablet::Config::new(endpoint, nameservers, dir, cluster);
     config.listen = listen;
+    config.segment_bytes = *LOG_SEGMENT_BYTES.get().unwrap_or(&config.segment_bytes);
     let positive = |name: &str| match flags.number(name) {
         0 => Err(FlagError::new(format!("--{name}=0 is wrong: it takes a number above 0"))),
         number => Ok(number),

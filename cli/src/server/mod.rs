@@ -28,6 +28,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, reload};
 
+pub use self::config::set_log_segment_bytes;
 use self::output::{Output, Rotation};
 use crate::flags::{FlagError, Flags, Role};
 use crate::{USAGE, fail};

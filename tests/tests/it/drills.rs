@@ -14,6 +14,7 @@ fn run_drill(args: &[&str]) -> Output {
     let output = Command::new(env!("CARGO_BIN_EXE_stela-tests"))
         .args(["drill", "--untimed"])
         .args(args)
+        .env("STELA_TESTS_SHORT_SEGMENTS", "1")
         .output()
         .unwrap_or_else(|e| panic!("cannot start the drill {args:?}: {e}"));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

@@ -65,7 +65,8 @@ impl Place {
     /// stela and is always built. The stela binary may be missing.
     fn program(&self, first: &str) {
         let harness = env!("CARGO_BIN_EXE_stela-tests");
-        self.write("stela", &format!("#!/bin/sh\n{first}\nexec '{harness}' as-stela \"$@\"\n"));
+        let exec = format!("STELA_TESTS_SHORT_SEGMENTS=1 exec '{harness}' as-stela \"$@\"");
+        self.write("stela", &format!("#!/bin/sh\n{first}\n{exec}\n"));
     }
 
     fn hosts(&self) -> String {
