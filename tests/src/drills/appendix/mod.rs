@@ -92,8 +92,8 @@ pub(super) async fn run(plan: Plan) -> Result<Outcome> {
         bench.acknowledged()
     );
     Ok(match (passed, failed.is_empty()) {
-        (0, _) => Outcome::Unknown,
-        (_, true) => Outcome::Pass,
         (_, false) => Outcome::Fail,
+        (0, true) => Outcome::Unknown,
+        (_, true) => Outcome::Pass,
     })
 }

@@ -180,10 +180,15 @@ pub async fn a_missing_directory_is_never_loaded_as_empty(b: &mut Bench) -> Resu
     b.put("t", 10).await?;
     b.start_again(&victim).await?;
     if holds_one {
-        // The loss of an only copy is reported.
-        b.until("nobody serves what is gone", || async {
-            let gone = b.partitions("one").await?;
-            Ok(gone.iter().any(|p| !p.serving && !p.waits.is_empty()))
+        // A partition also reports that it waits while its tablet is down. Only the mark on its copy shows that the
+        // tablet has registered with the empty directory.
+        b.until("the loss of the only copy is reported", || async {
+            let partitions = b.partitions("one").await?;
+            let lost = partitions.iter().find(|p| p.replicas.iter().any(|r| r.endpoint == victim));
+            let lost = lost.context("the tablet holds no partition")?;
+            let candidates = b.client.admin().candidates(DB, "one", lost.pid).await?;
+            let is_untrusted = candidates.rows.iter().any(|row| row.untrusted);
+            Ok(is_untrusted && !lost.serving && !lost.waits.is_empty())
         })
         .await?;
         b.cluster.kill(at)?;
