@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
+use futures::FutureExt as _;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::{
     CommittedLeaderId, EntryPayload, RaftLogReader as _, RaftSnapshotBuilder as _, StorageHelper,
@@ -221,9 +222,13 @@ impl Member {
             self.note();
         }
         let mut machine = self.machine.clone();
-        let installing = tokio::spawn(async move {
-            machine.install_snapshot(&snapshot.meta, snapshot.snapshot).await
-        });
+        let install =
+            async move { machine.install_snapshot(&snapshot.meta, snapshot.snapshot).await };
+        // A hasty purge would race with the install. The install then starts last, which is the order that loses entries.
+        let installing = match self.hasty {
+            true => install.map(Ok).left_future(),
+            false => tokio::spawn(install).right_future(),
+        };
         self.log.purge(last).await?;
         let upto = usize::try_from(last.index)? + 1;
         if !at_once {
