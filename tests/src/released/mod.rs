@@ -25,7 +25,7 @@ mod wire;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use futures::future::join_all;
 use stela_common::{fs, golden};
 
@@ -107,7 +107,9 @@ async fn open(level: Level, end: &str) -> Result<usize> {
     let client = level.connect(cluster.nameservers()).await?;
     await_whole(&client, LIMIT).await?;
     let listing = fs::read_to_string(listing(level))?;
-    same(&listing, &level.read(&client).await?)?;
+    // The released programs assume that no leader changes while they run. The log shows whether one did.
+    let log = || format!("the log of the nameserver ends with:\n{}\n", cluster.servers[0].tail());
+    same(&listing, &level.read(&client).await.with_context(log)?)?;
     if end == "stopped" {
         answers(level, &cluster, &stela).await?;
     }
