@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::Stream;
-use stela_client::secure::{self, Security};
+use stela_client::secure::{self, Security, Wire};
 use stela_common::clock::Millis;
 use stela_proto::replication::replication_client::ReplicationClient;
 use stela_proto::replication::{self as pb};
@@ -102,6 +102,40 @@ impl Drop for Open<'_> {
 
 /// Opens a stream to a follower, and keeps it until it breaks.
 async fn stream(node: &Arc<Node>, peer: TabletId, address: &Address) -> Result<(), Status> {
+    let wire = if node.level() >= LINKS {
+        open_link(address).await?
+    } else {
+        // The gRPC stream continues until the link is open. A gap of 100 ms would cause a failover (R20b).
+        let link_after_raise = async {
+            loop {
+                sleep(AGAIN).await;
+                if node.level() >= LINKS
+                    && let Ok(wire) = open_link(address).await
+                {
+                    break wire;
+                }
+            }
+        };
+        tokio::select! {
+            ended = replicate(node, peer, address, None) => return ended,
+            wire = link_after_raise => wire,
+        }
+    };
+    replicate(node, peer, address, Some(wire)).await
+}
+
+async fn open_link(address: &Address) -> Result<Wire, Status> {
+    let wire = timeout(BEGIN, Security::of_process().open_link(&address.endpoint)).await;
+    Ok(wire.map_err(|_| Status::unavailable("it does not answer"))??)
+}
+
+/// Replicates over a link, or over gRPC if there is none.
+async fn replicate(
+    node: &Arc<Node>,
+    peer: TabletId,
+    address: &Address,
+    link: Option<Wire>,
+) -> Result<(), Status> {
     let conn = node.conn();
     let queues: Vec<BatchQueue<FollowerBox>> =
         (0..node.shard_count()).map(|_| BatchQueue::default()).collect();
@@ -117,14 +151,12 @@ async fn stream(node: &Arc<Node>, peer: TabletId, address: &Address) -> Result<(
     });
     let frames = Frames::new(node, conn, &queues);
     let stream = Leading { node, peer, address, conn, queues: &queues };
-    if node.level() >= LINKS {
-        let wire = timeout(BEGIN, Security::of_process().open_link(&address.endpoint)).await;
-        let wire = wire.map_err(|_| Status::unavailable("it does not answer"))??;
-        return stream.keep(Link::new(wire, frames), || true).await;
+    match link {
+        Some(wire) => stream.keep(Link::new(wire, frames)).await,
+        None => {
+            stream.keep(client(&address.endpoint).await?.stream(frames).await?.into_inner()).await
+        }
     }
-    let answers = client(&address.endpoint).await?.stream(frames).await?.into_inner();
-    // When the level rises, a link takes over.
-    stream.keep(answers, || node.level() < LINKS).await
 }
 
 /// The client for a follower of an older version.
@@ -155,11 +187,10 @@ struct Leading<'a> {
 }
 
 impl Leading<'_> {
-    /// Registers the stream, and handles what the follower answers for as long as `is_wanted` says.
+    /// Registers the stream, and handles what the follower answers until it ends.
     async fn keep(
         &self,
         mut answers: impl Stream<Item = Result<pb::ToLeader, Status>> + Unpin,
-        is_wanted: impl Fn() -> bool,
     ) -> Result<(), Status> {
         let Self { node, conn, .. } = *self;
         let first = timeout(SILENCE, answers.next()).await;
@@ -194,9 +225,6 @@ impl Leading<'_> {
                     quiet += node.config.keep_alive;
                     if quiet > SILENCE {
                         return Err(Status::deadline_exceeded("it is silent"));
-                    }
-                    if !is_wanted() {
-                        return Ok(());
                     }
                     self.queues[0].fill(|b| b.asked_at = Millis::now().0);
                 }
