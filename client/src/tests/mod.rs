@@ -245,8 +245,20 @@ async fn many_callers_share_frames() {
     let fake = Tablet::start(|_| stored(1));
     let (client, table, _nameserver) =
         client(table_row(&[fake.endpoint.as_str(); 64], &[&fake.endpoint]), SHORT).await;
-    // Most of them call while the link still connects, however busy the machine is.
-    let puts = (0..200).map(|n| client.put(&table, vec![table.plain(key(n), "v", 1)]));
+    // The thread that sends frames is blocked until all callers have queued their calls.
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let (blocks, is_blocked) = tokio::sync::oneshot::channel();
+    client.0.driver.handle().spawn(async move {
+        blocks.send(()).unwrap();
+        released.recv().unwrap();
+    });
+    is_blocked.await.unwrap();
+    let put = |n| Box::pin(client.put(&table, vec![table.plain(key(n), "v", 1)]));
+    let mut puts: Vec<_> = (0..200).map(put).collect();
+    for put in &mut puts {
+        assert!(futures::poll!(tokio::task::unconstrained(put)).is_pending());
+    }
+    release.send(()).unwrap();
     assert!(join_all(puts).await.iter().all(Result::is_ok));
     let (frames, calls) = (*fake.frames.lock(), fake.calls.lock().len());
     assert_eq!(calls, 200);
