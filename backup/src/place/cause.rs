@@ -9,6 +9,10 @@ use super::Settings;
 /// The longest text of an error.
 const LONGEST: usize = 300;
 
+/// Error codes that are transient, although their HTTP status is 400 or 409.
+const TRANSIENT_CODES: [&str; 4] =
+    ["RequestTimeout", "RequestTimeoutException", "IncompleteBody", "OperationAborted"];
+
 /// Why a request has failed.
 pub(super) struct Cause {
     pub(super) text: String,
@@ -43,11 +47,16 @@ pub(super) fn of(error: &(dyn Error + 'static), settings: &Settings) -> Cause {
             _ => line.to_owned(),
         })
     });
+    let code = said.as_deref().and_then(|said| said.split_once(':')).map(|(code, _)| code);
+    let is_transient = code.is_some_and(|code| TRANSIENT_CODES.contains(&code));
     let innermost = || chain(error).last().map_or_else(String::new, ToString::to_string);
     Cause {
         text: clean(&said.unwrap_or_else(innermost), settings),
         answers: body.is_some(),
-        passes: is_away || status.is_some_and(is_busy) || (answer.is_none() && body.is_some()),
+        passes: is_away
+            || is_transient
+            || status.is_some_and(is_busy)
+            || (answer.is_none() && body.is_some()),
     }
 }
 
@@ -108,6 +117,21 @@ mod tests {
                 false,
             ),
             ("503 Service Unavailable: <html>", "503 Service Unavailable", true),
+            (
+                "400 Bad Request: <Code>RequestTimeout</Code><Message>idle</Message>",
+                "RequestTimeout: idle",
+                true,
+            ),
+            (
+                "400 Bad Request: <Code>IncompleteBody</Code><Message>short</Message>",
+                "IncompleteBody: short",
+                true,
+            ),
+            (
+                "400 Bad Request: <Code>InvalidRequest</Code><Message>no</Message>",
+                "InvalidRequest: no",
+                false,
+            ),
             ("501 Not Implemented: ", "501 Not Implemented", false),
             ("507 Insufficient Storage: ", "507 Insufficient Storage", false),
             (r#"400 Bad Request: {"error":{"message":"no bucket"}}"#, "no bucket", false),
