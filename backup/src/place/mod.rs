@@ -5,6 +5,7 @@
 //!
 //! **Invariant**: a place that is away for some minutes delays what is being done there, and nothing else.
 
+mod azure;
 mod cause;
 mod line;
 #[cfg(test)]
@@ -140,6 +141,9 @@ impl Place {
         let client = ClientOptions::new()
             .with_connect_timeout(Duration::from_secs(5))
             .with_timeout_disabled();
+        settings.validate().map_err(|e| wrong(&e))?;
+        let roots = settings.root_certificates().map_err(|e| wrong(&e))?;
+        let client = roots.into_iter().fold(client, ClientOptions::with_root_certificate);
         macro_rules! bucket {
             ($builder:ident, $key:ident, $($defaults:expr),*) => {{
                 let builder = $builder::new()

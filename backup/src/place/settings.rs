@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr as _;
 
-use object_store::ObjectStoreScheme;
 use object_store::aws::AmazonS3ConfigKey;
 use object_store::azure::AzureConfigKey;
 use object_store::gcp::GoogleConfigKey;
+use object_store::{Certificate, ObjectStoreScheme};
 use stela_common::fs;
 
-use super::{parse, scheme};
+use super::{azure, parse, scheme};
 
 /// Parts of the names of settings that are about one machine: files, and services that give credentials to its programs.
 const HERE: [&str; 13] = [
@@ -32,7 +32,8 @@ const HERE: [&str; 13] = [
     "fabric",
 ];
 /// Parts of the names of credentials.
-const CREDENTIALS: [&str; 11] = [
+const CREDENTIALS: [&str; 12] = [
+    "connection_string",
     "service_account_key",
     "access_key",
     "account_key",
@@ -48,6 +49,40 @@ const CREDENTIALS: [&str; 11] = [
 /// Parts of the names of what belongs to credentials, and is of no use without them.
 const BESIDE: [&str; 5] =
     ["client_id", "tenant_id", "authority_id", "object_id", "credential_type"];
+/// The settings that name an endpoint.
+const ENDPOINTS: &[&str] = &[
+    "aws_endpoint",
+    "aws_endpoint_url",
+    "aws_endpoint_url_s3",
+    "azure_endpoint",
+    "azure_storage_endpoint",
+    "azure_storage_use_emulator",
+    "azure_use_emulator",
+    "google_base_url",
+];
+
+const AZURE_ACCOUNTS: &[&str] = &["azure_storage_account_name", "azure_account_name"];
+
+/// Groups of settings that override each other. If a command sets one of a group, a server ignores its own values for the
+/// whole group.
+const GROUPS: [&[&str]; 4] = [
+    ENDPOINTS,
+    &["aws_region", "aws_default_region"],
+    AZURE_ACCOUNTS,
+    &[CA_BUNDLE_FILE, CA_BUNDLE_PEM],
+];
+
+/// Settings that change the address of an endpoint, and therefore apply only to the endpoint that they were set with.
+const ADDRESSING: [&str; 2] = ["aws_virtual_hosted_style_request", "aws_s3_express"];
+
+/// The path of a file with the certificates of additional CAs, and its content, which is what servers receive.
+const CA_BUNDLE_FILE: &str = "aws_ca_bundle";
+const CA_BUNDLE_PEM: &str = "aws_ca_bundle_pem";
+
+/// Variables that select credentials from the configuration files of the AWS CLI, which Stela does not read.
+const PROFILE_VARIABLES: [&str; 3] =
+    ["aws_profile", "aws_default_profile", "aws_shared_credentials_file"];
+
 /// The content of a key file of Google Cloud Storage, and the settings that name such a file.
 const GOOGLE_KEY: &str = "google_service_account_key";
 const GOOGLE_FILES: [&str; 3] =
@@ -73,7 +108,7 @@ fn is_credential(name: &str) -> bool {
 
 /// Whether it is of use on one machine only.
 fn is_here(name: &str) -> bool {
-    is_one_of(&HERE, name) && !is_credential(name)
+    (is_one_of(&HERE, name) || PROFILE_VARIABLES.contains(&name)) && !is_credential(name)
 }
 
 fn is_beside(name: &str) -> bool {
@@ -89,13 +124,16 @@ impl Settings {
         };
         let known = |name: &str| match scheme {
             ObjectStoreScheme::AmazonS3 => {
-                name.starts_with("aws_") && AmazonS3ConfigKey::from_str(name).is_ok()
+                name == CA_BUNDLE_FILE
+                    || PROFILE_VARIABLES.contains(&name)
+                    || (name.starts_with("aws_") && AmazonS3ConfigKey::from_str(name).is_ok())
             }
             ObjectStoreScheme::GoogleCloudStorage => {
                 name.starts_with("google_") && GoogleConfigKey::from_str(name).is_ok()
             }
             ObjectStoreScheme::MicrosoftAzure => {
-                name.starts_with("azure_") && AzureConfigKey::from_str(name).is_ok()
+                azure::CLI_VARIABLES.contains(&name)
+                    || (name.starts_with("azure_") && AzureConfigKey::from_str(name).is_ok())
             }
             _ => false,
         };
@@ -103,7 +141,40 @@ impl Settings {
             let name = name.to_str()?.to_ascii_lowercase();
             known(&name).then(|| Some((name, value.into_string().ok()?))).flatten()
         });
-        Self(all.collect())
+        let mut all: BTreeMap<String, String> =
+            all.filter(|(_, value)| !value.is_empty()).collect();
+        azure::expand(&mut all);
+        Self(all)
+    }
+
+    /// Rejects variables that would otherwise be ignored, so that a backup never uses unintended credentials.
+    pub(super) fn validate(&self) -> Result<(), String> {
+        if let Some(name) = PROFILE_VARIABLES.iter().find(|name| self.0.contains_key(**name))
+            && !self.has_credentials()
+        {
+            return Err(format!(
+                "{} is not supported: unset it, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, which `aws configure export-credentials --format env` prints",
+                name.to_ascii_uppercase()
+            ));
+        }
+        self.0.get(azure::CONNECTION_STRING).map_or(Ok(()), |text| azure::parse(text).map(drop))
+    }
+
+    /// The additional CAs that `AWS_CA_BUNDLE` names.
+    pub(super) fn root_certificates(&self) -> Result<Vec<Certificate>, String> {
+        let Some(pem) = self.ca_bundle()? else { return Ok(Vec::new()) };
+        let certificates = Certificate::from_pem_bundle(pem.as_bytes()).ok();
+        certificates
+            .filter(|certificates| !certificates.is_empty())
+            .ok_or_else(|| "AWS_CA_BUNDLE must name a file with certificates in PEM format".into())
+    }
+
+    fn ca_bundle(&self) -> Result<Option<String>, String> {
+        let Some(path) = self.0.get(CA_BUNDLE_FILE) else {
+            return Ok(self.0.get(CA_BUNDLE_PEM).cloned());
+        };
+        let pem = fs::read_to_string(path);
+        pem.map(Some).map_err(|e| format!("the file that AWS_CA_BUNDLE names cannot be read: {e}"))
     }
 
     /// What servers are told: no paths, but the contents of key files.
@@ -112,6 +183,10 @@ impl Settings {
         let mut told = self.clone();
         let has_credentials = self.has_credentials();
         told.0.retain(|name, _| !is_here(name) && (has_credentials || !is_beside(name)));
+        told.0.remove(CA_BUNDLE_FILE);
+        if let Ok(Some(pem)) = self.ca_bundle() {
+            told.0.insert(CA_BUNDLE_PEM.to_owned(), pem);
+        }
         let files = GOOGLE_FILES.iter().filter_map(|name| self.0.get(*name));
         let key = |file: &String| {
             let text = fs::read_to_string(file).ok()?;
@@ -136,8 +211,21 @@ impl Settings {
 
     fn or(self, own: Self) -> Self {
         let mut all = own.0;
+        let own_account = AZURE_ACCOUNTS.iter().find_map(|name| all.get(*name)).cloned();
         if self.has_credentials() {
             all.retain(|name, _| !is_credential(name) && !is_here(name) && !is_beside(name));
+        }
+        let sets_one_of = |group: &[&str]| group.iter().any(|name| self.0.contains_key(*name));
+        for group in GROUPS.into_iter().filter(|group| sets_one_of(group)) {
+            all.retain(|name, _| !group.contains(&name.as_str()));
+        }
+        // The endpoint of an Azure account is of no use for another account.
+        let named_account = AZURE_ACCOUNTS.iter().find_map(|name| self.0.get(*name));
+        if named_account.zip(own_account).is_some_and(|(named, own)| *named != own) {
+            all.retain(|name, _| !ENDPOINTS.contains(&name.as_str()));
+        }
+        if sets_one_of(ENDPOINTS) {
+            all.retain(|name, _| !ADDRESSING.contains(&name.as_str()));
         }
         all.extend(self.0);
         Self(all)
@@ -201,5 +289,39 @@ mod tests {
         assert_eq!(told.0.len(), 2);
         fs::write(&file, r#"{"type":"external_account"}"#).unwrap();
         assert_eq!(google.for_servers(), settings(&[("google_bucket", "b")]), "it names files");
+    }
+
+    #[test]
+    fn the_endpoint_and_region_of_a_command_override_every_alias_at_a_server() {
+        let own = settings(&[
+            ("aws_endpoint_url_s3", "http://own"),
+            ("aws_endpoint_url", "http://own"),
+            ("aws_virtual_hosted_style_request", "true"),
+            ("aws_region", "own"),
+        ]);
+        let sent = settings(&[("aws_endpoint", "http://sent"), ("aws_default_region", "sent")]);
+        assert_eq!(sent.clone().or(own).0, sent.0);
+        let sent = settings(&[("azure_endpoint", "http://sent")]);
+        assert_eq!(sent.clone().or(settings(&[("azure_storage_use_emulator", "true")])).0, sent.0);
+    }
+
+    #[test]
+    fn a_profile_is_rejected_by_name_unless_keys_take_precedence() {
+        let profile = settings(&[("aws_profile", "backups")]);
+        assert!(profile.validate().unwrap_err().starts_with("AWS_PROFILE is not supported"));
+        let keys = settings(&[("aws_access_key_id", "id"), ("aws_secret_access_key", "secret")]);
+        assert_eq!(keys.or(profile).validate(), Ok(()));
+    }
+
+    #[test]
+    fn servers_receive_the_content_of_a_ca_bundle() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("ca.pem");
+        let command = settings(&[(CA_BUNDLE_FILE, file.to_str().unwrap())]);
+        assert!(command.root_certificates().unwrap_err().contains("AWS_CA_BUNDLE"));
+        fs::write(&file, "not a certificate").unwrap();
+        assert!(command.root_certificates().unwrap_err().contains("PEM format"));
+        let received = command.for_servers().or(settings(&[(CA_BUNDLE_FILE, "/own")]));
+        assert_eq!(received.0, settings(&[(CA_BUNDLE_PEM, "not a certificate")]).0);
     }
 }
