@@ -5,6 +5,8 @@
 //! long as it makes progress.
 
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -23,7 +25,10 @@ const SLOWEST: u64 = 8 << 10;
 
 /// Connects to stores.
 #[derive(Debug)]
-pub(super) struct Line;
+pub(super) struct Line {
+    /// Set when a response shows that the store keeps deleted objects.
+    pub(super) keeps_versions: Arc<AtomicBool>,
+}
 
 impl HttpConnector for Line {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
@@ -31,6 +36,7 @@ impl HttpConnector for Line {
         Ok(HttpClient::new(Sender {
             requests: connect(&options.clone().with_read_timeout(ANSWER))?,
             uploads: connect(options)?,
+            keeps_versions: self.keeps_versions.clone(),
         }))
     }
 }
@@ -39,6 +45,29 @@ impl HttpConnector for Line {
 struct Sender {
     requests: HttpClient,
     uploads: HttpClient,
+    keeps_versions: Arc<AtomicBool>,
+}
+
+impl Sender {
+    async fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let bytes = request.body().content_length();
+        if bytes <= SMALL {
+            return self.requests.execute(request).await;
+        }
+        let longest = ANSWER + Duration::from_secs(bytes as u64 / SLOWEST);
+        let sent = tokio::time::timeout(longest, self.uploads.execute(request)).await;
+        let silent = io::Error::new(io::ErrorKind::TimedOut, "it does not answer");
+        sent.unwrap_or_else(|_| Err(HttpError::new(HttpErrorKind::Timeout, silent)))
+    }
+}
+
+/// Whether a response comes from a bucket with versioning or soft delete.
+fn shows_versions(response: &HttpResponse) -> bool {
+    let header = |name: &str| response.headers().get(name);
+    header("x-amz-version-id").is_some_and(|version| version != "null")
+        || header("x-amz-delete-marker").is_some_and(|marker| marker == "true")
+        || header("x-ms-version-id").is_some()
+        || header("x-ms-delete-type-permanent").is_some_and(|permanent| permanent == "false")
 }
 
 impl HttpService for Sender {
@@ -50,15 +79,10 @@ impl HttpService for Sender {
         'a: 'b,
         Self: 'b,
     {
-        let bytes = request.body().content_length();
-        if bytes <= SMALL {
-            return Box::pin(self.requests.execute(request));
-        }
-        let longest = ANSWER + Duration::from_secs(bytes as u64 / SLOWEST);
         Box::pin(async move {
-            let sent = tokio::time::timeout(longest, self.uploads.execute(request)).await;
-            let silent = io::Error::new(io::ErrorKind::TimedOut, "it does not answer");
-            sent.unwrap_or_else(|_| Err(HttpError::new(HttpErrorKind::Timeout, silent)))
+            let response = self.send(request).await?;
+            self.keeps_versions.fetch_or(shows_versions(&response), Ordering::Relaxed);
+            Ok(response)
         })
     }
 }

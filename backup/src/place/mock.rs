@@ -23,8 +23,10 @@ pub(super) struct Rules {
     pub(super) refuses: Option<(u16, &'static str)>,
     /// Until then it is too busy.
     pub(super) busy_until: Option<Instant>,
-    /// Nothing can be deleted, as with an object lock.
+    /// The credentials may not delete anything.
     pub(super) keeps: bool,
+    /// The bucket has object lock: it keeps versions, and requires a checksum with each upload.
+    pub(super) object_lock: bool,
 }
 
 #[derive(Default)]
@@ -103,6 +105,7 @@ async fn serve(stream: TcpStream, store: &Mutex<Store>) -> std::io::Result<()> {
     let mut stream = BufReader::new(stream);
     while let Some(request) = read(&mut stream).await? {
         let (status, body) = store.lock().answer(&request);
+        let rules = store.lock().rules.clone();
         let mut head = format!(
             "HTTP/1.1 {status} X\r\nETag: \"x\"\r\nLast-Modified: Sun, 20 Dec 2026 06:00:00 GMT\r\nContent-Length: {}\r\n",
             body.len()
@@ -110,6 +113,9 @@ async fn serve(stream: TcpStream, store: &Mutex<Store>) -> std::io::Result<()> {
         if let Some((from, _)) = request.range.filter(|_| status == 206) {
             let to = from + body.len() - 1;
             write!(head, "Content-Range: bytes {from}-{to}/{}\r\n", to + 1).unwrap();
+        }
+        if rules.object_lock {
+            head.push_str("x-amz-version-id: 7\r\n");
         }
         stream.write_all(format!("{head}\r\n").as_bytes()).await?;
         if request.method != "HEAD" {

@@ -102,6 +102,8 @@ pub struct Place {
     settings: Settings,
     /// It has answered before. So if it is away, that passes.
     answered: Arc<AtomicBool>,
+    /// Whether the store may keep deleted objects, as far as its responses have shown.
+    keeps_versions: Arc<AtomicBool>,
     /// Is told that it is away.
     tell: fn(&str),
 }
@@ -144,12 +146,15 @@ impl Place {
         settings.validate().map_err(|e| wrong(&e))?;
         let roots = settings.root_certificates().map_err(|e| wrong(&e))?;
         let client = roots.into_iter().fold(client, ClientOptions::with_root_certificate);
+        // Google's responses do not show whether a bucket keeps deleted objects, and it does so by default.
+        let keeps_versions =
+            Arc::new(AtomicBool::new(scheme == ObjectStoreScheme::GoogleCloudStorage));
         macro_rules! bucket {
             ($builder:ident, $key:ident, $($defaults:expr),*) => {{
                 let builder = $builder::new()
                     .with_client_options(client)
                     .with_retry(retry)
-                    .with_http_connector(line::Line)
+                    .with_http_connector(line::Line { keeps_versions: keeps_versions.clone() })
                     .with_url(url);
                 $(let builder = builder.with_config($defaults, "true");)*
                 let with = |builder: $builder, (name, value): (&String, &String)| {
@@ -195,7 +200,7 @@ impl Place {
         let prefix = if matches!(at, At::Directory(_)) { Path::default() } else { prefix };
         let tell = |why: &str| tracing::warn!(why, "the place for backups is away: trying again");
         let answered = Arc::default();
-        Ok(Self { store, at, prefix, url: url.into(), settings, answered, tell })
+        Ok(Self { store, at, prefix, url: url.into(), settings, answered, keeps_versions, tell })
     }
 
     /// The same place. If it has answered another server, it is known to exist.
@@ -219,6 +224,13 @@ impl Place {
             At::Directory(dir) => rustix::fs::statfs(dir)
                 .is_ok_and(|found| REMOTE.contains(&(found.f_type.cast_unsigned() & 0xffff_ffff))),
         }
+    }
+
+    /// Whether deleted files may still use space, because the bucket has versioning, object lock or soft delete. The result
+    /// is reliable after a deletion.
+    #[must_use]
+    pub fn keeps_versions(&self) -> bool {
+        self.keeps_versions.load(Ordering::Relaxed)
     }
 
     /// The directory or URL, as it was given.

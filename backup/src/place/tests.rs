@@ -142,3 +142,14 @@ fn what_is_no_place_is_refused_with_the_reason() {
     assert!(open("ftp://host/x").contains("cannot be used"));
     assert!(!open("s3://key:secret@bucket/x").contains("secret"));
 }
+
+#[tokio::test]
+async fn a_deletion_shows_whether_the_bucket_keeps_versions() {
+    let store = Mock::start().await;
+    for object_lock in [false, true] {
+        store.behaves(Rules { object_lock, ..Rules::default() });
+        let place = store.place();
+        place.delete("a/x").await.unwrap();
+        assert_eq!(place.keeps_versions(), object_lock);
+    }
+}

@@ -409,7 +409,14 @@ async fn delete(
     }
     let freed = keep::delete(&place, &names).await?;
     let freed = Cell::bytes(freed).text;
-    from.answer(&Answer::done(format!("deleted {}; {freed} are free", names.join(", "))))
+    let space = if place.keeps_versions() {
+        format!(
+            "{freed} may stay in use as old versions, until a lifecycle rule of the bucket removes them"
+        )
+    } else {
+        format!("{freed} are free")
+    };
+    from.answer(&Answer::done(format!("deleted {}; {space}", names.join(", "))))
 }
 
 /// Runs `stela restore`.
