@@ -25,14 +25,14 @@ use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 
-use crate::begun::{Begun, Part, TOKEN, begin};
+use crate::begun::{Begun, Part, TOKEN};
 use crate::keep::{self, BackupFolder};
 use crate::manifest::{Backup, PartitionBackup, TableBackup, scope};
 use crate::noted::Made;
 use crate::piece::Piece;
 use crate::place::{Error, Place};
-use crate::source;
 use crate::tablets::{Known, Tablets, for_tablets, outcome, passes, waits};
+use crate::{probe, source};
 
 /// The file with the metadata of a whole cluster.
 const METADATA: &str = "metadata";
@@ -160,7 +160,8 @@ async fn make(
     let ended = earlier.iter().flat_map(|b| b.tables.iter().map(|it| (&it.table, b.time)));
     let ended = ended.filter_map(|(table, end)| dropped_at(table).filter(|(_, at)| *at <= end));
     let ended = ended.collect();
-    let (begun, mut parts) = begin(place, &all, &id, &of).await?;
+    let (place, begun, mut parts) = probe::begin(place, &all, &id, &of).await?;
+    let place = &place;
     let is_new = parts.is_empty();
     if wanted.full {
         // What was begun before may go on from files that are damaged.

@@ -30,6 +30,7 @@ mod moment;
 pub mod noted;
 pub mod piece;
 pub mod place;
+mod probe;
 pub mod rehearse;
 #[cfg(test)]
 mod released;

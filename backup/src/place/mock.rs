@@ -50,6 +50,7 @@ struct Request {
     path: String,
     asked: BTreeMap<String, String>,
     range: Option<(usize, usize)>,
+    has_checksum: bool,
     body: Vec<u8>,
 }
 
@@ -132,13 +133,14 @@ async fn read(stream: &mut BufReader<TcpStream>) -> std::io::Result<Option<Reque
     if stream.read_line(&mut first).await? == 0 {
         return Ok(None);
     }
-    let (mut length, mut range) = (0, None);
+    let (mut length, mut range, mut has_checksum) = (0, None, false);
     loop {
         let mut line = String::new();
         stream.read_line(&mut line).await?;
         let Some((name, value)) = line.trim().split_once(": ") else { break };
         match name.to_ascii_lowercase().as_str() {
             "content-length" => length = value.parse().unwrap(),
+            "x-amz-checksum-sha256" => has_checksum = true,
             "range" => {
                 let (from, to) = value.trim_start_matches("bytes=").split_once('-').unwrap();
                 range = Some((from.parse().unwrap(), to.parse().unwrap()));
@@ -153,7 +155,7 @@ async fn read(stream: &mut BufReader<TcpStream>) -> std::io::Result<Option<Reque
     let url = url::Url::parse("http://h").unwrap().join(words.next().unwrap_or_default()).unwrap();
     let asked = url.query_pairs().into_owned().collect();
     let path = url.path().trim_start_matches("/bucket").trim_start_matches('/').to_owned();
-    Ok(Some(Request { method, path, asked, range, body }))
+    Ok(Some(Request { method, path, asked, range, has_checksum, body }))
 }
 
 fn refused(status: u16, code: &str) -> Answer {
@@ -168,6 +170,9 @@ impl Store {
         }
         if self.rules.busy_until.is_some_and(|until| Instant::now() < until) {
             return refused(503, "SlowDown");
+        }
+        if self.rules.object_lock && request.method == "PUT" && !request.has_checksum {
+            return refused(400, "InvalidRequest");
         }
         let asked = |name: &str| request.asked.get(name).cloned();
         let path = request.path.clone();

@@ -210,6 +210,20 @@ impl Place {
         self
     }
 
+    /// The same S3 bucket with a checksum on every upload, which object lock requires. The setting reaches the tablets with
+    /// the others. It is not the default because some compatible stores reject it. `None`: it would change nothing.
+    pub(crate) fn with_checksums(&self) -> Option<Self> {
+        const SETTING: &str = "aws_checksum_algorithm";
+        let (scheme, _) = scheme(&parse(&self.url).ok()?).ok()?;
+        if scheme != ObjectStoreScheme::AmazonS3 || self.settings.0.contains_key(SETTING) {
+            return None;
+        }
+        let mut settings = self.settings.clone();
+        settings.0.insert(SETTING.into(), "sha256".into());
+        let place = Self::open(&self.url, settings).ok()?;
+        Some(place.that_answered(self.answered.load(Ordering::Relaxed)).telling(self.tell))
+    }
+
     /// The same place, which tells a person that it is away.
     #[must_use]
     pub fn telling(self, tell: fn(&str)) -> Self {

@@ -9,7 +9,7 @@ use super::mock::{Mock, Rules};
 use super::*;
 use crate::manifest::tests::backup;
 use crate::piece::Writer;
-use crate::{begun, keep};
+use crate::{begun, keep, probe};
 
 const NAME: &str = "20261220T060000Z-aaaa";
 
@@ -152,4 +152,18 @@ async fn a_deletion_shows_whether_the_bucket_keeps_versions() {
         place.delete("a/x").await.unwrap();
         assert_eq!(place.keeps_versions(), object_lock);
     }
+}
+
+#[tokio::test]
+async fn a_bucket_with_object_lock_gets_checksums_from_the_command_and_the_tablets() {
+    let store = Mock::start().await;
+    let (plain, ..) = probe::begin(&store.place(), &[], "c", "").await.unwrap();
+    assert_eq!(plain.settings(), store.place().settings());
+
+    store.behaves(Rules { object_lock: true, ..Rules::default() });
+    let (locked, ..) = probe::begin(&store.place(), &[], "c", "").await.unwrap();
+    let at_tablet = Place::open(locked.url(), locked.settings().for_servers()).unwrap();
+    let mut file = Writer::create(&at_tablet, format!("{NAME}/1_0.log.zst"), 0).await.unwrap();
+    file.write(|to| to.write_all(b"rows")).await.unwrap();
+    file.finish().await.unwrap();
 }
