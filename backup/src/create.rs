@@ -214,6 +214,7 @@ async fn make(
         work.whole = work.has.pieces.is_empty() || grown(&work.has);
     }
     let made = async {
+        probe::check_ranges(place, &run.begun).await?;
         let mut seen: BTreeSet<TableKey> = early.iter().map(key_of).collect();
         let mut written = run.all(work, 0).await?;
         for _ in 0..PASSES {
@@ -599,6 +600,7 @@ impl Run<'_> {
             let text = format!("{path} was deleted meanwhile: repeat the command");
             return Err(Error::Refused(text));
         }
+        probe::read_back(self.place, &backup).await?;
         backup.write(self.place).await?;
         // What only a continuation needs; if it stays, the next deletion removes it.
         let needed: BTreeSet<&str> = backup.pieces().map(|p| p.path.as_str()).collect();

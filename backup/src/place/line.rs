@@ -15,6 +15,7 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
     ReqwestConnector,
 };
+use tonic::codegen::http::StatusCode;
 
 /// How long a store may take to answer, or to send more of its answer.
 const ANSWER: Duration = Duration::from_secs(60);
@@ -80,7 +81,13 @@ impl HttpService for Sender {
         Self: 'b,
     {
         Box::pin(async move {
-            let response = self.send(request).await?;
+            let mut response = self.send(request).await?;
+            // Some stores, such as rclone's, send the requested range with status 200 instead of 206.
+            if response.status() == StatusCode::OK
+                && response.headers().contains_key("content-range")
+            {
+                *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+            }
             self.keeps_versions.fetch_or(shows_versions(&response), Ordering::Relaxed);
             Ok(response)
         })

@@ -27,6 +27,10 @@ pub(super) struct Rules {
     pub(super) keeps: bool,
     /// The bucket has object lock: it keeps versions, and requires a checksum with each upload.
     pub(super) object_lock: bool,
+    /// A range request gets the whole object.
+    pub(super) ignores_ranges: bool,
+    /// A range is sent with status 200.
+    pub(super) ranges_with_200: bool,
 }
 
 #[derive(Default)]
@@ -107,8 +111,9 @@ async fn serve(stream: TcpStream, store: &Mutex<Store>) -> std::io::Result<()> {
     while let Some(request) = read(&mut stream).await? {
         let (status, body) = store.lock().answer(&request);
         let rules = store.lock().rules.clone();
+        let sent_status = if rules.ranges_with_200 && status == 206 { 200 } else { status };
         let mut head = format!(
-            "HTTP/1.1 {status} X\r\nETag: \"x\"\r\nLast-Modified: Sun, 20 Dec 2026 06:00:00 GMT\r\nContent-Length: {}\r\n",
+            "HTTP/1.1 {sent_status} X\r\nETag: \"x\"\r\nLast-Modified: Sun, 20 Dec 2026 06:00:00 GMT\r\nContent-Length: {}\r\n",
             body.len()
         );
         if let Some((from, _)) = request.range.filter(|_| status == 206) {
@@ -217,7 +222,10 @@ impl Store {
                 (200, Vec::new())
             }
             _ if path.is_empty() => (200, self.list(&request.asked).into()),
-            _ => match (self.objects.get(&path), request.range) {
+            _ => match (
+                self.objects.get(&path),
+                request.range.filter(|_| !self.rules.ignores_ranges),
+            ) {
                 (None, _) => refused(404, "NoSuchKey"),
                 (Some(body), None) => (200, body.clone()),
                 (Some(body), Some((from, to))) => {

@@ -167,3 +167,27 @@ async fn a_bucket_with_object_lock_gets_checksums_from_the_command_and_the_table
     file.write(|to| to.write_all(b"rows")).await.unwrap();
     file.finish().await.unwrap();
 }
+
+#[tokio::test]
+async fn a_store_must_serve_ranges() {
+    let store = Mock::start().await;
+    let (place, begun, _) = probe::begin(&store.place(), &[], "c", "").await.unwrap();
+    store.behaves(Rules { ranges_with_200: true, ..Rules::default() });
+    probe::check_ranges(&place, &begun).await.unwrap();
+    store.behaves(Rules { ignores_ranges: true, ..Rules::default() });
+    let error = probe::check_ranges(&place, &begun).await.unwrap_err().to_string();
+    assert!(error.contains("does not serve range requests"), "{error}");
+}
+
+#[tokio::test]
+async fn reading_back_finds_a_file_that_the_store_has_altered() {
+    let place = Mock::start().await.place();
+    let mut file = Writer::create(&place, format!("{NAME}/1_0.log.zst"), 0).await.unwrap();
+    file.write(|to| to.write_all(b"rows")).await.unwrap();
+    let piece = file.finish().await.unwrap();
+    let mut made = backup(NAME, &[&piece.path]);
+    made.tables[0].partitions[0].pieces = vec![piece.clone()];
+    probe::read_back(&place, &made).await.unwrap();
+    place.write(&piece.path, vec![0; piece.bytes as usize]).await.unwrap();
+    assert!(probe::read_back(&place, &made).await.is_err());
+}
