@@ -7,7 +7,7 @@ need_program javac default-jdk-headless
 need_program chromium chromium
 need_program chromedriver chromium-driver
 need_debian_for java/test proto/example/run
-need_s3rver
+need_object_stores
 
 step compiling
 build_debug
@@ -16,6 +16,7 @@ part in_memory java/test
 part in_memory with_clippy python/feast_tests/run
 part in_memory .ci/with-cluster proto/example/test
 part in_memory target/debug/stela-tests drill backup-s3 --untimed --rounds 2
+part in_memory target/debug/stela-tests drill backup-azure --untimed --rounds 2
 part meta/src/console/browser/run
 part in_memory .ci/with-cluster meta/src/console/browser/run
 check_parts

@@ -4,7 +4,7 @@ source .ci/lib.sh
 need_rust
 need_program git git
 need_program prometheus prometheus
-need_s3rver
+need_object_stores
 
 step "compiling the release build"
 build_release

@@ -88,18 +88,24 @@ need_python() {
     python3 -c 'import ensurepip' 2>/dev/null || need_debian python3-venv
 }
 
-# Puts s3rver, the object store of the backup drills, into PATH. The lock file pins it and its dependencies.
-need_s3rver() {
-    local dir=$PWD/target/s3rver
+# Puts moto and Azurite, the object stores of the backup drills, into PATH. The files in .ci/object-stores pin them.
+need_object_stores() {
+    local dir=$PWD/target/object-stores pins=.ci/object-stores
+    need_python
     need_program npm npm
-    if ! cmp --silent .ci/s3rver/package-lock.json "$dir/installed.json"; then
+    if ! cat "$pins"/* | cmp --silent - "$dir/installed"; then
         mkdir -p "$dir"
-        cp .ci/s3rver/package{,-lock}.json "$dir"
+        cp "$pins"/package{,-lock}.json "$dir"
         (cd "$dir" && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error) ||
-            fail "npm could not install s3rver and its dependencies from .ci/s3rver/package-lock.json"
-        cp .ci/s3rver/package-lock.json "$dir/installed.json"
+            fail "npm could not install Azurite from $pins/package-lock.json"
+        python3 -m venv "$dir/venv"
+        "$dir/venv/bin/pip" install --quiet --disable-pip-version-check --requirement "$pins/requirements.txt" ||
+            fail "pip could not install moto from $pins/requirements.txt"
+        mkdir -p "$dir/bin"
+        ln -sf "$dir/venv/bin/moto_server" "$dir/node_modules/.bin/azurite-blob" "$dir/bin"
+        cat "$pins"/* >"$dir/installed"
     fi
-    PATH=$dir/node_modules/.bin:$PATH
+    PATH=$dir/bin:$PATH
 }
 
 # with_clippy COMMAND...: runs the command with the settings of the one debug build that all tiers share. Clippy checks

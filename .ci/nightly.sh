@@ -8,7 +8,7 @@ PATH=$PWD/target/cargo-deny/bin:$PWD/target/actionlint/bin:$PATH
 long_drills() {
     need_program git git
     need_program prometheus prometheus
-    need_s3rver
+    need_object_stores
     build_release
     in_memory target/release/stela-tests nightly --again --seeds 2 --seconds 90
 }

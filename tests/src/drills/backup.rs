@@ -1,4 +1,4 @@
-//! Backups of a cluster that is written, to a directory or to an S3-compatible store. A tablet, the leading nameserver
+//! Backups of a cluster that is written, to a directory or to an object store. A tablet, the leading nameserver
 //! and the command are killed meanwhile. Then somebody deletes rows by mistake, everything is wiped, and a new cluster
 //! with another number of tablets gets the state of the moment before the mistake.
 //!
@@ -7,7 +7,6 @@
 //! another one gets other indexes and columns.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::process::{Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,13 +17,13 @@ use serde::{Deserialize, Serialize};
 use stela_client::ColumnType::{BigInt, Timestamp, Varchar};
 use stela_client::{Client, NewTable, ReadFrom, TableHandle};
 use stela_common::clock::wall_ms;
-use stela_common::fs;
 use stela_proto::common::{Column, ColumnType, Index};
 use stela_proto::nameserver::TableName;
 use stela_proto::nameserver::alter_table_request::Change;
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 use tokio::sync::watch;
 
+use super::backup_location::Location;
 use super::metrics::wrong_names;
 use super::{Outcome, Plan};
 use crate::cluster::{Cluster, Role, Setup, stela};
@@ -39,7 +38,7 @@ const UNTIMED_WRITE_INTERVAL: Duration = Duration::from_millis(25);
 const WHOLE: Duration = Duration::from_secs(60);
 /// How far the clocks of this program and of the cluster may differ, ms.
 const CLOCKS: u64 = 500;
-const BUCKET: &str = "backups";
+
 /// A database whose tables change between two backups.
 const CHANGED: &str = "changed";
 /// An empty one, which is dropped.
@@ -64,27 +63,23 @@ type Moments = Vec<(u64, &'static [Was])>;
 /// When a row was sent and acknowledged, wall time in ms.
 type Written = BTreeMap<u64, (u64, u64)>;
 
-/// A place for backups, with the environment for it.
-struct Somewhere {
-    url: String,
-    environment: Vec<(&'static str, String)>,
-    /// The process of the store.
-    _store: Option<Child>,
-}
-
 /// Runs the drill with backups in a directory.
 pub(super) async fn run(plan: Plan) -> Result<Outcome> {
     let home = tempfile::tempdir()?;
-    back_up_and_restore(plan, &directory(home.path())?).await
+    back_up_and_restore(plan, &Location::directory(home.path())?).await
 }
 
-/// Runs the drill with backups in an S3-compatible store.
+/// Runs the drill with backups in an S3 bucket with object lock.
 pub(super) async fn run_with_s3(plan: Plan) -> Result<Outcome> {
-    let home = tempfile::tempdir()?;
-    back_up_and_restore(plan, &bucket(home.path()).await?).await
+    back_up_and_restore(plan, &Location::moto().await?).await
 }
 
-async fn back_up_and_restore(plan: Plan, place: &Somewhere) -> Result<Outcome> {
+/// Runs the drill with backups in an Azure container.
+pub(super) async fn run_with_azure(plan: Plan) -> Result<Outcome> {
+    back_up_and_restore(plan, &Location::azurite().await?).await
+}
+
+async fn back_up_and_restore(plan: Plan, place: &Location) -> Result<Outcome> {
     let mut cluster = Cluster::start(&Setup::default().with_generous_timeouts()).await?;
     let client = cluster.client().await?;
     client.create_db(DB).await?;
@@ -152,52 +147,8 @@ async fn back_up_and_restore(plan: Plan, place: &Somewhere) -> Result<Outcome> {
     Ok(if wrong.is_empty() { Outcome::Pass } else { Outcome::Fail })
 }
 
-fn directory(home: &Path) -> Result<Somewhere> {
-    let dir = home.join("directory");
-    fs::create_dir_all(&fs::Disk::real(), &dir)?;
-    let url = dir.to_str().context("a path that is not UTF-8")?.to_owned();
-    Ok(Somewhere { url, environment: Vec::new(), _store: None })
-}
-
-/// Starts an S3-compatible store.
-async fn bucket(home: &Path) -> Result<Somewhere> {
-    // Nobody else listens at this address.
-    let [a, b]: [u8; 2] = rand::random();
-    let (host, port) = (format!("127.201.{a}.{}", b.clamp(1, 254)), 4568);
-    let data = home.join("bucket");
-    fs::create_dir_all(&fs::Disk::real(), &data)?;
-    let mut store = Command::new("s3rver");
-    store.args([
-        "--silent",
-        "--configure-bucket",
-        BUCKET,
-        "-a",
-        &host,
-        "-p",
-        &port.to_string(),
-        "-d",
-    ]);
-    store.arg(&data).stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
-    let store =
-        store.spawn().context("s3rver is not on the PATH: `.ci/run clients` installs it")?;
-    let begun = Instant::now();
-    while tokio::net::TcpStream::connect((host.as_str(), port)).await.is_err() {
-        ensure!(begun.elapsed() < WHOLE, "the store does not listen");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    let environment = [
-        ("AWS_ENDPOINT", format!("http://{host}:{port}")),
-        ("AWS_ALLOW_HTTP", "true".into()),
-        ("AWS_REGION", "us-east-1".into()),
-        ("AWS_ACCESS_KEY_ID", "S3RVER".into()),
-        ("AWS_SECRET_ACCESS_KEY", "S3RVER".into()),
-    ];
-    let url = format!("s3://{BUCKET}/stela");
-    Ok(Somewhere { url, environment: environment.to_vec(), _store: Some(store) })
-}
-
 /// A command of `stela`, for the cluster if there is a list of nameservers.
-fn command(nameservers: &str, place: &Somewhere, args: &[&str]) -> Result<Command> {
+fn command(nameservers: &str, place: &Location, args: &[&str]) -> Result<Command> {
     let mut command = Command::from(stela()?);
     command.args(args).kill_on_drop(true);
     command.envs(place.environment.iter().map(|(name, value)| (name, value)));
@@ -207,7 +158,7 @@ fn command(nameservers: &str, place: &Somewhere, args: &[&str]) -> Result<Comman
     Ok(command)
 }
 
-async fn succeed(nameservers: &str, place: &Somewhere, args: &[&str]) -> Result<Output> {
+async fn succeed(nameservers: &str, place: &Location, args: &[&str]) -> Result<Output> {
     let begun = Instant::now();
     let output = command(nameservers, place, args)?.output().await?;
     let said = String::from_utf8_lossy(&output.stderr);
@@ -217,7 +168,7 @@ async fn succeed(nameservers: &str, place: &Somewhere, args: &[&str]) -> Result<
 }
 
 /// Kills the command in the middle, and a server. The next backup continues the one that was interrupted.
-async fn interrupt(cluster: &mut Cluster, place: &Somewhere, round: usize) -> Result<()> {
+async fn interrupt(cluster: &mut Cluster, place: &Location, round: usize) -> Result<()> {
     let args = ["backup", "create", "--full", "--to", &place.url];
     let mut running = command(cluster.nameservers(), place, &args)?;
     let mut running = running.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
@@ -309,7 +260,7 @@ async fn change(client: &Client, before: u64) -> Result<Moments> {
 async fn restored_changes(
     cluster: &Cluster,
     client: &Client,
-    place: &Somewhere,
+    place: &Location,
     moments: &Moments,
 ) -> Result<Vec<String>> {
     let mut wrong = Vec::new();
@@ -378,7 +329,7 @@ async fn write(
 
 /// Restores into a new cluster, in which a tablet is killed meanwhile. Returns what is wrong.
 async fn restored(
-    place: &Somewhere,
+    place: &Location,
     moment: u64,
     written: &BTreeMap<String, Written>,
     moments: &Moments,

@@ -4,6 +4,7 @@ mod alerts;
 mod appendix;
 mod applications;
 mod backup;
+mod backup_location;
 mod backup_speed;
 mod clock_skew;
 mod closed;
@@ -211,8 +212,10 @@ pub enum Drill {
     Everything,
     /// backups under load and kills; everything is wiped and restored to a moment
     Backup,
-    /// the drill `backup` with an S3-compatible store; needs s3rver
+    /// the drill `backup` with an S3 bucket with object lock; needs moto
     BackupS3,
+    /// the drill `backup` with an Azure container; needs Azurite
+    BackupAzure,
     /// the speed of a backup and of a restore beside that of the disk
     BackupSpeed,
     /// users, TLS and secrets turned on under load, secrets and certificates replaced, a user removed
@@ -359,6 +362,7 @@ impl Drill {
             Self::Everything => everything::run(plan).await?,
             Self::Backup => backup::run(plan).await?,
             Self::BackupS3 => backup::run_with_s3(plan).await?,
+            Self::BackupAzure => backup::run_with_azure(plan).await?,
             Self::BackupSpeed => backup_speed::run(plan).await?,
             Self::Secure => secure::run(plan).await?,
             Self::Closed => closed::run(plan).await?,
