@@ -21,7 +21,7 @@ impl Level {
     /// The level of the first release, whose messages do not name a level.
     pub const FIRST: Self = Self(1);
     /// The highest level that this version supports.
-    pub const KNOWN: Self = Self(3);
+    pub const KNOWN: Self = Self(4);
 
     /// The level in a message. A process that sends none is of the first release.
     #[must_use]

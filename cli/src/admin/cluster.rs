@@ -280,6 +280,11 @@ fn shown(reply: &ShowLevelReply) -> Answer {
         ]);
     }
     let line = match (reply.level < reply.next, reply.waits.as_str()) {
+        // Scripts written for release 0.3 wait for the words "level 3 is in force".
+        (false, _) if reply.level > 3 => format!(
+            "format level {} is in force, so level 3 is in force as part of it",
+            reply.level
+        ),
         (false, _) => format!("format level {} is in force", reply.level),
         (true, "") => {
             format!("format level {} is in force; it is about to be raised", reply.level)

@@ -6,6 +6,7 @@
 
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Incarnation, PartitionKey, TableId, TabletId};
+use stela_types::level::Level;
 use stela_types::schema::limits;
 
 use super::{Outcome, Step, stale};
@@ -96,11 +97,13 @@ impl Step<'_> {
         past.extend(known.starts.iter().filter(|run| !register.starts.contains(run)));
         past.drain(..past.len().saturating_sub(PAST));
         let sdk_endpoint = known.sdk_endpoint.clone();
+        // Draining lasts until an operator ends it. At lower levels, a restart ends it.
+        let leaving = known.leaving && self.state.level >= Level(4);
         if known.endpoint != register.endpoint {
             self.vacate(&register.endpoint);
         }
         self.rebind::<R>(id, own, &proof);
-        let tablet = Tablet { sdk_endpoint, ..self.described(register, own, past) };
+        let tablet = Tablet { sdk_endpoint, leaving, ..self.described(register, own, past) };
         self.state.tablets.insert(id, tablet);
         self.changed.insert(Key::Tablet(id));
         Ok(Reply::Registered(id))

@@ -7,7 +7,9 @@ use stela_types::schema::{Hidden, Options, Replace, Table};
 
 use super::World;
 use crate::command::{Command, Register, Reply};
+use crate::job::JobKind;
 use crate::object::{Key, Object};
+use crate::op::OpStatus;
 
 #[test]
 fn it_only_grows() {
@@ -66,4 +68,23 @@ fn what_is_stored_at_the_first_level_does_not_name_it() {
     assert!(!named(rmp_serde::to_vec_named(&Command::Register(registration)).unwrap()));
     w.done(Command::SetLevel { level: Level(2) });
     assert_eq!(objects(&w), [true, false]);
+}
+
+#[test]
+fn from_level_4_only_an_operator_ends_draining() {
+    for (level, survives) in [(3, false), (4, true)] {
+        let mut w = World::new();
+        w.done(Command::SetLevel { level: Level(level) });
+        let (_, drained) = (w.register("a:1"), w.register("b:1"));
+        let start =
+            |kind, endpoints| Command::StartJob { kind, endpoints, allow_single_replica: false };
+        let Reply::Job(job) = w.done(start(JobKind::ScaleIn, vec!["b:1".into()])) else {
+            panic!("no job")
+        };
+        w.done(Command::EndJob { job, status: OpStatus::Done, why: String::new() });
+        w.restart(drained);
+        assert_eq!(w.state.tablets[&drained].leaving, survives, "level {level}");
+        w.done(start(JobKind::ScaleOut, Vec::new()));
+        assert!(!w.state.tablets[&drained].leaving);
+    }
 }
