@@ -180,7 +180,7 @@ async fn make(
         level,
         ended,
         previous,
-        tablets: Tablets::default(),
+        tablets: Tablets::of(client),
         done: AtomicUsize::new(0),
         partitions: AtomicUsize::new(0),
         bytes: AtomicU64::new(0),

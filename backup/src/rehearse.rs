@@ -54,7 +54,7 @@ async fn all(
     backup: &Backup,
     progress: &(dyn Fn(BackupProgress) + Sync),
 ) -> Result<Rehearsed, Error> {
-    let tablets = Tablets::default();
+    let tablets = Tablets::of(client);
     let partitions = backup.shown().map(|it| it.partitions.len()).sum();
     let (bytes, mut found) = (AtomicU64::new(0), Rehearsed::default());
     for it in backup.shown() {

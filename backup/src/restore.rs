@@ -163,7 +163,7 @@ async fn bring_back(
             client,
             place,
             until,
-            tablets: Tablets::default(),
+            tablets: Tablets::of(client),
             done: AtomicUsize::new(0),
             partitions: replicas,
             bytes: AtomicU64::new(0),

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use stela_client::Client;
 use stela_client::secure::{self, Channel};
 use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_client::TabletClient;
@@ -29,13 +30,20 @@ pub(crate) struct Known {
 }
 
 /// Connections to tablets.
-#[derive(Default)]
-pub(crate) struct Tablets(Mutex<BTreeMap<String, Known>>);
+pub(crate) struct Tablets {
+    cluster_id: String,
+    connections: Mutex<BTreeMap<String, Known>>,
+}
 
 impl Tablets {
+    /// No connections yet. Tablets of another cluster than the client's reject every call.
+    pub(crate) fn of(client: &Client) -> Self {
+        Self { cluster_id: client.cluster_id(), connections: Mutex::default() }
+    }
+
     /// What is known of a tablet.
     pub(crate) fn at(&self, endpoint: &str) -> Result<Known, Refusal> {
-        let mut all = self.0.lock();
+        let mut all = self.connections.lock();
         if let Some(known) = all.get(endpoint) {
             return Ok(known.clone());
         }
@@ -47,7 +55,7 @@ impl Tablets {
             .keep_alive_timeout(Duration::from_secs(4))
             .keep_alive_while_idle(true);
         let new = Known {
-            tablet: TabletClient::new(secure::connect_lazy(&address)),
+            tablet: TabletClient::new(secure::connect_lazy(&address).for_cluster(&self.cluster_id)),
             places: Arc::new(Semaphore::new(AT_ONCE)),
             answered: Arc::default(),
         };

@@ -32,6 +32,8 @@ pub(super) struct Driver {
     stop: CancellationToken,
     links: Mutex<HashMap<String, Arc<Link>>>,
     cluster: OnceLock<String>,
+    /// Shared with the links, which compare it whenever they connect.
+    cluster_id: Arc<OnceLock<String>>,
     source: Option<IpAddr>,
     security: Security,
     in_flight: Semaphore,
@@ -54,6 +56,7 @@ impl Driver {
             stop,
             links,
             cluster: OnceLock::new(),
+            cluster_id: Arc::default(),
             source,
             security,
             in_flight: Semaphore::new(IN_FLIGHT_KIB),
@@ -85,13 +88,26 @@ impl Driver {
         let _ = self.cluster.set(name);
     }
 
+    /// The ID of the cluster, or an empty string while no nameserver has reported one.
+    pub(super) fn cluster_id(&self) -> &str {
+        self.cluster_id.get().map_or("", String::as_str)
+    }
+
+    /// Pins the client to the first cluster ID that a nameserver reports.
+    pub(super) fn learn_cluster_id(&self, id: &str) {
+        if !id.is_empty() {
+            self.cluster_id.get_or_init(|| id.to_owned());
+        }
+    }
+
     /// The link to a tablet. It connects with its first request.
     pub(super) fn link(&self, endpoint: &str) -> Arc<Link> {
         let mut links = self.links.lock();
         if let Some(link) = links.get(endpoint) {
             return link.clone();
         }
-        let link = Arc::new(Link::new(endpoint.to_owned(), self.source, self.security.clone()));
+        let (security, cluster_id) = (self.security.clone(), self.cluster_id.clone());
+        let link = Arc::new(Link::new(endpoint.to_owned(), self.source, security, cluster_id));
         links.insert(endpoint.to_owned(), link.clone());
         link
     }

@@ -233,6 +233,12 @@ impl Client {
         self.0.driver.cluster().to_owned()
     }
 
+    /// The ID that tells the cluster from others with the same name. It is empty below format level 4.
+    #[must_use]
+    pub fn cluster_id(&self) -> String {
+        self.0.driver.cluster_id().to_owned()
+    }
+
     /// The endpoint (`host:port`) of the leading nameserver. Waits until one leads.
     ///
     /// # Errors
@@ -268,6 +274,7 @@ impl Client {
     /// [`RpcFailed`](Code::RpcFailed) if none answers within the client's timeout.
     pub async fn table(&self, db: &str, name: &str) -> Result<Arc<TableHandle>, Refusal> {
         let reply = self.admin().show_table(db, name, false).await?;
+        self.0.driver.learn_cluster_id(&reply.cluster_id);
         let ours = |t: &stela_proto::common::Table| t.db == db && t.name == name;
         let Some(row) = reply.tables.iter().find(|row| row.table.as_ref().is_some_and(ours)) else {
             return Err(Refusal::new(Code::TableNotFound, format!("table {name} does not exist")));

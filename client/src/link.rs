@@ -6,13 +6,13 @@
 //!   the transport is busy, the more calls a frame has.
 //! * Every call ends with its answer, or as [`Lost`] when the connection ends or its deadline passes. `Lost::sent` is
 //!   `false` only if no byte of the call can have reached the tablet.
-//! * A tablet of another cluster gets no call.
+//! * A tablet of a cluster with another name or ID gets no call.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -58,6 +58,7 @@ pub(super) struct Link {
     /// The local address of its connections.
     source: Option<IpAddr>,
     security: Security,
+    cluster_id: Arc<OnceLock<String>>,
     ids: AtomicU64,
     state: Mutex<State>,
 }
@@ -94,8 +95,20 @@ impl Waiting {
 }
 
 impl Link {
-    pub(super) fn new(endpoint: String, source: Option<IpAddr>, security: Security) -> Self {
-        Self { endpoint, source, security, ids: AtomicU64::new(1), state: Mutex::default() }
+    pub(super) fn new(
+        endpoint: String,
+        source: Option<IpAddr>,
+        security: Security,
+        cluster_id: Arc<OnceLock<String>>,
+    ) -> Self {
+        Self {
+            endpoint,
+            source,
+            security,
+            cluster_id,
+            ids: AtomicU64::new(1),
+            state: Mutex::default(),
+        }
     }
 
     /// The endpoint of the tablet.
@@ -192,10 +205,16 @@ impl Link {
             .max_decoding_message_size(MESSAGE)
             .max_encoding_message_size(MESSAGE);
         // No call is sent before the tablet has identified itself: the process may hang, or be of another cluster.
-        let found =
-            timely("identity", client.identity(IdentityRequest {})).await?.into_inner().cluster;
+        let identity = timely("identity", client.identity(IdentityRequest {})).await?.into_inner();
+        let found = identity.cluster;
         if !found.is_empty() && !cluster.is_empty() && found != cluster {
             return Err(format!("the tablet is of cluster '{found}', not '{cluster}'").into());
+        }
+        // While the cluster is getting its ID, one side may know it first. The retry of the call refreshes ours.
+        if identity.cluster_id != self.cluster_id.get().map_or("", String::as_str) {
+            return Err(format!(
+"the tablet at this address belongs to another cluster named '{found}': give each tablet an --endpoint that reaches it from here"
+).into());
         }
         let frames = Frames { link: self.clone(), life };
         let mut answers = timely("session", client.session(frames)).await?.into_inner();

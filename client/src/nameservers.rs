@@ -119,6 +119,13 @@ struct Peer {
     ours: AtomicBool,
 }
 
+impl Peer {
+    /// The connection, which may have been reopened to another process since the last request.
+    fn channel(&self, driver: &Driver) -> Channel {
+        self.channel.clone().for_cluster(driver.cluster_id())
+    }
+}
+
 /// The known nameservers of a cluster.
 pub(super) struct Nameservers {
     driver: Arc<Driver>,
@@ -237,6 +244,7 @@ impl Nameservers {
         let mut leaderless = false;
         let mut patience = ATTEMPT;
         let mut denied: Option<Instant> = None;
+        let mut foreign = 0;
         for tries in 0.. {
             let (peer, count) = self.pick(write);
             let until = (Instant::now() + patience).min(deadline);
@@ -257,6 +265,14 @@ impl Nameservers {
                 },
                 Err(Failed::Broken(text)) => return Err(Refusal::new(Code::Malformed, text)),
                 Err(Failed::Forbidden(text)) => return Err(Refusal::new(Code::NotAllowed, text)),
+                Err(Failed::Foreign(text)) => {
+                    self.leave(&peer);
+                    foreign += 1;
+                    if foreign > count && foreign > tries {
+                        return Err(Refusal::new(Code::WrongCluster, text));
+                    }
+                    Refusal::new(Code::RpcFailed, text)
+                }
                 Err(Failed::Denied(text)) => {
                     let refusal = Refusal::new(Code::NotAllowed, text);
                     if denied.get_or_insert_with(Instant::now).elapsed() > DENIED {
@@ -313,7 +329,7 @@ impl Nameservers {
             }
             peer.ours.store(true, Ordering::Relaxed);
         }
-        match self.driver.within(until, request(peer.channel.clone())).await {
+        match self.driver.within(until, request(peer.channel(&self.driver))).await {
             Some(Ok(reply)) => Ok(reply),
             Some(Err(status)) => Err(Failed::from_status(peer, &status)),
             None => {
@@ -358,6 +374,7 @@ impl Nameservers {
                 Err(Failed::Denied(text) | Failed::Forbidden(text)) => {
                     Err(Refusal::new(Code::NotAllowed, text))
                 }
+                Err(Failed::Foreign(text)) => Err(Refusal::new(Code::WrongCluster, text)),
                 Err(Failed::NoAnswer { text, .. }) => Err(Refusal::new(Code::RpcFailed, text)),
             };
             (peer.endpoint.clone(), answer)
@@ -391,6 +408,7 @@ impl Nameservers {
 
     /// Adds the nameservers of a reply to the known ones. Those that were learned before and are gone are forgotten.
     pub(super) fn learn(&self, reply: &pb::ClusterReply) {
+        self.driver.learn_cluster_id(&reply.cluster_id);
         let mut peers = self.peers.write();
         let current = peers[self.current.load(Ordering::Relaxed) % peers.len()].clone();
         let is_there =
@@ -415,6 +433,8 @@ enum Failed {
     Denied(String),
     /// This client may not do that.
     Forbidden(String),
+    /// The nameserver belongs to a cluster with another ID.
+    Foreign(String),
     NoAnswer {
         sent: bool,
         text: String,
@@ -430,6 +450,7 @@ impl Failed {
         let text = format!("{}: {}", peer.endpoint, brief(status));
         match status.code() {
             tonic::Code::PermissionDenied => Self::Forbidden(text),
+            tonic::Code::FailedPrecondition => Self::Foreign(text),
             _ if is_denial(status) => Self::Denied(text),
             tonic::Code::InvalidArgument | tonic::Code::Unimplemented | tonic::Code::OutOfRange => {
                 Self::Broken(text)
@@ -464,7 +485,7 @@ async fn cluster(
     peer: &Peer,
     until: Instant,
 ) -> Option<Result<pb::ClusterReply, tonic::Status>> {
-    let answer = unary::call(peer.channel.clone(), "cluster", Bytes::new());
+    let answer = unary::call(peer.channel(driver), "cluster", Bytes::new());
     let answer = driver.within(until, answer).await?;
     Some(answer.and_then(|reply| {
         pb::ClusterReply::decode(reply).map_err(|e| tonic::Status::internal(e.to_string()))

@@ -224,6 +224,7 @@ impl Routes {
         let deadline = Instant::now() + REFRESH;
         let reply: pb::ShowTableReply =
             shared.nameservers.ask(false, deadline, "show_table", &request).await?;
+        shared.driver.learn_cluster_id(&reply.cluster_id);
         if Level(reply.level) > self.level() {
             *self.level.lock() = Level(reply.level);
         }

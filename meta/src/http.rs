@@ -190,6 +190,7 @@ mod tests {
             index: 1,
             more: false,
             level: 3,
+            cluster_id: Default::default(),
         };
         let want = json!({
             "code": 0,

@@ -179,6 +179,26 @@ pub(crate) fn set_fences(node: &Node, change: impl FnOnce(&mut Fences)) -> std::
     Ok(())
 }
 
+/// Stores the cluster ID of the nameserver that has registered this tablet.
+fn learn_cluster_id(node: &Node, id: &str) -> Result<(), Ended> {
+    let known = node.config.guard.cluster_id();
+    if known == id {
+        return Ok(());
+    }
+    set_fences(node, |fences| id.clone_into(&mut fences.cluster_id)).map_err(|error| {
+        tracing::error!(%error, "cannot store the cluster ID");
+        Ended::Elsewhere(String::new())
+    })?;
+    if !known.is_empty() {
+        // The clients inside this process are pinned to the old ID.
+        let text =
+            "the metadata was restored from a file without the cluster ID: start the tablet again";
+        return Err(Ended::Outcast(Outcast::Refused(text.into())));
+    }
+    node.config.guard.set_cluster_id(id);
+    Ok(())
+}
+
 /// Carries out a nameserver's message: fences first (R20), then the changes, then the lease (R17).
 fn carry_out(node: &Arc<Node>, down: &pb::HeartbeatDown, told: Told) -> Result<(), Ended> {
     node.raise_level(Level::of_message(down.level)).map_err(|e| match e {
@@ -210,6 +230,7 @@ fn carry_out(node: &Arc<Node>, down: &pb::HeartbeatDown, told: Told) -> Result<(
             })?;
         }
     }
+    learn_cluster_id(node, &down.cluster_id)?;
     node.time.learn(down.time);
     if !down.access.is_empty() {
         match serde_json::from_str(&down.access) {

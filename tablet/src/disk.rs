@@ -65,6 +65,9 @@ pub struct Fences {
     /// Orders up to this index are of an earlier cluster, and say nothing about the present one (O20). From level 3 on.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub foreign: Option<u64>,
+    /// The ID of the cluster that this directory belongs to. From level 4 on.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub cluster_id: String,
     /// Connections have to be encrypted. Then this tablet begins with those, and trusts no others.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub encrypted: bool,

@@ -208,6 +208,7 @@ async fn register(node: &Arc<Node>, client: &mut RegistryClient<Channel>) -> Res
             // A run that registers again has everything up to there.
             log_end: if fences.log_end.is_start() { node.log.synced() } else { fences.log_end }.0,
             known_index: if Some(decided) > fences.foreign { decided } else { 0 },
+            cluster_id: fences.cluster_id.clone(),
             known_term,
         }
     };

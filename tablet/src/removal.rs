@@ -186,7 +186,10 @@ async fn ask(
         last: last.0,
     });
     request.set_timeout(ANSWER);
-    Ok(ReplicationClient::new(channel).compare(request).await?.into_inner())
+    Ok(ReplicationClient::new(channel.for_cluster(&node.config.guard.cluster_id()))
+        .compare(request)
+        .await?
+        .into_inner())
 }
 
 /// Says which entries the leader of a partition has.

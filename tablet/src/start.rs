@@ -305,6 +305,7 @@ pub(crate) fn open(
     if fences != stored {
         files.set_fences(&fences).map_err(directory)?;
     }
+    config.guard.set_cluster_id(&fences.cluster_id);
     let control = Control::new(tables, fences);
     let node =
         Node::new(config.clone(), heartbeat::draw_incarnation(), files, log, stop, control, marked);

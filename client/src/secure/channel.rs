@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::header::AUTHORIZATION;
-use tonic::codegen::http::{Request, Response};
+use tonic::codegen::http::{HeaderValue, Request, Response};
 use tonic::transport::channel::ResponseFuture;
 use tonic::transport::{self, Endpoint, Error};
 
@@ -24,9 +24,21 @@ pub struct Channel {
     /// Requests on the connection say who sends them. Otherwise it has proven that, or gets no secret.
     says_who: Arc<AtomicBool>,
     encrypted: Arc<AtomicBool>,
+    /// The ID of the cluster that the requests are meant for.
+    cluster_id: Option<HeaderValue>,
 }
 
+/// The header that names the cluster a request is meant for.
+pub const CLUSTER_ID_HEADER: &str = "stela-cluster-id";
+
 impl Channel {
+    /// The same connection, on which a server of a cluster with another ID rejects every request with `FailedPrecondition`.
+    /// An empty ID accepts any cluster.
+    #[must_use]
+    pub fn for_cluster(self, id: &str) -> Self {
+        Self { cluster_id: HeaderValue::from_str(id).ok().filter(|id| !id.is_empty()), ..self }
+    }
+
     /// Whether it was encrypted when it was opened.
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
@@ -68,7 +80,7 @@ impl Security {
             } else {
                 to.connect_with_connector(self.connector(source, &says_who, &encrypted)).await?
             };
-            Ok(Channel { inner, security: self.clone(), says_who, encrypted })
+            Ok(Channel { inner, security: self.clone(), says_who, encrypted, cluster_id: None })
         })
     }
 
@@ -87,7 +99,7 @@ impl Security {
         } else {
             to.connect_with_connector_lazy(self.connector(source, &says_who, &encrypted))
         };
-        Channel { inner, security: self.clone(), says_who, encrypted }
+        Channel { inner, security: self.clone(), says_who, encrypted, cluster_id: None }
     }
 
     fn connector(
@@ -130,6 +142,9 @@ impl Service<Request<Body>> for Channel {
         {
             // Somebody else's may be passed on.
             request.headers_mut().entry(AUTHORIZATION).or_insert(proof);
+        }
+        if let Some(id) = &self.cluster_id {
+            request.headers_mut().insert(CLUSTER_ID_HEADER, id.clone());
         }
         self.inner.call(request)
     }

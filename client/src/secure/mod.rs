@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tonic::codegen::http::HeaderValue;
 
-pub use self::channel::{Channel, connect, connect_lazy};
+pub use self::channel::{CLUSTER_ID_HEADER, Channel, connect, connect_lazy};
 pub use self::files::Reloaded;
 pub use self::link::{answer_link, asks_for_link};
 pub use self::stream::canonical;

@@ -214,6 +214,14 @@ async fn checked(guard: &Arc<Guard>, kind: Option<&str>, request: Request, next:
     if let Some(why) = guard.browsers.refuse(&head) {
         return refused(&asked, StatusCode::FORBIDDEN, Refusal::new(Code::NotAllowed, why));
     }
+    if guard.is_for_another_cluster(&head.headers) {
+        let text = "this server belongs to another cluster with the same name; check the addresses";
+        return answer(
+            &asked,
+            StatusCode::MISDIRECTED_REQUEST,
+            Refusal::new(Code::WrongCluster, text),
+        );
+    }
     if asked.need == Some(Need::Nothing) {
         head.extensions.insert(guard.nobody(origin.as_ref()));
         return greet(guard, &asked, Request::from_parts(head, body), next).await;
@@ -353,6 +361,7 @@ fn answer(asked: &Asked, status: StatusCode, refusal: Refusal) -> Response {
             StatusCode::UNAUTHORIZED => tonic::Status::unauthenticated(refusal.text),
             StatusCode::FORBIDDEN => tonic::Status::permission_denied(refusal.text),
             StatusCode::PAYLOAD_TOO_LARGE => tonic::Status::out_of_range(refusal.text),
+            StatusCode::MISDIRECTED_REQUEST => tonic::Status::failed_precondition(refusal.text),
             _ => tonic::Status::unavailable(refusal.text),
         };
         return status.into_http::<Body>();

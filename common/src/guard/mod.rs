@@ -34,6 +34,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use axum::http::HeaderMap;
+use parking_lot::RwLock;
 use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
 use stela_client::secure::{self, Reloaded};
@@ -103,6 +105,8 @@ struct Served {
 /// What a server knows of others. It lets everybody in until the metadata says otherwise.
 pub struct Guard {
     cluster: String,
+    /// Empty until the cluster has an ID and this server has learned it.
+    cluster_id: RwLock<String>,
     /// The address at which others reach this server.
     endpoint: OnceLock<String>,
     tls: Option<Reloaded<Served>>,
@@ -135,6 +139,7 @@ impl Default for Guard {
     fn default() -> Self {
         Self {
             cluster: String::new(),
+            cluster_id: RwLock::default(),
             endpoint: OnceLock::new(),
             tls: None,
             certificates: false,
@@ -186,6 +191,27 @@ impl Guard {
     pub fn forget(&self) {
         self.access.send_replace(None);
         self.rules.forget();
+    }
+
+    /// Sets the ID of the cluster. Requests that are meant for a cluster with another ID are rejected.
+    pub fn set_cluster_id(&self, id: &str) {
+        if *self.cluster_id.read() != id {
+            id.clone_into(&mut self.cluster_id.write());
+        }
+    }
+
+    /// The ID of the cluster, or an empty string if this server knows none.
+    #[must_use]
+    pub fn cluster_id(&self) -> String {
+        self.cluster_id.read().clone()
+    }
+
+    /// Whether a request names the ID of another cluster. Released clients name none.
+    fn is_for_another_cluster(&self, headers: &HeaderMap) -> bool {
+        headers.get(secure::CLUSTER_ID_HEADER).is_some_and(|wanted| {
+            let own = self.cluster_id.read();
+            !own.is_empty() && wanted != own.as_str()
+        })
     }
 
     /// Says at which address others reach this server.

@@ -60,7 +60,8 @@ pub(super) fn execute(control: &Arc<Control>) {
             };
             let place = |place: &str| failpoint::pass(|| Some(format!("{}.{place}", kind.word())));
             place("call.before");
-            let made = ask(&endpoint, key, &call).await;
+            let cluster_id = control.group.store().read(|state| state.cluster_id().to_owned());
+            let made = ask(&endpoint, &cluster_id, key, &call).await;
             place("call.after");
             let (status, why) = match made {
                 Ok(()) => (OpStatus::Done, String::new()),
@@ -100,7 +101,12 @@ fn wanted(state: &State) -> Vec<(OpId, PartitionKey, String, Call)> {
     current.collect()
 }
 
-async fn ask(endpoint: &str, key: PartitionKey, call: &Call) -> Result<(), String> {
+async fn ask(
+    endpoint: &str,
+    cluster_id: &str,
+    key: PartitionKey,
+    call: &Call,
+) -> Result<(), String> {
     let address = Endpoint::from_shared(format!("http://{endpoint}")).map_err(|e| e.to_string())?;
     let patience = match call {
         Call::MakeSnapshot => SNAPSHOT_TIMEOUT,
@@ -109,7 +115,7 @@ async fn ask(endpoint: &str, key: PartitionKey, call: &Call) -> Result<(), Strin
     let address = address.connect_timeout(CONNECT).timeout(patience);
     // The keep-alive ends a call to a tablet that has disappeared.
     let address = address.http2_keep_alive_interval(ALIVE).keep_alive_timeout(ALIVE);
-    let channel = secure::connect(&address).await;
+    let channel = secure::connect(&address).await.map(|channel| channel.for_cluster(cluster_id));
     let tablet = TabletClient::new(channel.map_err(|_| format!("{endpoint} does not answer"))?);
     let status = status_of(tablet, key, call).await.map_err(|e| e.message().to_owned())?;
     wire::outcome(status.as_ref()).map_err(|refusal| refusal.text)

@@ -401,6 +401,7 @@ impl Visit {
             drains: self.drains(),
             nameservers,
             access,
+            cluster_id: self.control.group.store().read(|state| state.cluster_id().to_owned()),
             level: self.control.group.store().read(|state| state.level).0,
             more: news.more,
             tables: news.tables,

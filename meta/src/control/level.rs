@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stela_meta_state::command::{Command, Reply};
-use stela_meta_state::state::State;
+use stela_meta_state::state::{CLUSTER_ID, State};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::TabletId;
 use stela_types::level::Level;
@@ -165,12 +165,23 @@ impl Control {
         }
     }
 
+    /// The command that gives the cluster its ID, if it has none and this level has IDs.
+    fn missing_cluster_id(&self, level: Level) -> Option<Command> {
+        let is_missing = self.group.store().read(|state| state.cluster_id().is_empty());
+        (is_missing && level >= Level(4)).then(|| Command::SetConfig {
+            key: CLUSTER_ID.to_owned(),
+            value: format!("{:032x}", rand::random::<u128>()),
+            by: String::new(),
+        })
+    }
+
     async fn set_level(&self, level: Level) -> Result<(Reply, u64), Refusal> {
         let held = || Refusal::new(Code::LevelTooLow, "the format level is held back".to_owned());
         let _no_hold = self.group.no_hold().await.ok_or_else(held)?;
-        let (mut replies, index) =
-            self.group.propose_batch(vec![Command::SetLevel { level }]).await?;
-        let reply = replies.pop().ok_or(Code::UnknownOutcome)?;
+        let mut commands = vec![Command::SetLevel { level }];
+        commands.extend(self.missing_cluster_id(level));
+        let (replies, index) = self.group.propose_batch(commands).await?;
+        let reply = replies.into_iter().next().ok_or(Code::UnknownOutcome)?;
         match reply.refusal() {
             Some(refusal) => Err(refusal),
             None => {

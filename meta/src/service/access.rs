@@ -53,6 +53,7 @@ pub(crate) async fn teach(group: Group, guard: Arc<Guard>) {
             guard.recall(&access);
             last = Some(value);
         }
+        store.read(|state| guard.set_cluster_id(state.cluster_id()));
         send_secret(&store.read(older_may_be_here));
         tokio::select! {
             changed = applied.changed() => if changed.is_err() { return },

@@ -227,7 +227,8 @@ impl NameserverService {
         Ok(self.control.look(|volatile, state| {
             let (tables, more) = show::tables(volatile, state, &request, Millis::now());
             let (index, level) = (state.applied, state.level.0);
-            pb::ShowTableReply { status: wire::ok(), tables, index, more, level }
+            let cluster_id = state.cluster_id().to_owned();
+            pb::ShowTableReply { status: wire::ok(), tables, index, more, level, cluster_id }
         }))
     }
 
@@ -349,6 +350,7 @@ impl Nameserver for NameserverService {
             leader: leader.clone(),
             version: version::VERSION.to_owned(),
             build: version::with_commit(),
+            cluster_id: self.group.store().read(|state| state.cluster_id().to_owned()),
             tablets: u32::try_from(tablets).unwrap_or(u32::MAX),
         }))
     }

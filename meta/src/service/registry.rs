@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use stela_common::log::Position;
 use stela_meta_state::command::{ChangeInSync, Command, Register, Reply, Verdict};
+use stela_meta_state::state::State;
 use stela_proto::heartbeat as pb;
 use stela_proto::heartbeat::registry_server::Registry;
 use stela_types::code::{Code, Refusal};
@@ -42,6 +43,15 @@ impl RegistryService {
         self.group.tablet_has(request.known_term, request.known_index, &request.endpoint);
         if self.control.active().borrow().is_none() {
             return Err(Code::NotLeader.into());
+        }
+        let accepts =
+            |state: &State| state.accepts_directory(&request.cluster_id, &request.dir_uuid);
+        if !self.group.store().read(accepts) {
+            let text = format!(
+                "this directory belongs to another cluster named '{}' (cluster ID {}): correct --nameservers, restore the metadata of that cluster with `stela cluster restore`, or start with an empty --db_root_path",
+                request.cluster, request.cluster_id
+            );
+            return Err(Refusal::new(Code::WrongCluster, text));
         }
         let (known, level) =
             (Level::of_message(request.level), self.group.store().read(|state| state.level));

@@ -12,7 +12,8 @@ use stela_types::schema::{Hidden, Sync, Table};
 use crate::apply::{ACCESS, BACKUP_SETTINGS, NEWER_BACKUP_SETTINGS};
 use crate::op::{Op, OpKind, OpStatus};
 use crate::state::{
-    AUTO_BALANCE, HISTORY, JOBS, LEADERS_TOGETHER, OPS, PAST, Partition, SESSIONS, State, Tablet,
+    AUTO_BALANCE, CLUSTER_ID, HISTORY, JOBS, LEADERS_TOGETHER, OPS, PAST, Partition, SESSIONS,
+    State, Tablet,
 };
 
 /// An invariant that does not hold.
@@ -254,7 +255,7 @@ fn records(state: &State) -> Result<(), Broken> {
     for (key, setting) in &state.config {
         let of_backups =
             BACKUP_SETTINGS.iter().chain(&NEWER_BACKUP_SETTINGS).any(|known| key == known);
-        if key == ACCESS || of_backups {
+        if key == ACCESS || key == CLUSTER_ID || of_backups {
             continue;
         }
         let switches = ["auto_failover", AUTO_BALANCE, LEADERS_TOGETHER];

@@ -294,6 +294,9 @@ pub struct Session {
     pub used: u64,
 }
 
+/// The setting with the random ID that tells clusters of the same name apart. It is set once, from level 4 on.
+pub const CLUSTER_ID: &str = "cluster_id";
+
 /// The setting that lets the cluster spread replicas and leaders by itself. From level 3 on.
 pub const AUTO_BALANCE: &str = "auto_balance";
 /// The setting that keeps leaders together on few tablets. From level 3 on.
@@ -320,6 +323,21 @@ impl Tablet {
 }
 
 impl State {
+    /// The ID of the cluster, or an empty string below format level 4.
+    #[must_use]
+    pub fn cluster_id(&self) -> &str {
+        self.config.get(CLUSTER_ID).map_or("", |setting| &setting.value)
+    }
+
+    /// Whether a tablet may register whose directory has this cluster ID. A directory that the metadata knows is accepted with
+    /// any ID, because the metadata may have been restored from a file that is older than the ID.
+    #[must_use]
+    pub fn accepts_directory(&self, cluster_id: &str, dir_uuid: &str) -> bool {
+        cluster_id.is_empty()
+            || cluster_id == self.cluster_id()
+            || self.tablets.values().any(|tablet| tablet.dir_uuid == dir_uuid)
+    }
+
     /// Returns whether automatic failover is on.
     #[must_use]
     pub fn auto_failover(&self) -> bool {

@@ -344,6 +344,7 @@ impl Tablet for Service {
             incarnation: self.node.incarnation.0,
             endpoint: self.node.config.endpoint.clone(),
             nameservers: self.node.nameservers(),
+            cluster_id: self.node.config.guard.cluster_id(),
         }))
     }
 

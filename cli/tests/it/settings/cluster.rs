@@ -4,9 +4,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use stela_types::level::Level;
 use tempfile::TempDir;
 
-use super::http::metric;
+use super::http::{Request, metric};
 use crate::process::{Outcome, Server, address, run};
 use crate::servers::{nameserver, words};
 
@@ -59,8 +60,8 @@ impl Cluster {
         nameserver.wait_for_line("nameserver ready");
         let mut cluster = Self { tablets: Vec::new(), nameserver, ip, root };
         (0..tablets).for_each(|_| cluster.add_tablet());
-        wait_until("the cluster has format level 3", || {
-            cluster.nameserver_metric("stela_format_level") >= Some(3.0)
+        wait_until("the cluster has the newest format level", || {
+            cluster.nameserver_metric("stela_format_level") == Some(Level::KNOWN.0.into())
         });
         cluster
     }
@@ -133,6 +134,20 @@ impl Cluster {
     pub fn command(&self, command: &str) -> Outcome {
         let command = format!("--cmd={command}");
         self.stela(&["ns-client", "--strict_exit", "--zk_session_timeout=30000", &command])
+    }
+
+    /// Sends an HTTP request to the nameserver, and returns the status and the body of the response.
+    #[track_caller]
+    pub fn try_http(&self, method: &str, path: &str, body: &str) -> (u16, Value) {
+        Request::send(&self.nameserver_endpoint(), method, path, body).json()
+    }
+
+    /// Sends an HTTP request that must succeed.
+    #[track_caller]
+    pub fn http(&self, method: &str, path: &str, body: &str) -> Value {
+        let (status, response) = self.try_http(method, path, body);
+        assert_eq!(status, 200, "{method} {path}: {response}");
+        response
     }
 
     /// Sets a key with `confset`.

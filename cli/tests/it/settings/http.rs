@@ -12,9 +12,14 @@ pub struct Request(TcpStream);
 impl Request {
     /// Sends a request without waiting for its response.
     pub fn send(endpoint: &str, method: &str, path: &str, body: &str) -> Self {
+        Self::send_with(endpoint, method, path, "", body)
+    }
+
+    /// Sends a request with further header lines, each of which ends with CRLF.
+    pub fn send_with(endpoint: &str, method: &str, path: &str, headers: &str, body: &str) -> Self {
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: {endpoint}\r\nContent-Type: application/json\r\n\
-             Connection: close\r\nContent-Length: {}\r\n\r\n{body}",
+             {headers}Connection: close\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         );
         let mut stream = TcpStream::connect(endpoint).unwrap();
@@ -38,6 +43,17 @@ impl Request {
                 Err(error) => panic!("cannot read the response: {error}"),
             }
         }
+    }
+
+    /// Waits for the response, and returns its status and its JSON body.
+    #[track_caller]
+    pub fn json(mut self) -> (u16, serde_json::Value) {
+        self.0.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        let mut response = String::new();
+        self.0.read_to_string(&mut response).unwrap();
+        let (head, body) =
+            response.split_once("\r\n\r\n").unwrap_or_else(|| panic!("{response:?}"));
+        (head[9..12].parse().unwrap(), serde_json::from_str(body).unwrap_or_else(|_| body.into()))
     }
 
     /// Waits for the response, which must have status 200, and returns its body.

@@ -5,10 +5,10 @@
 
 mod backups;
 mod clock;
-mod cluster;
+pub mod cluster;
 mod completeness;
 mod expiry;
-mod http;
+pub mod http;
 mod options;
 mod switches;
 

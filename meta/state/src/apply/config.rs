@@ -14,7 +14,7 @@ use super::{Outcome, Step};
 use crate::command::Reply;
 use crate::object::Key;
 use crate::op::{Op, OpKind, OpStatus};
-use crate::state::{AUTO_BALANCE, LEADERS_TOGETHER, Setting};
+use crate::state::{AUTO_BALANCE, CLUSTER_ID, LEADERS_TOGETHER, Setting};
 
 impl Step<'_> {
     pub(super) fn bootstrap(&mut self, cluster: &str) -> Outcome {
@@ -40,6 +40,9 @@ impl Step<'_> {
         if known(&SETTINGS, 2) || known(&NEWER_SETTINGS, 3) {
             return self.set_backup(key, value, by);
         }
+        if known(&[CLUSTER_ID], 4) {
+            return self.set_cluster_id(value, by);
+        }
         let value = value.to_ascii_lowercase();
         if !(key == "auto_failover" || known(&[AUTO_BALANCE, LEADERS_TOGETHER], 3))
             || (value != "true" && value != "false")
@@ -58,6 +61,22 @@ impl Step<'_> {
             .config
             .insert(key.to_owned(), Setting { value, by: by.to_owned(), at: self.now });
         self.changed.insert(Key::Config(key.to_owned()));
+        Ok(Reply::Done)
+    }
+
+    fn set_cluster_id(&mut self, id: &str, by: &str) -> Outcome {
+        if self.state.config.contains_key(CLUSTER_ID) {
+            return Err(Refusal::new(Code::InvalidParameter, "cluster_id cannot be changed"));
+        }
+        if id.len() != 32 || !id.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+            return Err(Refusal::new(
+                Code::InvalidParameter,
+                "cluster_id must have 32 hexadecimal digits",
+            ));
+        }
+        let setting = Setting { value: id.to_owned(), by: by.to_owned(), at: self.now };
+        self.state.config.insert(CLUSTER_ID.to_owned(), setting);
+        self.changed.insert(Key::Config(CLUSTER_ID.to_owned()));
         Ok(Reply::Done)
     }
 

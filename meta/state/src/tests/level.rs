@@ -76,8 +76,13 @@ fn from_level_4_only_an_operator_ends_draining() {
         let mut w = World::new();
         w.done(Command::SetLevel { level: Level(level) });
         let (_, drained) = (w.register("a:1"), w.register("b:1"));
-        let start =
-            |kind, endpoints| Command::StartJob { kind, endpoints, allow_single_replica: false };
+        let start = |kind, endpoints| {
+            Command::Order(crate::order::Order::StartJob {
+                kind,
+                endpoints,
+                allow_single_replica: false,
+            })
+        };
         let Reply::Job(job) = w.done(start(JobKind::ScaleIn, vec!["b:1".into()])) else {
             panic!("no job")
         };
@@ -87,4 +92,21 @@ fn from_level_4_only_an_operator_ends_draining() {
         w.done(start(JobKind::ScaleOut, Vec::new()));
         assert!(!w.state.tablets[&drained].leaving);
     }
+}
+
+#[test]
+fn the_cluster_id_is_set_once_and_keeps_foreign_directories_out() {
+    let (ours, theirs) = ("a".repeat(32), "b".repeat(32));
+    let mut w = World::new();
+    w.refused(super::set("cluster_id", &ours), Code::InvalidParameter);
+    w.done(Command::SetLevel { level: Level(4) });
+    assert!(!w.state.accepts_directory(&theirs, "unknown"), "a new cluster has no ID yet");
+    w.done(super::set("cluster_id", &ours));
+    w.refused(super::set("cluster_id", &theirs), Code::InvalidParameter);
+    assert_eq!(w.state.clone().recovered(1 << 40, 1).cluster_id(), ours);
+
+    assert!(w.state.accepts_directory("", "new") && w.state.accepts_directory(&ours, "forgotten"));
+    assert!(!w.state.accepts_directory(&theirs, "unknown"));
+    let known = w.register("a:1");
+    assert!(w.state.accepts_directory(&theirs, &w.state.tablets[&known].dir_uuid));
 }
