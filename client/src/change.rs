@@ -6,7 +6,7 @@ use stela_proto::nameserver::SetTtl;
 use stela_proto::nameserver::TableName;
 use stela_proto::nameserver::alter_table_request::Change;
 use stela_types::code::{Code, Refusal};
-use stela_types::schema::{Column, ColumnType, Index, Ttl};
+use stela_types::schema::{Column, ColumnType, Index, TimeUnit, Ttl};
 use stela_types::wire;
 
 use super::TableHandle;
@@ -44,10 +44,27 @@ impl TableHandle {
         columns: &[&str],
         time: Option<&str>,
     ) -> Result<(), Refusal> {
+        self.add_index_in_unit(name, columns, time, None).await
+    }
+
+    /// Like [`add_index`](Self::add_index), and declares the unit of a `BigInt` time column.
+    ///
+    /// # Errors
+    /// The same as [`add_index`](Self::add_index).
+    pub async fn add_index_in_unit(
+        &self,
+        name: &str,
+        columns: &[&str],
+        time: Option<&str>,
+        time_unit: Option<TimeUnit>,
+    ) -> Result<(), Refusal> {
         let deadline = Instant::now() + self.client.0.timeout;
         let first = self.schema().first_index().map(|at| self.schema().indexes[at].ttl);
         let ttl = first.unwrap_or_default();
-        let index = Index { ts: time.map(str::to_owned), ttl, ..Index::new(name, columns) };
+        let index =
+            Index { ts: time.map(str::to_owned), ttl, time_unit, ..Index::new(name, columns) };
+        let index = self.routes.definition().with_declared_unit(index);
+        self.check_ttl(&index).await?;
         self.change(Change::AddIndex((&index).into())).await?;
         while self.routes.definition().filling().is_some() {
             if Instant::now() > deadline {
@@ -72,6 +89,11 @@ impl TableHandle {
     /// # Errors
     /// There is no such index, or a limit is too large. [`SetFailed`](Code::SetFailed): it may have changed.
     pub async fn set_ttl(&self, ttl: Ttl, index: Option<&str>) -> Result<(), Refusal> {
+        for (_, changed) in self.routes.definition().live_indexes() {
+            if index.is_none_or(|name| name == changed.name) {
+                self.check_ttl(&Index { ttl, ..changed.clone() }).await?;
+            }
+        }
         let index = index.unwrap_or_default().to_owned();
         self.change(Change::Ttl(SetTtl { ttl: Some(wire::ttl(&ttl)), index })).await
     }

@@ -22,7 +22,8 @@
 //!
 //! Start with [`Client::connect`], [`Client::create_table`] and [`Client::table`]. [`TableHandle`] has the requests for
 //! rows as values of the program's own types; each can be refined before it is awaited. The methods of [`Client`] that
-//! take a table are the layer below, with rows as stored bytes. All times are in ms since 1970.
+//! take a table are the layer below, with rows as stored bytes. Times are in ms since 1970, except
+//! that a `bigint` time column and its bounds are in the column's own unit: see [`TableHandle::time_unit`].
 //!
 //! # How it works
 //!
@@ -63,6 +64,7 @@ mod routing;
 pub mod secure;
 mod session;
 mod table;
+mod time_unit;
 mod token;
 mod unary;
 mod versions;
@@ -98,7 +100,7 @@ pub use self::write::{PutOutcome, WriteToken};
 pub use stela_query::{Function, QuestionText};
 pub use stela_types::code::{Code, Refusal};
 pub use stela_types::row::Value;
-pub use stela_types::schema::{Ack, ColumnType, Replace, Ttl, TtlKind};
+pub use stela_types::schema::{Ack, ColumnType, Replace, TimeUnit, Ttl, TtlKind};
 
 /// The former name of [`WriteToken`].
 #[deprecated(note = "use `WriteToken`")]

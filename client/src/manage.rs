@@ -2,7 +2,7 @@
 
 use stela_proto::nameserver as pb;
 use stela_types::code::{Code, Refusal};
-use stela_types::schema::{Column, ColumnType, Index, Replace, Table, Ttl};
+use stela_types::schema::{Column, ColumnType, Index, Replace, Table, TimeUnit, Ttl};
 use stela_types::wire::Malformed;
 
 use super::Client;
@@ -63,6 +63,14 @@ impl NewTable {
     pub fn index(mut self, name: &str, columns: &[&str], time: Option<&str>) -> Self {
         let index = Index { ts: time.map(str::to_owned), ..Index::new(name, columns) };
         self.table.indexes.push(index);
+        self
+    }
+
+    /// Declares the unit of the `BigInt` time column of the index that was added last. Buckets and the ttl convert by it.
+    pub fn time_unit(mut self, unit: TimeUnit) -> Self {
+        if let Some(index) = self.table.indexes.last_mut() {
+            index.time_unit = Some(unit);
+        }
         self
     }
 
@@ -261,11 +269,15 @@ fn difference(wanted: &Table, existing: &Table) -> Option<String> {
             None => format!("has no column {name}"),
         });
     }
-    let is_it = |a: &Index, b: &Index| (&a.name, &a.columns, &a.ts) == (&b.name, &b.columns, &b.ts);
+    let is_it = |a: &Index, b: &Index| {
+        (&a.name, &a.columns, &a.ts) == (&b.name, &b.columns, &b.ts)
+            && (b.time_unit.is_none() || a.time_unit == b.time_unit)
+    };
     let mut indexes = wanted.indexes.iter();
     let index = indexes.find(|index| !existing.live_indexes().any(|(_, it)| is_it(it, index)))?;
     let time = index.ts.as_ref().map_or_else(String::new, |ts| format!(" with the time of {ts}"));
-    Some(format!("has no index {} of {}{time}", index.name, index.columns.join(" and ")))
+    let unit = index.time_unit.map_or_else(String::new, |unit| format!(" in {unit}"));
+    Some(format!("has no index {} of {}{time}{unit}", index.name, index.columns.join(" and ")))
 }
 
 impl TryFrom<pb::TableRow> for TableInfo {

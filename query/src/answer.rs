@@ -72,7 +72,10 @@ impl<'a> Answer<'a> {
         if text.every.is_none() {
             self.fill(Some(0), Some(1))?;
         } else if text.fill {
-            self.fill(start, end)?;
+            let millis = |time| self.question.unit.to_millis(time);
+            let end =
+                end.map(|end| end.checked_sub(1).map_or(0, |last| millis(last).saturating_add(1)));
+            self.fill(start.map(millis), end)?;
         }
         self.window = text.window(self.question.every)?;
         Ok(())

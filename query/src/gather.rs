@@ -77,6 +77,8 @@ impl Parts {
 /// The bucket of the last row. The next one is mostly there, too.
 struct OpenBucket {
     group: Group,
+    /// The start of the bucket in ms, and its times in the unit of the index.
+    start: u64,
     times: RangeInclusive<u64>,
     parts: Vec<Part>,
 }
@@ -166,19 +168,23 @@ impl<'a> Gathering<'a> {
     /// Opens the bucket of a row.
     #[inline(never)]
     fn open(&mut self, time: u64, fields: &[Field<'_>]) -> &mut OpenBucket {
-        let same = self.close().filter(|times| times.contains(&time));
-        let times = same.unwrap_or_else(|| self.question.every.around(time));
+        let same = self.close().filter(|(_, times)| times.contains(&time));
+        let (start, times) = same.unwrap_or_else(|| {
+            let Question { every, unit, .. } = self.question;
+            let millis = every.around(unit.to_millis(time));
+            (*millis.start(), unit.range_of(&millis))
+        });
         let value = |at: &usize| fields[*at].value(self.columns[*at].kind).unwrap_or(Value::Null);
-        let id = (Group(self.question.by.iter().map(value).collect()), *times.start());
+        let id = (Group(self.question.by.iter().map(value).collect()), start);
         let parts = self.others.take(&id).unwrap_or_else(|| self.question.none());
-        self.open.insert(OpenBucket { group: id.0, times, parts })
+        self.open.insert(OpenBucket { group: id.0, start, times, parts })
     }
 
-    /// Returns the times of the bucket that was open.
-    fn close(&mut self) -> Option<RangeInclusive<u64>> {
-        let OpenBucket { group, times, parts } = self.open.take()?;
-        self.others.put((group, *times.start()), parts);
-        Some(times)
+    /// Returns the start and the times of the bucket that was open.
+    fn close(&mut self) -> Option<(u64, RangeInclusive<u64>)> {
+        let OpenBucket { group, start, times, parts } = self.open.take()?;
+        self.others.put((group, start), parts);
+        Some((start, times))
     }
 
     /// About how many bytes the parts have, without those of the last row's bucket.

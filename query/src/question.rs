@@ -1,9 +1,10 @@
 //! What is asked.
 
 use stela_types::code::Refusal;
-use stela_types::schema::Column;
+use stela_types::schema::{Column, TimeUnit};
 use stela_types::wire::Malformed;
 
+use super::every::Length;
 use super::filter::wanted;
 use super::part::Part;
 use super::{Aggregate, Condition, Every, wrong};
@@ -19,6 +20,8 @@ pub struct Question {
     /// The columns whose values make a group.
     pub(crate) by: Vec<usize>,
     pub(crate) every: Every,
+    /// The unit of the rows' times. Buckets are in ms whatever it is.
+    pub(crate) unit: TimeUnit,
     pub(crate) condition: Option<Condition>,
     /// Which of the first columns it is about.
     pub(crate) wanted: Vec<bool>,
@@ -53,7 +56,19 @@ impl Question {
         let group = by.iter().map(|at| Ok(columns[*at].clone()));
         let answer = group.chain(aggregates.iter().map(|aggregate| aggregate.answer(columns)));
         let answer = answer.collect::<Result<_, _>>()?;
-        Ok(Self { aggregates, by, every, condition, wanted, answer })
+        Ok(Self { aggregates, by, every, unit: TimeUnit::default(), condition, wanted, answer })
+    }
+
+    /// The same query on an index whose times are in this unit.
+    #[must_use]
+    pub fn in_unit(self, unit: TimeUnit) -> Self {
+        Self { unit, ..self }
+    }
+
+    /// Whether it groups rows by time.
+    #[must_use]
+    pub fn has_buckets(&self) -> bool {
+        self.every.length != Length::Whole
     }
 
     /// Whether it is about times alone, so that no value has to be read.

@@ -45,7 +45,14 @@ pub(super) async fn change(
         }
         for index in &changes.add_indexes {
             let columns: Vec<&str> = index.columns.iter().map(String::as_str).collect();
-            table.add_index(&index.name(), &columns, index.time.as_deref()).await?;
+            table
+                .add_index_in_unit(
+                    &index.name(),
+                    &columns,
+                    index.time.as_deref(),
+                    index.time_unit()?,
+                )
+                .await?;
         }
         for index in &changes.drop_indexes {
             table.drop_index(index).await?;

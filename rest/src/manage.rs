@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use serde::Deserialize;
-use stela_client::{ColumnType, NewTable, Replace, Ttl};
+use stela_client::{ColumnType, NewTable, Replace, TimeUnit, Ttl};
 
 use super::body::Sent;
 use super::reply::{Failure, Result, ok};
@@ -60,9 +60,15 @@ pub(super) struct Index {
     pub(super) columns: Vec<String>,
     /// The column with the time.
     pub(super) time: Option<String>,
+    /// The unit of a `bigint` time column.
+    time_unit: Option<String>,
 }
 
 impl Index {
+    pub(super) fn time_unit(&self) -> Result<Option<TimeUnit>> {
+        self.time_unit.as_deref().map(str::parse::<TimeUnit>).transpose().map_err(Failure::invalid)
+    }
+
     pub(super) fn name(&self) -> String {
         self.name.clone().unwrap_or_else(|| self.columns.join("_"))
     }
@@ -79,6 +85,9 @@ impl Table {
         for index in &self.indexes {
             let names: Vec<&str> = index.columns.iter().map(String::as_str).collect();
             table = table.index(&index.name(), &names, index.time.as_deref());
+            if let Some(unit) = index.time_unit()? {
+                table = table.time_unit(unit);
+            }
         }
         table = table.ttl(Ttl::either(self.ttl_minutes, self.ttl_rows));
         if let Some(replace) = &self.replace {

@@ -169,6 +169,7 @@ fn index(index: &Index) -> Value {
         json!({ "index_name": index.name, "col_name": index.columns, "flag": 0, "ttl": ttl });
     if let (Some(found), Some(ts)) = (found.as_object_mut(), &index.ts) {
         found.insert("ts_name".into(), json!(ts));
+        found.extend(index.time_unit.map(|unit| ("time_unit".into(), json!(unit.to_string()))));
     }
     found
 }

@@ -7,6 +7,7 @@
 //! Where a column has the name of a parameter, `/page` is certainly the parameter: no column has a slash in its name.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{Path, Query, State};
 use axum::http::HeaderMap;
@@ -70,6 +71,8 @@ pub(super) struct Asked {
     pub(super) index: Option<String>,
     start: Option<u64>,
     end: Option<End>,
+    /// Whether the start and the end are instants in ms, which [`Asked::in_unit_of`] has yet to convert.
+    instants: [bool; 2],
     oldest_first: bool,
     limit: Option<usize>,
     page: Option<String>,
@@ -105,7 +108,13 @@ impl Asked {
             let name = word.strip_prefix('/').unwrap_or(word);
             let is_parameter = name.len() < word.len() || has_key && is_taken(name);
             let wrong = |what: &str| Failure::invalid(format!("{name}={value} is {what}"));
-            let number = || value.parse::<u64>().map_err(|_| wrong("no time in ms since 1970"));
+            let instant = value.strip_suffix("ms");
+            let number = || {
+                instant
+                    .unwrap_or(value)
+                    .parse::<u64>()
+                    .map_err(|_| wrong("no time in ms since 1970"))
+            };
             let flag = || value.parse().map_err(|_| wrong("neither true nor false"));
             // A column may have the name of a parameter: then it is meant.
             if !is_parameter && is_column(name) {
@@ -125,6 +134,8 @@ impl Asked {
                 return Err(Failure::invalid(format!("give {name} only once")));
             }
             named.push(name);
+            asked.instants[0] |= instant.is_some() && ["from", "start"].contains(&name);
+            asked.instants[1] |= instant.is_some() && ["to", "end"].contains(&name);
             match name {
                 "key" => asked.keys.push(value.given()),
                 "index" => asked.index = Some(value.to_owned()),
@@ -193,6 +204,22 @@ impl Asked {
         Ok(asked)
     }
 
+    /// Converts the bounds that are instants, such as `end=1766200000000ms`, to the unit of the index.
+    async fn in_unit_of(mut self, table: &TableHandle) -> Result<Self> {
+        let [start, end] = std::mem::take(&mut self.instants);
+        if start || end {
+            let unit = table.time_unit(self.index.as_deref(), &self.keys).await?;
+            let ceil = |millis| unit.ceil(Duration::from_millis(millis));
+            self.start = self.start.map(|time| if start { ceil(time) } else { time });
+            self.end = self.end.map(|bound| match bound {
+                End::Before(time) if end => End::Before(ceil(time)),
+                End::With(time) if end => End::With(*unit.range_of(&(0..=time)).end()),
+                bound => bound,
+            });
+        }
+        Ok(self)
+    }
+
     /// A row in the form that is asked for.
     pub(super) fn shown(&self, table: &TableHandle, row: ReadRow) -> ReadRow {
         if self.numbers_as_text { row.with_numbers_as_text(table.schema()) } else { row }
@@ -238,7 +265,7 @@ pub(super) async fn read(
 async fn read_from(gateway: &Gateway, table: &TableHandle, words: &[(String, String)]) -> Result {
     let others = ["limit", "page", "newest", "numbers", "oldest_first", QUESTION];
     let takes = [&RANGE[..], &others].concat();
-    let asked = Asked::parse(table, words, &takes)?;
+    let asked = Asked::parse(table, words, &takes)?.in_unit_of(table).await?;
     if !asked.question.aggregates.is_empty() {
         let _turn = gateway.questions.acquire().await;
         return aggregates(table, &asked).await;
@@ -451,6 +478,7 @@ pub(super) async fn count(
     let words = &words;
     let count = |table: Arc<TableHandle>| async move {
         let asked = Asked::parse(&table, words, &[&RANGE[..], &["where"]].concat())?;
+        let asked = asked.in_unit_of(&table).await?;
         let count = within!(table.count(asked.key(&table)?), asked);
         let count = asked.question.conditions.iter().fold(count, CountRows::filter);
         Ok(ok(Count { count: count.await? }))
@@ -466,7 +494,7 @@ pub(super) async fn delete(
 ) -> Result {
     let words = &words;
     let delete = |table: Arc<TableHandle>| async move {
-        let asked = Asked::parse(&table, words, &RANGE)?;
+        let asked = Asked::parse(&table, words, &RANGE)?.in_unit_of(&table).await?;
         let delete = within!(table.delete(asked.key(&table)?), asked);
         delete.await?;
         Ok(ok(serde_json::Map::new()))

@@ -242,7 +242,7 @@ mod tests {
 
     fn entry(seq: u64, value: &[u8]) -> bytes::Bytes {
         let mut writer = Writer::put(5, seq, value.len());
-        writer.row(1, &Ttl::default());
+        writer.row(1, &Ttl::default().into());
         writer.dimension(0, seq, b"k");
         writer.value(value);
         writer.finish()

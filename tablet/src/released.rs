@@ -64,7 +64,7 @@ fn write(body: &Body) -> Vec<u8> {
             Writer::put_if_newest(session, seq, 100, NOW, expected)
         }
         Body::Replace { when, .. } => {
-            Writer::replacing((session, seq), 100, NOW, when, [TTL; 4].into_iter())
+            Writer::replacing((session, seq), 100, NOW, when, [TTL.into(); 4].into_iter())
         }
         Body::PlainDelete { .. } => Writer::plain_delete(session, seq),
         Body::Delete { everywhere, .. } => Writer::delete(session, seq, NOW, *everywhere),
@@ -76,7 +76,7 @@ fn write(body: &Body) -> Vec<u8> {
         | Body::PutIfNewest { rows, .. }
         | Body::Replace { rows, .. } => {
             for (dimensions, value) in rows {
-                to.row(dimensions.len() as u16, &TTL);
+                to.row(dimensions.len() as u16, &TTL.into());
                 for (index, ts, key) in dimensions {
                     to.dimension(*index as u16, *ts, key);
                 }
@@ -84,7 +84,7 @@ fn write(body: &Body) -> Vec<u8> {
             }
         }
         Body::PlainDelete { parts } | Body::Delete { parts, .. } => {
-            parts.iter().for_each(|(index, which)| to.deletion(*index as u16, *which, &TTL));
+            parts.iter().for_each(|(index, which)| to.deletion(*index as u16, *which, &TTL.into()));
         }
         Body::Expiry { parts } => parts.iter().for_each(|part| to.expired(part)),
     }
@@ -100,7 +100,8 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
     assert_eq!((entry.session(), entry.seq()), id);
     Ok(match entry.content() {
         Content::Rows(found) if found.terms().is_some() => {
-            let ttls: Vec<Ttl> = found.terms().into_iter().flat_map(Terms::ttls).collect();
+            let ttls: Vec<Ttl> =
+                found.terms().into_iter().flat_map(Terms::ttls).map(|it| it.ttl).collect();
             assert_eq!((admitted_at(bytes), ttls), (NOW, vec![TTL; 4]));
             let row = |row: crate::store::entry::Row<'_>| {
                 let dimension =
@@ -113,7 +114,7 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
             let (mut summed, when) = (true, found.when());
             let row = |row: crate::store::entry::Row<'_>| {
                 summed &= row.summed;
-                assert_eq!(row.ttl, (when != When::Always).then_some(TTL));
+                assert_eq!(row.ttl, (when != When::Always).then_some(TTL.into()));
                 let dimension =
                     |d: crate::store::entry::Dimension<'_>| (d.index, d.ts, d.key.to_vec());
                 (row.dimensions.map(dimension).collect(), row.value.to_vec())
@@ -135,7 +136,7 @@ fn read(bytes: &[u8]) -> Result<Body, Malformed> {
             let (now, everywhere) = (found.now, found.everywhere);
             let ttl = if now == 0 { Ttl::default() } else { TTL };
             let part = |part: crate::store::entry::Delete<'static>| {
-                assert_eq!(part.ttl, ttl);
+                assert_eq!(part.ttl, ttl.into());
                 (part.index, part.which)
             };
             let parts = found.map(part).collect();
@@ -172,7 +173,7 @@ fn entries() {
         ("", Which::Nothing),
     ];
     let row = Expected::Row { ts: NOW, hash: 1 << 60 };
-    let part = |index, keys| entry::Part { index, keys, ttl: TTL };
+    let part = |index, keys| entry::Part { index, keys, ttl: TTL.into() };
     let all = |level| {
         vec![
             ("", Body::Put { summed: true, now: if level >= 2 { NOW } else { 0 }, rows: rows() }),
@@ -288,6 +289,7 @@ fn table(level: u32) -> Table {
         deleted: false,
         added: Default::default(),
         escaped: level >= 3,
+        time_unit: None,
     };
     let before = Before {
         until: NOW,
@@ -324,6 +326,7 @@ fn the_files_beside_the_log() {
     };
     file("TABLET", identity, Files::create, |files| Ok(files.identity()?.unwrap()));
     let fences = |level| Fences {
+        cluster_id: Default::default(),
         starts: vec![Incarnation(7), Incarnation(u64::MAX)],
         controller: 12,
         decision: 345,

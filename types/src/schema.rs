@@ -9,11 +9,14 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::code::{Code, Refusal};
 use crate::history::Before;
 use crate::ids::TableId;
 use crate::level::Level;
 pub use crate::options::{Ack, OptionChanges, Options, Read, Replace, Sync};
 use crate::row::Value;
+pub use crate::time_unit::TimeUnit;
+use crate::time_unit::{self, Retention};
 
 /// The type of a column.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -167,6 +170,9 @@ pub struct Index {
     /// that are created from level 3 on, and never changes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub escaped: bool,
+    /// The declared unit of a `bigint` time column, which never changes. From level 4 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_unit: Option<TimeUnit>,
 }
 
 impl Index {
@@ -181,7 +187,20 @@ impl Index {
             deleted: false,
             added: Added::default(),
             escaped: false,
+            time_unit: None,
         }
+    }
+
+    /// The ttl, with the unit of the times that it applies to.
+    #[must_use]
+    pub fn retention(&self) -> Retention {
+        Retention { ttl: self.ttl, unit: self.time_unit.unwrap_or_default() }
+    }
+
+    /// The format level that is needed to create this index.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        if self.time_unit.is_some() { Level(4) } else { Level::FIRST }
     }
 }
 
@@ -339,7 +358,43 @@ impl Table {
     #[must_use]
     pub fn level(&self) -> Level {
         let escaped = self.indexes.iter().any(|index| index.escaped);
-        self.options.level().max(if escaped { Level(3) } else { Level::FIRST })
+        self.declared_level().max(if escaped { Level(3) } else { Level::FIRST })
+    }
+
+    /// The format level that its options and time units need.
+    #[must_use]
+    pub fn declared_level(&self) -> Level {
+        self.indexes.iter().map(Index::level).fold(self.options.level(), Level::max)
+    }
+
+    /// Gives a new index without a unit the unit that another index declares for the same time column.
+    #[must_use]
+    pub fn with_declared_unit(&self, index: Index) -> Index {
+        let mut same_column = self.live_indexes().filter(|(_, other)| other.ts == index.ts);
+        let declared = same_column.find_map(|(_, other)| other.time_unit);
+        Index { time_unit: index.time_unit.or(declared), ..index }
+    }
+
+    /// Whether the times of an index are integers whose unit has not been declared.
+    #[must_use]
+    pub fn has_unknown_unit(&self, index: &Index) -> bool {
+        let column = index.ts.as_ref().and_then(|ts| self.column(ts));
+        index.time_unit.is_none()
+            && column.is_some_and(|at| self.columns[at].kind == ColumnType::BigInt)
+    }
+
+    /// Rejects an operation that takes the times of an index for ms, if the index declares no unit and `time` is clearly in
+    /// another one.
+    ///
+    /// # Errors
+    /// The message names the operation and the remedy.
+    pub fn check_millis(&self, index: &Index, time: u64, operation: &str) -> Result<(), Refusal> {
+        let unit = time_unit::of_row(time).filter(|_| self.has_unknown_unit(index));
+        let Some((unit, column)) = unit.zip(index.ts.as_ref()) else { return Ok(()) };
+        let text = format!(
+            "{operation} needs the unit of column {column}, whose value {time} seems to be in {unit}, not in ms: use an index that declares its time_unit"
+        );
+        Err(Refusal::new(Code::InvalidParameter, text))
     }
 
     /// Its name with its database, as commands take it.
@@ -374,7 +429,7 @@ impl Table {
     #[must_use]
     pub fn expired(&self, values: &[Value], time: u64, now: u64) -> bool {
         let ts = |index: &Index| self.time(index, values).unwrap_or(time);
-        self.live_indexes().all(|(_, index)| index.ttl.expired(ts(index), 0, now))
+        self.live_indexes().all(|(_, index)| index.retention().expired(ts(index), 0, now))
     }
 
     /// The time of a row in an index, if the row was found in another index with the time that it has there.
@@ -471,6 +526,13 @@ impl Table {
                 }
                 Some(_) => {}
             }
+        }
+        let time_kind = index.ts.as_ref().and_then(|ts| columns.get(ts.as_str()));
+        if index.time_unit.is_some() && time_kind != Some(&ColumnType::BigInt) {
+            return Err(format!(
+                "index {} has a time_unit, so its time must be a column of type bigint",
+                index.name
+            ));
         }
         if let Some(ts) = &index.ts {
             match columns.get(ts.as_str()) {

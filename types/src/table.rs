@@ -179,6 +179,7 @@ impl From<&Index> for schema::Index {
             deleted: i.deleted,
             added: i.added,
             escaped: false,
+            time_unit: None,
         }
     }
 }

@@ -264,6 +264,7 @@ impl From<&Index> for pb::Index {
             version: i.added.version,
             filling: i.added.filling,
             escaped: i.escaped,
+            time_unit: i.time_unit.map(|unit| unit.to_string()).unwrap_or_default(),
         }
     }
 }
@@ -280,6 +281,10 @@ impl TryFrom<&pb::Index> for Index {
             deleted: i.deleted,
             added: Added { version: i.version, filling: i.filling },
             escaped: i.escaped,
+            time_unit: match i.time_unit.as_str() {
+                "" => None,
+                unit => Some(unit.parse().map_err(|_| Malformed("index.time_unit"))?),
+            },
         })
     }
 }

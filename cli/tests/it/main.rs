@@ -11,3 +11,4 @@ mod import;
 mod process;
 mod servers;
 mod settings;
+mod time_units;

@@ -165,6 +165,8 @@ fn columns(table: &Table, fields: Vec<(String, Field)>) -> Result<Fields, Mismat
         let time = u64::try_from(time).map_err(|_| before_1970(name))?;
         if is_in_ms(table, index) {
             check_time(time).map_err(|e| wrong(&e))?;
+        } else if index.retention().limits_age() {
+            table.check_millis(index, time, "the ttl").map_err(|e| Mismatch(e.text))?;
         }
     }
     Ok(Fields::Columns(values))

@@ -237,6 +237,12 @@ impl<'a, T> AggregateRows<'a, T> {
         self.text.conditions.append(&mut self.at.conditions);
         let make = |schema: Arc<Table>| Ok((self.text.question(&schema.columns, None)?, schema));
         let (question, schema) = self.at.table.prepare(make).await?;
+        let unit = schema
+            .indexes
+            .get(index as usize)
+            .and_then(|index| index.time_unit)
+            .unwrap_or_default();
+        let question = question.in_unit(unit);
         let mut answer = Answer::new(&question, &schema.columns);
         let gather = |source| self.gather(&schema, index, source);
         let mut gathered = stream::iter(self.sources()?).map(gather).buffered(AT_ONCE);
@@ -248,7 +254,8 @@ impl<'a, T> AggregateRows<'a, T> {
         let mut turn = Instant::now();
         for bucket in answer.rows() {
             let (time, values) = bucket?;
-            let time = if self.text.every.is_some() { time } else { start.unwrap_or(0) };
+            let time =
+                if self.text.every.is_some() { time } else { unit.to_millis(start.unwrap_or(0)) };
             let value = row::encode(&columns, &values)
                 .map_err(|e| Refusal::new(Code::InvalidParameter, e.to_string()))?;
             rows.push((time, value.into()));

@@ -341,6 +341,15 @@ impl TableHandle {
         })
     }
 
+    /// Like [`index`](Self::index), but asks the nameservers for an unknown name, because the index may have been added.
+    pub(super) async fn find_index(&self, name: Option<&str>) -> Result<u32, Refusal> {
+        if self.index(name).is_err() {
+            // Without a nameserver, the error is that of the known indexes.
+            let _ = Box::pin(self.refresh()).await;
+        }
+        self.index(name)
+    }
+
     fn place(&self, key: impl Key) -> Place<'_> {
         let replicas = ReadFrom::Leader;
         Place {

@@ -282,7 +282,7 @@ impl Command {
             | Self::Distrust { .. } => Level(3),
             Self::ChangeAccess(_) => Level(2),
             // New tables get the mark when this is applied, whatever the command says.
-            Self::CreateTable { table, .. } if table.hidden.is_none() => table.options.level(),
+            Self::CreateTable { table, .. } if table.hidden.is_none() => table.declared_level(),
             Self::CreateTable { table, .. } => {
                 Level(2).max(table.level()).max(table.options.level())
             }

@@ -240,6 +240,7 @@ impl Order {
         match self {
             Self::Forget { .. } | Self::Undrop { .. } => Level(2),
             Self::Adopt { table, .. } => Level(2).max(table.level()),
+            Self::Alter { change: Alter::AddIndex(index), .. } => index.level(),
             _ => Level::FIRST,
         }
     }

@@ -85,9 +85,11 @@ impl Store {
         asked: Asked<'_>,
         now: u64,
     ) -> Result<FoundForQuestion, Refusal> {
-        let (index, ttl) = self.index(index)?;
         let table = self.table.clone();
-        let question = Question::read(question, &table.columns)?;
+        let (definition, (index, ttl)) = (table.indexes.get(index as usize), self.index(index)?);
+        let question = Question::read(question, &table.columns)?.in_unit(ttl.unit);
+        let needs_unit =
+            definition.filter(|index| question.has_buckets() && table.has_unknown_unit(index));
         let begin = Cursor::parse(asked.cursor)?;
         let lists: Box<dyn Iterator<Item = (&[u8], _)>> = match asked.key {
             Some(key) => Box::new(index.get(key).map(|list| (key, list)).into_iter()),
@@ -100,6 +102,9 @@ impl Store {
             if visit == VISITS || points.len() >= most_rows {
                 next = Some(Cursor::first(key));
                 break;
+            }
+            if let Some(definition) = needs_unit {
+                table.check_millis(definition, list.newest().ts, "a query with 'every'")?;
             }
             let newest = asked.end.map_or(0, |end| list.not_older_than(end));
             let from = if *key == *begin.key { begin.position(list) } else { 0 }.max(newest);

@@ -49,7 +49,7 @@ pub fn put(
                 (None, true) => When::Absent(now),
                 (None, false) => When::Always,
             };
-            let ttls = table.indexes.iter().map(|index| index.ttl);
+            let ttls = table.indexes.iter().map(Index::retention);
             Writer::replacing((session, seq), size, now, &when, ttls)
         }
         (Format::Summed, _, Some(row)) => Writer::put_if_newest(session, seq, size, now, row),
@@ -91,7 +91,7 @@ pub fn put(
                 return Err(without_escapes(index));
             }
         }
-        let ttl = table.indexes.get(first.index as usize).map(|i| i.ttl).unwrap_or_default();
+        let ttl = table.indexes.get(first.index as usize).map(Index::retention).unwrap_or_default();
         writer.row(count, &ttl);
         for dimension in dimensions() {
             let index = check_dimension(table, dimension)?;
@@ -158,7 +158,9 @@ pub fn delete(
         }
         Format::Plain => return Err(needs_newest()),
     };
-    let ttl = |index: u16| table.indexes.get(usize::from(index)).map(|i| i.ttl).unwrap_or_default();
+    let ttl = |index: u16| {
+        table.indexes.get(usize::from(index)).map(Index::retention).unwrap_or_default()
+    };
     for dimension in &request.dimensions {
         let index = check_dimension(table, dimension)?;
         if deleted(table, dimension) {
@@ -192,7 +194,7 @@ pub fn delete(
             if definition.ts.as_ref() == column
                 && let Ok(index) = u16::try_from(at)
             {
-                writer.deletion(index, which(None, times), &definition.ttl);
+                writer.deletion(index, which(None, times), &definition.retention());
                 named += 1;
             }
         }
@@ -202,7 +204,7 @@ pub fn delete(
     }
     if ttls && everywhere && format == Format::Summed && table.has_schema() {
         for (at, definition) in (0..).zip(&table.indexes) {
-            writer.deletion(at, Which::Nothing, &definition.ttl);
+            writer.deletion(at, Which::Nothing, &definition.retention());
         }
     }
     Ok(writer.finish())

@@ -3,7 +3,7 @@
 //! The wall time and the time to live are those that the leader wrote down, so that all replicas decide alike.
 
 use stela_common::log::{Log, Position, RECORD_HEADER};
-use stela_types::schema::Ttl;
+use stela_types::time_unit::Retention;
 
 use super::Store;
 use super::entry::{self, Dimension, Expected, Row, Rows};
@@ -44,7 +44,7 @@ impl Store {
         log: &Log,
         dimension: &Dimension<'_>,
         value: &[u8],
-        ttl: &Ttl,
+        ttl: &Retention,
         now: u64,
     ) -> Result<bool, Damaged> {
         Ok(self.settle(dimension.index, dimension.key, ttl, now)

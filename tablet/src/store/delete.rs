@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use bytes::Bytes;
 use stela_common::log::Log;
 use stela_types::row;
-use stela_types::schema::Ttl;
+use stela_types::time_unit::Retention;
 
 use super::entry::{self, Delete, Deletes, Which};
 use super::index::Index;
@@ -76,7 +76,8 @@ impl Store {
     pub(super) fn delete_rows(&mut self, log: &Log, deletes: Deletes<'_>) -> Result<bool, Damaged> {
         let (now, everywhere) = (deletes.now, deletes.everywhere);
         // Entries of the first release name no times to live of other indexes: there, those that this replica knows count.
-        let mut beside: Vec<Ttl> = self.table.indexes.iter().map(|i| i.ttl).collect();
+        let mut beside: Vec<Retention> =
+            self.table.indexes.iter().map(|index| index.retention()).collect();
         for delete in deletes.filter(|d| d.which == Which::Nothing) {
             beside[delete.index] = delete.ttl;
         }
@@ -121,7 +122,7 @@ impl Store {
         log: &Log,
         delete: &Delete<'_>,
         now: u64,
-        beside: Option<&[Ttl]>,
+        beside: Option<&[Retention]>,
         progress: &mut EntryProgress,
     ) -> Result<bool, Damaged> {
         let last = progress.key.as_deref();
@@ -146,7 +147,7 @@ impl Store {
         delete: &Delete<'_>,
         key: &[u8],
         now: u64,
-        beside: Option<&[Ttl]>,
+        beside: Option<&[Retention]>,
         done: &mut usize,
     ) -> Result<bool, Damaged> {
         if !self.settle(delete.index, key, &delete.ttl, now) {
@@ -195,7 +196,7 @@ impl Store {
     }
 
     /// Removes the rows of a key that have expired at wall time `now`. Returns whether some are left.
-    pub(super) fn settle(&mut self, index: usize, key: &[u8], ttl: &Ttl, now: u64) -> bool {
+    pub(super) fn settle(&mut self, index: usize, key: &[u8], ttl: &Retention, now: u64) -> bool {
         let Some(list) = self.indexes[index].get(key) else { return false };
         let live = ttl::live(list, ttl, now);
         if live < list.len() {
@@ -210,7 +211,7 @@ impl Store {
         log: &Log,
         not: usize,
         points: &[Point],
-        ttls: &[Ttl],
+        ttls: &[Retention],
         now: u64,
     ) -> Result<(), Damaged> {
         let table = self.table.clone();

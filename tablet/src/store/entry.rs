@@ -32,7 +32,8 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use stela_types::route::murmur64;
-use stela_types::schema::{Ttl, TtlKind, limits};
+use stela_types::schema::{TimeUnit, Ttl, TtlKind, limits};
+use stela_types::time_unit::Retention;
 
 pub use self::replacing::Terms;
 
@@ -154,7 +155,7 @@ impl Writer {
 
     /// Begins a row. As many calls of [`dimension`](Self::dimension) as it has dimensions, and one of
     /// [`value`](Self::value), must follow. The time to live is that of the first dimension's index.
-    pub fn row(&mut self, dimensions: u16, ttl: &Ttl) {
+    pub fn row(&mut self, dimensions: u16, ttl: &Retention) {
         self.count += 1;
         if matches!(self.kind, PUT_IF_ABSENT | PUT_IF_NEWEST) {
             self.ttl(ttl);
@@ -179,7 +180,7 @@ impl Writer {
     }
 
     /// Adds rows to delete; in the format of earlier versions, all of a key.
-    pub fn deletion(&mut self, index: u16, which: Which<'_>, ttl: &Ttl) {
+    pub fn deletion(&mut self, index: u16, which: Which<'_>, ttl: &Retention) {
         self.count += 1;
         let (what, key, a, b) = match which {
             Which::Key(key) => (KEY, key, 0, 0),
@@ -213,13 +214,21 @@ impl Writer {
         self.ttl(&part.ttl);
     }
 
-    fn ttl(&mut self, ttl: &Ttl) {
-        self.bytes.push(match ttl.kind {
+    fn ttl(&mut self, Retention { ttl, unit }: &Retention) {
+        let kind = match ttl.kind {
             TtlKind::Absolute => 0,
             TtlKind::Latest => 1,
             TtlKind::AbsAndLat => 2,
             TtlKind::AbsOrLat => 3,
-        });
+        };
+        // The unit is in the entry because a follower may apply it before it has heard of the index (level 4).
+        let unit = match unit {
+            TimeUnit::Milliseconds => 0,
+            TimeUnit::Seconds => 1,
+            TimeUnit::Microseconds => 2,
+            TimeUnit::Nanoseconds => 3,
+        };
+        self.bytes.push(unit << 4 | kind);
         self.bytes.extend(ttl.abs.to_le_bytes());
         self.bytes.extend(ttl.lat.to_le_bytes());
     }
@@ -303,7 +312,7 @@ pub struct Part {
     /// The keys, by their hashes.
     pub keys: RangeInclusive<u64>,
     /// The time to live.
-    pub ttl: Ttl,
+    pub ttl: Retention,
 }
 
 /// The rows of a put, in order.
@@ -359,7 +368,7 @@ pub struct Delete<'a> {
     /// The rows.
     pub which: Which<'a>,
     /// The index's time to live, as the leader knew it: expired rows are not found.
-    pub ttl: Ttl,
+    pub ttl: Retention,
 }
 
 /// The rows of an index that a deletion names.
@@ -426,7 +435,7 @@ pub struct Row<'a> {
     /// Whether the checksum of the value follows the length.
     pub summed: bool,
     /// The time to live of its first dimension's index, if the row is stored on a condition.
-    pub ttl: Option<Ttl>,
+    pub ttl: Option<Retention>,
 }
 
 /// The key of a row in one index.
@@ -626,7 +635,7 @@ impl<'a> Iterator for Deletes<'a> {
         let [what] = if self.plain { [KEY] } else { cursor.array()? };
         let index = usize::from(cursor.u16()?);
         let key = cursor.sized()?;
-        let (mut a, mut b, mut ttl) = (0, 0, Ttl::default());
+        let (mut a, mut b, mut ttl) = (0, 0, Retention::default());
         if !self.plain {
             (a, b) = (cursor.u64()?, cursor.u64()?);
             ttl = cursor.ttl()?;
@@ -687,16 +696,23 @@ impl<'a> Cursor<'a> {
         self.take(len)
     }
 
-    fn ttl(&mut self) -> Option<Ttl> {
-        let [kind] = self.array()?;
-        let kind = match kind {
+    fn ttl(&mut self) -> Option<Retention> {
+        let [unit_and_kind] = self.array()?;
+        let unit = match unit_and_kind >> 4 {
+            0 => TimeUnit::Milliseconds,
+            1 => TimeUnit::Seconds,
+            2 => TimeUnit::Microseconds,
+            3 => TimeUnit::Nanoseconds,
+            _ => return None,
+        };
+        let kind = match unit_and_kind & 0xf {
             0 => TtlKind::Absolute,
             1 => TtlKind::Latest,
             2 => TtlKind::AbsAndLat,
             3 => TtlKind::AbsOrLat,
             _ => return None,
         };
-        Some(Ttl { kind, abs: self.u64()?, lat: self.u64()? })
+        Some(Retention { ttl: Ttl { kind, abs: self.u64()?, lat: self.u64()? }, unit })
     }
 
     fn dimension(&mut self) -> Option<Dimension<'a>> {
@@ -724,7 +740,7 @@ mod tests {
     fn write(rows: &Owned) -> Bytes {
         let mut writer = Writer::put(7, 9, 100);
         for (dimensions, value) in rows {
-            writer.row(u16::try_from(dimensions.len()).unwrap(), &Ttl::default());
+            writer.row(u16::try_from(dimensions.len()).unwrap(), &Ttl::default().into());
             for (index, ts, key) in dimensions {
                 writer.dimension(*index, *ts, key);
             }
@@ -753,7 +769,7 @@ mod tests {
     #[test]
     fn entries_tell_when_they_were_admitted() {
         let row = |mut writer: Writer| {
-            writer.row(0, &Ttl::default());
+            writer.row(0, &Ttl::default().into());
             writer.value(b"v");
             writer.finish()
         };
@@ -812,9 +828,12 @@ mod tests {
     #[test]
     fn deletions_come_back() {
         let mut writer = Writer::delete(1, 2, 99, true);
-        let ttl = Ttl { kind: TtlKind::AbsOrLat, abs: 7, lat: 8 };
+        let ttl = Retention {
+            ttl: Ttl { kind: TtlKind::AbsOrLat, abs: 7, lat: 8 },
+            unit: TimeUnit::Seconds,
+        };
         let some = [
-            (0, Which::Key(b"a"), Ttl::default()),
+            (0, Which::Key(b"a"), Retention::default()),
             (3, Which::Times { key: Some(b""), newest: 9, oldest: Some(4) }, ttl),
             (2, Which::Times { key: None, newest: u64::MAX, oldest: None }, ttl),
             (1, Which::Row { key: b"b", ts: Some(5), hash: hash(b"value") }, ttl),

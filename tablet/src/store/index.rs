@@ -13,7 +13,7 @@ use std::ops::RangeInclusive;
 
 use smallvec::SmallVec;
 use stela_types::route::murmur64;
-use stela_types::schema::Ttl;
+use stela_types::time_unit::Retention;
 
 use super::list::{List, Point};
 use super::ttl;
@@ -374,7 +374,7 @@ impl Index {
         &self,
         from: u64,
         count: usize,
-        ttl: &Ttl,
+        ttl: &Retention,
         now: u64,
     ) -> (Option<RangeInclusive<u64>>, Option<u64>) {
         let (mut found, mut next) = (None, Some(from));
@@ -393,7 +393,7 @@ impl Index {
 
     /// Removes expired rows of the keys with these hashes. This depends on nothing but the rows and the arguments.
     /// Readers see no change, since they skip expired rows.
-    pub fn expire(&mut self, keys: &RangeInclusive<u64>, ttl: &Ttl, now: u64) {
+    pub fn expire(&mut self, keys: &RangeInclusive<u64>, ttl: &Retention, now: u64) {
         let mut next = Some(*keys.start());
         while let Some((bucket, last)) =
             next.filter(|at| keys.contains(at)).and_then(|at| self.covering(at))
@@ -413,7 +413,7 @@ impl Index {
 }
 
 /// How many rows stay if the expired ones are removed; `None`: that is not worth a copy yet.
-fn removable(list: &List, ttl: &Ttl, now: u64) -> Option<usize> {
+fn removable(list: &List, ttl: &Retention, now: u64) -> Option<usize> {
     let (live, len) = (ttl::live(list, ttl, now), list.len());
     let few = len > SHORT && live > 0 && len - live <= live / 8;
     (live < len && !few).then_some(live)
@@ -424,7 +424,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use proptest::prelude::*;
-    use stela_types::schema::TtlKind;
+    use stela_types::schema::{Ttl, TtlKind};
 
     use super::*;
 
@@ -460,7 +460,7 @@ mod tests {
         points
     }
 
-    fn sweep(index: &mut Index, ttl: &Ttl, now: u64) {
+    fn sweep(index: &mut Index, ttl: &Retention, now: u64) {
         let mut from = Some(0);
         while let Some(at) = from {
             let (found, next) = index.expired(at, 1, ttl, now);
@@ -494,7 +494,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
         fn agrees_with_a_map_of_lists(steps in prop_oneof![steps(12), steps(2000)], lat in 1u64..6) {
-            let ttl = Ttl { kind: TtlKind::Latest, abs: 0, lat };
+            let ttl = Retention::from(Ttl { kind: TtlKind::Latest, abs: 0, lat });
             let mut index = Index::default();
             let mut naive: BTreeMap<Vec<u8>, Vec<Point>> = BTreeMap::new();
             let mut swept = false;
@@ -593,7 +593,7 @@ mod tests {
 
     #[test]
     fn expired_rows_go_from_the_keys_that_are_named_and_no_others() {
-        let ttl = Ttl { kind: TtlKind::Latest, abs: 0, lat: 2 };
+        let ttl = Retention::from(Ttl { kind: TtlKind::Latest, abs: 0, lat: 2 });
         let mut index = Index::default();
         for ts in 0..3 {
             for key in 0..3000u32 {
@@ -616,7 +616,7 @@ mod tests {
             index.insert(b"k", Point { ts, place: ts }, ALL);
         }
         for (lat, rows) in [(900, 1000), (880, 880)] {
-            let ttl = Ttl { kind: TtlKind::Latest, abs: 0, lat };
+            let ttl = Retention::from(Ttl { kind: TtlKind::Latest, abs: 0, lat });
             index.expire(&(0..=u64::MAX), &ttl, 0);
             assert_eq!(index.rows(), rows);
         }
@@ -624,7 +624,7 @@ mod tests {
 
     #[test]
     fn a_sweep_of_expired_keys_gives_the_memory_back() {
-        let ttl = Ttl { kind: TtlKind::Absolute, abs: 1, lat: 0 };
+        let ttl = Retention::from(Ttl { kind: TtlKind::Absolute, abs: 1, lat: 0 });
         let mut index = Index::default();
         for key in 0..1000u32 {
             index.insert(&key.to_le_bytes(), Point { ts: 1000, place: 1 }, ALL);

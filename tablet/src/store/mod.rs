@@ -59,6 +59,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::ids::Offset;
 use stela_types::level::Level;
 use stela_types::schema::{Table, Ttl, TtlKind};
+use stela_types::time_unit::Retention;
 use values::PLAIN;
 
 use crate::config::Format;
@@ -207,7 +208,7 @@ impl Store {
         let mut left = left.map(|(at, _)| at).peekable();
         left.peek()?;
         let mut writer = entry::Writer::delete(0, 0, now, false);
-        left.for_each(|at| writer.deletion(at, Which::ALL, &Ttl::default()));
+        left.for_each(|at| writer.deletion(at, Which::ALL, &Retention::default()));
         Some(writer.finish())
     }
 
@@ -331,8 +332,8 @@ impl Store {
         let Some((definition, index)) = self.table.indexes.get(at).zip(self.indexes.get(at)) else {
             return (None, None);
         };
-        let ttl = definition.ttl;
-        if !self.expires || (ttl.abs == 0 && ttl.lat == 0) {
+        let ttl = definition.retention();
+        if !self.expires || (definition.ttl.abs == 0 && definition.ttl.lat == 0) {
             return (None, Some((at + 1, 0)));
         }
         let (keys, next) = index.expired(hash, AT_ONCE, &ttl, now);
@@ -344,7 +345,7 @@ impl Store {
     pub fn crowded(&mut self) -> Vec<Part> {
         let crowded = std::mem::take(&mut self.crowded);
         let part = |(at, hash): (usize, u64)| {
-            let ttl = self.table.indexes.get(at)?.ttl;
+            let ttl = self.table.indexes.get(at)?.retention();
             Some(Part { index: u16::try_from(at).ok()?, keys: hash..=hash, ttl })
         };
         crowded.into_iter().filter(|_| self.expires).filter_map(part).collect()
@@ -402,11 +403,11 @@ impl Store {
     }
 
     /// How many rows of a list, from the newest on, have not expired.
-    fn live(&self, list: &List, ttl: &Ttl, now: u64) -> usize {
-        if self.expires { ttl::live(list, ttl, now) } else { list.len() }
+    fn live(&self, list: &List, ttl: Retention, now: u64) -> usize {
+        if self.expires { ttl::live(list, &ttl, now) } else { list.len() }
     }
 
-    fn has_expired(&self, ttl: &Ttl, ts: u64, position: u64, now: u64) -> bool {
+    fn has_expired(&self, ttl: Retention, ts: u64, position: u64, now: u64) -> bool {
         self.expires && ttl.expired(ts, position, now)
     }
 
@@ -418,7 +419,7 @@ impl Store {
         self.index(index).map(drop)
     }
 
-    fn index(&self, index: u32) -> Result<(&Index, &Ttl), Refusal> {
+    fn index(&self, index: u32) -> Result<(&Index, Retention), Refusal> {
         let at = index as usize;
         if self.table.filling().is_some_and(|(filling, _)| filling == at) {
             return Err(Code::IndexFilling.into());
@@ -426,7 +427,7 @@ impl Store {
         self.indexes
             .get(at)
             .zip(self.table.indexes.get(at).filter(|definition| !definition.deleted))
-            .map(|(index, definition)| (index, &definition.ttl))
+            .map(|(index, definition)| (index, definition.retention()))
             .ok_or_else(|| Code::IndexNotFound.into())
     }
 }

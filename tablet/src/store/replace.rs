@@ -13,7 +13,7 @@
 use bytes::Bytes;
 use stela_common::log::Log;
 use stela_types::row;
-use stela_types::schema::Ttl;
+use stela_types::time_unit::Retention;
 
 use super::Store;
 use super::delete::take;
@@ -41,8 +41,8 @@ impl Store {
         }
         if self.table.has_schema() && self.indexes.len() > 1 {
             // An index that the leader did not know yet has no rows.
-            let mut ttls: Vec<Ttl> = terms.ttls().collect();
-            ttls.resize(self.indexes.len(), Ttl::default());
+            let mut ttls: Vec<Retention> = terms.ttls().collect();
+            ttls.resize(self.indexes.len(), Retention::default());
             self.delete_elsewhere(log, FIRST, &earlier, &ttls, terms.now)?;
         }
         earlier.into_iter().for_each(|point| take(&mut self.indexes[FIRST], first.key, point));

@@ -93,7 +93,7 @@ impl Scene {
 
     fn put(&mut self, epoch: u64, lag: u32, key: &str, ts: u64, value: &str) -> Position {
         let mut writer = entry::Writer::put(self.session.0, self.session.1, 0);
-        writer.row(1, &Ttl::default());
+        writer.row(1, &Ttl::default().into());
         writer.dimension(0, ts, key.as_bytes());
         writer.value(value.as_bytes());
         self.entry(epoch, lag, writer.finish())
@@ -317,7 +317,7 @@ fn a_deleted_key_is_gone_until_it_is_written_again() {
     scene.put(1, 0, "k", 1, "a");
     scene.put(1, 0, "l", 1, "b");
     let mut writer = entry::Writer::delete(0, 0, 0, true);
-    writer.deletion(0, Which::Key(b"k"), &Ttl::default());
+    writer.deletion(0, Which::Key(b"k"), &Ttl::default().into());
     scene.entry(1, 0, writer.finish());
     scene.put(1, 0, "k", 2, "c");
     let store = scene.store(plain());
@@ -476,7 +476,7 @@ fn through(format: Format, scene: &Scene, store: &Store) -> (tempfile::TempDir, 
 fn a_value_stands_once_in_a_snapshot_whatever_number_of_keys_name_it() {
     let mut scene = Scene::new();
     let mut writer = entry::Writer::put(0, 0, 0);
-    writer.row(4, &Ttl::default());
+    writer.row(4, &Ttl::default().into());
     for (index, key) in [(0, "a"), (0, "b"), (1, "a"), (1, "a")] {
         writer.dimension(index, 7, key.as_bytes());
     }
@@ -500,7 +500,7 @@ fn a_value_stands_once_in_a_snapshot_whatever_number_of_keys_name_it() {
 /// The entry by which a leader removes what has expired in the first index.
 fn expiry(ttl: Ttl, now: u64) -> Bytes {
     let mut writer = entry::Writer::expiry(now);
-    writer.expired(&Part { index: 0, keys: 0..=u64::MAX, ttl });
+    writer.expired(&Part { index: 0, keys: 0..=u64::MAX, ttl: ttl.into() });
     writer.finish()
 }
 
@@ -633,7 +633,7 @@ proptest! {
             let (key, ts, value) = (format!("k{key}"), ts + 1, format!("v{value}"));
             if deletes == 0 {
                 let mut writer = entry::Writer::delete(0, 0, 0, true);
-                writer.deletion(0, Which::Key(key.as_bytes()), &Ttl::default());
+                writer.deletion(0, Which::Key(key.as_bytes()), &Ttl::default().into());
                 scene.entry(1, 0, writer.finish());
                 naive.remove(&key);
             } else {
@@ -763,7 +763,7 @@ fn a_deleted_index_is_emptied_by_an_entry_and_keeps_its_place() {
     let mut scene = Scene::new();
     let two = |ts: u64| {
         let mut writer = entry::Writer::put(0, 0, 0);
-        writer.row(2, &Ttl::default());
+        writer.row(2, &Ttl::default().into());
         writer.dimension(0, ts, b"a");
         writer.dimension(1, ts, b"b");
         writer.value(b"v");
@@ -806,14 +806,14 @@ fn an_entry_waits_until_the_replica_is_told_of_its_index() {
     let mut scene = Scene::new();
     scene.put(1, 0, "a", 1, "v");
     let mut writer = entry::Writer::put(0, 0, 0);
-    writer.row(2, &Ttl::default());
+    writer.row(2, &Ttl::default().into());
     writer.dimension(0, 2, b"a");
     writer.dimension(1, 2, b"b");
     writer.value(b"v");
     let at = scene.entry(1, 0, writer.finish());
     scene.put(1, 0, "a", 3, "v");
     let mut writer = entry::Writer::delete(0, 0, 0, true);
-    writer.deletion(1, Which::Key(b"b"), &Ttl::default());
+    writer.deletion(1, Which::Key(b"b"), &Ttl::default().into());
     let deletion = scene.entry(1, 0, writer.finish());
 
     let body = |at: usize| scene.entries[at].2.clone();
@@ -859,7 +859,7 @@ fn a_row_that_was_brought_into_an_index_goes_with_the_others() {
             let mut scene = Scene::new();
             let mut put = |index: u16, key: &str, ts: u64, value: &[u8]| {
                 let mut writer = entry::Writer::put(0, 0, 0);
-                writer.row(1, &Ttl::default());
+                writer.row(1, &Ttl::default().into());
                 writer.dimension(index, ts, key.as_bytes());
                 writer.value(value);
                 scene.entry(1, 0, writer.finish());
@@ -876,7 +876,7 @@ fn a_row_that_was_brought_into_an_index_goes_with_the_others() {
             }
             let mut writer = entry::Writer::delete(0, 0, 0, true);
             let key: &[u8] = if by == 0 { b"a" } else { b"b" };
-            writer.deletion(by, Which::Key(key), &Ttl::default());
+            writer.deletion(by, Which::Key(key), &Ttl::default().into());
             scene.entry(1, 0, writer.finish());
             let store = scene.store(table.clone());
             let left = (store.stored(0, b"a"), store.stored(1, b"b"), store.stored(1, b"c"));
@@ -894,14 +894,14 @@ fn what_was_deleted_by_an_index_that_is_deleted_later_does_not_come_back() {
     let mut scene = Scene::new();
     let value = row::encode(&table.columns, &[Value::Varchar("a".into()), Value::BigInt(5)]);
     let mut writer = entry::Writer::put(0, 0, 0);
-    writer.row(2, &Ttl::default());
+    writer.row(2, &Ttl::default().into());
     writer.dimension(0, 100, b"a");
     writer.dimension(1, 5, b"a");
     writer.value(&value.unwrap());
     scene.entry(1, 0, writer.finish());
     let (_dir, before) = through_a_snapshot(&scene, &scene.store(table.clone()));
     let mut writer = entry::Writer::delete(0, 0, 0, true);
-    writer.deletion(1, Which::Key(b"a"), &Ttl::default());
+    writer.deletion(1, Which::Key(b"a"), &Ttl::default().into());
     let deletion = writer.finish();
     let at = scene.entry(1, 0, deletion.clone());
     table.indexes[1].deleted = true;
@@ -929,12 +929,12 @@ fn many_rows_at_a_time_are_the_same_as_one_after_the_other() {
         match random.random_range(0..50) {
             0 => {
                 let mut writer = entry::Writer::delete(0, 0, 0, false);
-                writer.deletion(0, entry::Which::Key(key.as_bytes()), &Ttl::default());
+                writer.deletion(0, entry::Which::Key(key.as_bytes()), &Ttl::default().into());
                 scene.entry(1, 0, writer.finish());
             }
             1 => {
                 let mut writer = entry::Writer::put_if_absent(0, 0, 0, 1);
-                writer.row(1, &Ttl::default());
+                writer.row(1, &Ttl::default().into());
                 writer.dimension(0, ts, key.as_bytes());
                 writer.value(b"5");
                 scene.entry(1, 0, writer.finish());

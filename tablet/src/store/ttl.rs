@@ -2,17 +2,16 @@
 //!
 //! Rows always expire from the old end of a list, so the result is a number of rows.
 
-use stela_types::schema::{Ttl, TtlKind};
+use stela_types::schema::TtlKind;
+use stela_types::time_unit::Retention;
 
 use super::list::List;
 
 /// How many rows of the list, from the newest on, have not expired at wall time `now` (ms).
 #[must_use]
-pub fn live(list: &List, ttl: &Ttl, now: u64) -> usize {
-    let by_age = || match ttl.abs {
-        0 => list.len(),
-        abs => list.newer_than(now.saturating_sub(abs.saturating_mul(60_000))),
-    };
+pub fn live(list: &List, retention: &Retention, now: u64) -> usize {
+    let ttl = &retention.ttl;
+    let by_age = || retention.cutoff(now).map_or(list.len(), |cutoff| list.newer_than(cutoff));
     let by_count = || match ttl.lat {
         0 => list.len(),
         lat => usize::try_from(lat).unwrap_or(usize::MAX).min(list.len()),
@@ -28,6 +27,7 @@ pub fn live(list: &List, ttl: &Ttl, now: u64) -> usize {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use stela_types::schema::Ttl;
 
     use super::*;
     use crate::store::list::Point;
@@ -42,7 +42,7 @@ mod tests {
                 list.insert(Point { ts: minute * 60_000, place: 0 });
             }
             for kind in [TtlKind::Absolute, TtlKind::Latest, TtlKind::AbsAndLat, TtlKind::AbsOrLat] {
-                let (ttl, now) = (Ttl { kind, abs, lat }, now * 60_000);
+                let (ttl, now) = (Retention::from(Ttl { kind, abs, lat }), now * 60_000);
                 let expired: Vec<bool> =
                     (0u64..).zip(list.from(0)).map(|(position, p)| ttl.expired(p.ts, position, now)).collect();
                 let live = live(&list, &ttl, now);
@@ -55,7 +55,7 @@ mod tests {
     #[test]
     fn the_boundaries_are_expired() {
         let list = List::new(Point { ts: 60_000, place: 0 });
-        let absolute = Ttl { kind: TtlKind::Absolute, abs: 1, lat: 0 };
+        let absolute = Retention::from(Ttl { kind: TtlKind::Absolute, abs: 1, lat: 0 });
         assert_eq!((live(&list, &absolute, 119_999), live(&list, &absolute, 120_000)), (1, 0));
     }
 }

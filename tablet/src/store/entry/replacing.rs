@@ -9,7 +9,7 @@
 //! It has the time to live of every index, as a deletion has, since the earlier row is removed from all of them. From
 //! level 3 on.
 
-use stela_types::schema::Ttl;
+use stela_types::time_unit::Retention;
 
 use super::{Cursor, Expected, REPLACING, Rows, When, Writer};
 
@@ -23,7 +23,7 @@ pub struct Terms<'a> {
 
 impl<'a> Terms<'a> {
     /// The times to live, in the order of the indexes.
-    pub fn ttls(self) -> impl Iterator<Item = Ttl> + use<'a> {
+    pub fn ttls(self) -> impl Iterator<Item = Retention> + use<'a> {
         let mut cursor = self.ttls;
         (0..self.ttls.left).map_while(move |_| cursor.ttl())
     }
@@ -38,7 +38,7 @@ impl Writer {
         bytes: usize,
         now: u64,
         when: &When,
-        ttls: impl ExactSizeIterator<Item = Ttl>,
+        ttls: impl ExactSizeIterator<Item = Retention>,
     ) -> Self {
         let mut writer = Self::new(REPLACING, session, seq, bytes);
         let (when, ts, hash) = match *when {
@@ -88,14 +88,17 @@ impl<'a> Rows<'a> {
 
 #[cfg(test)]
 mod tests {
-    use stela_types::schema::TtlKind;
+    use stela_types::schema::{TimeUnit, Ttl, TtlKind};
 
     use super::*;
     use crate::store::entry::{Content, Entry, Malformed, admitted_at};
 
     #[test]
     fn rows_and_terms_come_back() {
-        let ttl = |lat| Ttl { kind: TtlKind::Latest, abs: 0, lat };
+        let ttl = |lat| Retention {
+            ttl: Ttl { kind: TtlKind::Latest, abs: 0, lat },
+            unit: TimeUnit::Nanoseconds,
+        };
         let row = Expected::Row { ts: 5, hash: 6 };
         for when in [
             When::Always,
@@ -106,7 +109,7 @@ mod tests {
             let ttls = [ttl(3), ttl(9)];
             let mut writer = Writer::replacing((7, 9), 0, 77, &when, ttls.into_iter());
             for value in [b"v", b"w"] {
-                writer.row(1, &Ttl::default());
+                writer.row(1, &Ttl::default().into());
                 writer.dimension(1, 4, b"k");
                 writer.value(value);
             }

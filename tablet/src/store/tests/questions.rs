@@ -40,7 +40,7 @@ fn a_question_goes_on_among_rows_of_one_time() {
     for n in 0..180u64 {
         let values = [Value::Varchar(text.clone()), Value::Null];
         let mut writer = entry::Writer::put(0, 0, 0);
-        writer.row(1, &Ttl::default());
+        writer.row(1, &Ttl::default().into());
         writer.dimension(0, 1 + n / 3, if n < 150 { b"a" } else { b"b" });
         writer.value(&row::encode(&with_times().columns, &values).unwrap());
         scene.entry(1, 0, writer.finish());
@@ -63,7 +63,7 @@ fn a_request_ends_between_two_times_unless_very_many_rows_have_one() {
         let value = row::encode(&with_times().columns, &values).unwrap();
         for n in 0..rows {
             let mut writer = entry::Writer::put(0, 0, 0);
-            writer.row(1, &Ttl::default());
+            writer.row(1, &Ttl::default().into());
             writer.dimension(0, 1 + u64::from(n >= 10), b"a");
             writer.value(&value);
             scene.entry(1, 0, writer.finish());

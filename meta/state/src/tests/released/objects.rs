@@ -33,6 +33,7 @@ pub(super) fn table(level: u32) -> Table {
         deleted: ts.is_none(),
         added: Added { version: 2, filling: ts.is_some() },
         escaped: level >= 3,
+        time_unit: None,
     };
     Table {
         tid: TableId(70_000),
