@@ -77,7 +77,7 @@ impl<'a> Answer<'a> {
                 end.map(|end| end.checked_sub(1).map_or(0, |last| millis(last).saturating_add(1)));
             self.fill(start.map(millis), end)?;
         }
-        self.window = text.window(self.question.every)?;
+        self.window = text.window(&self.question.every)?;
         Ok(())
     }
 

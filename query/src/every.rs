@@ -1,12 +1,13 @@
 //! Buckets of time.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
-use chrono::{DateTime, Datelike, NaiveDate, NaiveTime, TimeDelta, TimeZone as _};
-use chrono_tz::Tz;
+use chrono::{DateTime, Datelike, NaiveDate, NaiveTime};
 use stela_types::code::Refusal;
 
 use super::wrong;
+use super::zone_rules::ZoneRules;
 
 pub(crate) const DAY_MS: u64 = 86_400_000;
 /// From the year 10000 on, all times are in one bucket.
@@ -14,10 +15,11 @@ const LAST: u64 = 253_402_300_800_000;
 
 /// How times are divided into buckets. Those of days, weeks, months and years follow the calendar of a time zone with its
 /// clock changes, and so do shorter ones whose length divides a day. Others are counted from 1970 on.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Every {
     pub(crate) length: Length,
-    pub(crate) zone: Tz,
+    /// `None`: UTC.
+    pub(crate) zone: Option<Arc<ZoneRules>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,7 +33,7 @@ pub(crate) enum Length {
 
 impl Default for Every {
     fn default() -> Self {
-        Self { length: Length::Whole, zone: Tz::UTC }
+        Self { length: Length::Whole, zone: None }
     }
 }
 
@@ -46,17 +48,18 @@ impl Every {
                 "'{text}' is not a length of time such as 500ms, 30s, 15m, 1h, 1d, 1w, 1mo or 1y"
             ))
         })?;
-        Ok(Self { length, zone: Tz::UTC })
+        Ok(Self { length, zone: None })
     }
 
-    /// The same in a time zone such as `Europe/Lisbon`.
+    /// The same in a time zone such as `Europe/Lisbon`, or at a fixed offset such as `-04:00`.
     ///
     /// # Errors
     /// There is no such time zone.
     pub fn zone(self, name: &str) -> Result<Self, Refusal> {
-        let zone = name.parse().map_err(|_| {
+        let rules = ZoneRules::find(name).ok_or_else(|| {
             wrong(format!("'{name}' is not a time zone such as Europe/Lisbon or UTC"))
         })?;
+        let zone = (rules.name != "UTC").then(|| Arc::new(rules));
         Ok(Self { zone, ..self })
     }
 
@@ -69,7 +72,7 @@ impl Every {
         };
         match self.length {
             Length::Whole => 0..=u64::MAX,
-            Length::Millis(length) if self.zone == Tz::UTC || !DAY_MS.is_multiple_of(length) => {
+            Length::Millis(length) if self.zone.is_none() || !DAY_MS.is_multiple_of(length) => {
                 fixed(length)
             }
             _ if time >= LAST => LAST..=u64::MAX,
@@ -127,18 +130,19 @@ impl Every {
 
     /// The day of a time. A day that has begun lasts, also if clocks are put back across midnight.
     fn date(&self, time: u64) -> NaiveDate {
-        let moment = i64::try_from(time.min(LAST)).ok().and_then(DateTime::from_timestamp_millis);
-        let date = moment.unwrap_or_default().with_timezone(&self.zone).date_naive();
+        let seconds = (time.min(LAST) / 1000).cast_signed();
+        let local = seconds + self.zone.as_ref().map_or(0, |zone| zone.offset(seconds));
+        let date = DateTime::from_timestamp(local, 0).unwrap_or_default().date_naive();
         Some(after(date, 1)).filter(|next| self.begin(*next) <= time).unwrap_or(date)
     }
 
     /// When a day begins: later than at midnight if clocks are put forward then. 0 if that is before 1970.
     fn begin(&self, date: NaiveDate) -> u64 {
-        let times = (0..=24 * 4).map(|quarter| TimeDelta::minutes(15 * quarter));
-        let mut times = times.filter_map(|passed| {
-            self.zone.from_local_datetime(&(date.and_time(NaiveTime::MIN) + passed)).earliest()
+        let midnight = date.and_time(NaiveTime::MIN).and_utc().timestamp();
+        let first = self.zone.as_ref().map_or(Some(midnight), |zone| {
+            (0..=24 * 4).find_map(|quarter| zone.earliest(midnight + quarter * 15 * 60))
         });
-        times.next().and_then(|time| time.timestamp_millis().try_into().ok()).unwrap_or(0)
+        first.and_then(|seconds| u64::try_from(seconds * 1000).ok()).unwrap_or(0)
     }
 }
 

@@ -4,7 +4,7 @@
 //! [gathers](Gathering) what its rows say about it. The client merges these parts into one [`Answer`], whose rows have
 //! columns of their own. A [`RowFilter`] is a condition for reads that return the rows themselves.
 //!
-//! This crate only computes: it reads neither files nor clocks.
+//! Apart from [`zones`], this crate only computes: it reads neither files nor clocks.
 
 mod answer;
 mod condition;
@@ -22,6 +22,8 @@ mod tests;
 mod text;
 mod window;
 mod wire;
+mod zone_rules;
+pub mod zones;
 
 use stela_types::code::{Code, Refusal};
 

@@ -88,7 +88,7 @@ impl QuestionText {
         if let Some(zone) = &self.zone {
             every = every.zone(zone)?;
         }
-        self.window(every)?;
+        self.window(&every)?;
         let condition = Condition::both(further, Condition::parse_all(&self.conditions, columns)?);
         let question = Question::new(columns, aggregates, by, every, condition)?;
         let mut fields = vec!["time"];
@@ -101,7 +101,7 @@ impl QuestionText {
         Ok(question)
     }
 
-    pub(crate) fn window(&self, every: Every) -> Result<Option<Window>, Refusal> {
+    pub(crate) fn window(&self, every: &Every) -> Result<Option<Window>, Refusal> {
         self.window.as_deref().map(|text| Window::parse(text, every)).transpose()
     }
 }

@@ -16,7 +16,7 @@ pub(crate) struct Window(u64);
 
 impl Window {
     /// Parses a length such as `24h`.
-    pub(crate) fn parse(text: &str, every: Every) -> Result<Self, Refusal> {
+    pub(crate) fn parse(text: &str, every: &Every) -> Result<Self, Refusal> {
         let millis = |length| match length {
             Length::Millis(length) => Some(length),
             Length::Days(days) => Some(u64::from(days) * DAY_MS),

@@ -15,6 +15,7 @@ use super::every::{Every, Length};
 use super::function::{Aggregate, Function, MILLION};
 use super::gather::{BucketId, Group};
 use super::part::{Part, Sum};
+use super::zone_rules::ZoneRules;
 use super::{Parts, Question, RowFilter};
 
 fn number(column: usize) -> u32 {
@@ -160,11 +161,13 @@ impl From<&Aggregate> for pb::Aggregate {
 
 impl From<&Question> for pb::Question {
     fn from(question: &Question) -> Self {
+        let zone = question.every.zone.as_deref();
         let mut message = Self {
             aggregates: question.aggregates.iter().map(Into::into).collect(),
             by: question.by.iter().copied().map(number).collect(),
             condition: question.condition.as_ref().map(Into::into),
-            zone: question.every.zone.name().into(),
+            zone: zone.map_or("UTC", |zone| &zone.name).into(),
+            zone_rules: zone.map(ZoneRules::write),
             ..Self::default()
         };
         match question.every.length {
@@ -199,7 +202,13 @@ impl Question {
             _ => return Err(Malformed("every_ms").into()),
         };
         let every = Every { length, ..Every::default() };
-        let every = if message.zone.is_empty() { every } else { every.zone(&message.zone)? };
+        let every = match &message.zone_rules {
+            Some(rules) => {
+                Every { zone: Some(Arc::new(ZoneRules::read(&message.zone, rules)?)), ..every }
+            }
+            None if message.zone.is_empty() => every,
+            None => every.zone(&message.zone)?,
+        };
         let condition = message.condition.as_ref().map(|c| condition(c, columns)).transpose()?;
         let by = message.by.iter().map(|at| *at as usize).collect();
         Self::new(columns, aggregates.collect::<Result<_, Malformed>>()?, by, every, condition)

@@ -221,7 +221,7 @@ pub async fn keep_short(node: Arc<Node>) {
             () = node.stop.cancelled() => return,
             () = tokio::time::sleep(node.config.snapshots.look) => {}
         }
-        if daily.is_due(chrono::Local::now().naive_local()) {
+        if daily.is_due(stela_query::zones::local_now().naive_local()) {
             node.snapshot_all().await;
         }
         let mut may_try = |key: PartitionKey| {

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
-use chrono::{DateTime, Local, LocalResult, NaiveDateTime, TimeZone as _};
+use chrono::{DateTime, NaiveDateTime};
 use parking_lot::Mutex;
 use stela_backup::create::{self, BackupProgress};
 use stela_backup::keep::{self, BackupFolder};
@@ -20,6 +20,7 @@ use stela_client::Admin;
 use stela_meta::control::backups::Schedule;
 
 use super::{Cluster, agree, block_on, refused};
+use crate::import::time::zones::{Wall, local_wall};
 use crate::print::{Answer, Cell, Style, Table, write};
 
 /// The interval at which progress is shown.
@@ -475,18 +476,19 @@ fn moment(text: &str) -> Result<u64> {
         ["%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%d %H:%M", "%Y-%m-%dT%H:%M"]
             .iter()
             .find_map(|format| NaiveDateTime::parse_from_str(text, format).ok());
-    let local = match local.map(|local| Local.from_local_datetime(&local)) {
+    let local = match local.map(|local| local_wall(local.and_utc().timestamp_millis())) {
         None => None,
-        Some(LocalResult::Single(time)) => Some(time.timestamp_millis()),
-        Some(LocalResult::Ambiguous(one, other)) => {
-            let (first, second) = (one.min(other), one.max(other));
+        Some(Wall::Once(time)) => Some(time),
+        Some(Wall::Twice(one, other)) => {
+            let [first, second] =
+                [one, other].map(|time| stela_query::zones::local_time(time).unwrap_or_default());
             bail!(
                 "'{text}' was there twice, as the clocks were changed: write {} or {}",
                 first.to_rfc3339(),
                 second.to_rfc3339()
             )
         }
-        Some(LocalResult::None) => {
+        Some(Wall::Never) => {
             bail!(
                 "'{text}' was never there, as the clocks were changed: add a zone, as in 2026-12-19T18:30:00Z"
             )

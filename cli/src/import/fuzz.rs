@@ -97,7 +97,7 @@ impl Importer {
             text: [Text::Unicode, Text::Binary, Text::Other(encoding)][usize::from(text % 3)],
             times: Reading::given(unit[usize::from(times % 5)], format[usize::from(times / 5 % 5)])
                 .expect("the pattern is valid"),
-            zone: (times & 128 != 0).then_some(chrono_tz::Tz::Europe__Vienna),
+            zone: super::time::zones::parse("Europe/Vienna").ok().filter(|_| times & 128 != 0),
             strict: text & 128 != 0,
         };
         let Ok(plan) = Plan::new(Some(&path), table.schema(), &flags) else { return };

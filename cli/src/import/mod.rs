@@ -119,8 +119,8 @@ pub struct Args {
     #[arg(long, value_name = "FORMAT")]
     time_format: Option<String>,
     /// The zone of times that do not name one, as Europe/Vienna (default: UTC)
-    #[arg(long, value_name = "ZONE", value_parser = time::zones::parse)]
-    time_zone: Option<chrono_tz::Tz>,
+    #[arg(long, value_name = "ZONE", allow_hyphen_values = true, value_parser = time::zones::parse)]
+    time_zone: Option<time::Tz>,
     /// The moment that numbers as times count from, as a logger's that begins with 0
     #[arg(long, value_name = "TIME", requires = "time_unit")]
     time_start: Option<String>,

@@ -1,6 +1,6 @@
 //! Formats quantities.
 
-use chrono::{Local, TimeZone as _};
+use stela_query::zones::local_time;
 
 /// Bytes with three decimals and a unit of 1024: `498.000`, `8.646 K`.
 pub(super) fn bytes(bytes: u64) -> String {
@@ -29,7 +29,8 @@ pub(crate) fn age(ms: u64) -> String {
 
 /// A time in the local time zone.
 pub(super) fn moment(seconds: u64) -> String {
-    let moment = i64::try_from(seconds).ok().and_then(|s| Local.timestamp_opt(s, 0).single());
+    let moment =
+        i64::try_from(seconds).ok().and_then(|seconds| local_time(seconds.checked_mul(1000)?));
     moment.map(|m| m.format("%Y%m%d%H%M%S").to_string()).unwrap_or_default()
 }
 

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use chrono::Local;
+
 use stela_client::Client;
 
 use super::facts::Facts;
@@ -39,7 +39,7 @@ pub(super) async fn run(cluster: &Cluster, wait: Option<u64>) -> Result<ExitCode
             Some(known) if changes(known, &now).is_empty() => {}
             Some(_) if cluster.output == "json" => show(cluster, &found, &facts)?,
             Some(known) => {
-                let time = Local::now().format("%H:%M:%S");
+                let time = stela_query::zones::local_now().format("%H:%M:%S");
                 changes(known, &now).iter().for_each(|text| crate::say(&format!("{time} {text}")));
                 if is_well {
                     crate::say(&format!("{time} {}\n", well(&facts)));

@@ -296,7 +296,7 @@ impl Mapping {
     pub(super) fn settle(
         &mut self,
         given: Option<&Reading>,
-        zone: Option<chrono_tz::Tz>,
+        zone: Option<super::time::Tz>,
         columns: &Columns,
     ) -> Result<Vec<String>, String> {
         let (mut notes, own) = (Vec::new(), self.own);

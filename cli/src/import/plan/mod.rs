@@ -10,7 +10,7 @@ use std::io::Read;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use chrono_tz::Tz;
+
 use stela_common::infinite::Infinite;
 use stela_types::schema::Table;
 
@@ -50,7 +50,7 @@ pub(super) struct Flags {
     pub(super) text: Text,
     pub(super) times: Option<Reading>,
     /// The zone of times that do not name one.
-    pub(super) zone: Option<Tz>,
+    pub(super) zone: Option<super::time::Tz>,
     /// Each record must be a row.
     pub(super) strict: bool,
 }

@@ -8,10 +8,10 @@ mod column;
 mod interval;
 mod number;
 mod pattern;
-pub(super) mod zones;
+pub(crate) mod zones;
 
 use chrono::DateTime;
-use chrono_tz::Tz;
+
 use stela_types::schema::Table;
 
 pub(crate) use civil::Order;
@@ -21,7 +21,7 @@ pub(super) use number::DAY;
 use number::Number;
 pub(crate) use number::{Unit, exact};
 use pattern::Pattern;
-pub(super) use zones::Wall;
+pub(super) use zones::{Tz, Wall};
 
 /// How the texts of a column are read.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -3,8 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-use chrono::{DateTime, Datelike as _, NaiveDate, NaiveDateTime, Offset as _, TimeZone as _};
-use chrono_tz::{OffsetName as _, TZ_VARIANTS, Tz};
+use chrono::{DateTime, Datelike as _, NaiveDateTime};
+use jiff::Timestamp;
+use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
+use stela_query::zones;
+
+/// A time zone. Its rules are looked up once, and kept for the rest of the process.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Tz(&'static (String, TimeZone));
+
+impl Tz {
+    pub(crate) fn name(self) -> &'static str {
+        &self.0.0
+    }
+}
 
 /// What a clock on the wall shows, as milliseconds since 1970 in UTC.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -16,12 +28,19 @@ pub(crate) enum Wall {
     Never,
 }
 
-/// Parses the name of a time zone.
+/// Parses the name of a time zone, or a fixed offset.
 pub(crate) fn parse(name: &str) -> Result<Tz, String> {
-    let same = |zone: &&Tz| zone.name().eq_ignore_ascii_case(name);
-    TZ_VARIANTS.iter().find(same).copied().ok_or_else(|| {
-        "it is not known: give a place as in Europe/Vienna or America/New_York, or UTC".into()
-    })
+    static KNOWN: Mutex<BTreeMap<String, Tz>> = Mutex::new(BTreeMap::new());
+    let (mut known, key) =
+        (KNOWN.lock().unwrap_or_else(PoisonError::into_inner), name.to_ascii_lowercase());
+    if let Some(zone) = known.get(&key) {
+        return Ok(*zone);
+    }
+    let zone = zones::find(name).ok_or(
+"it is not known: give a place as in Europe/Vienna or America/New_York, an offset as in -04:00, or UTC",
+)?;
+    let name = zone.iana_name().unwrap_or(name).to_owned();
+    Ok(*known.entry(key).or_insert(Tz(Box::leak(Box::new((name, zone))))))
 }
 
 fn civil(local: i64) -> Option<NaiveDateTime> {
@@ -30,15 +49,22 @@ fn civil(local: i64) -> Option<NaiveDateTime> {
 
 /// Reads a clock on the wall. `local` is its time as if it were UTC.
 pub(super) fn wall(zone: Tz, local: i64) -> Wall {
+    wall_in(&zone.0.1, local)
+}
+
+/// Like [`wall`], in the zone of this machine.
+pub(crate) fn local_wall(local: i64) -> Wall {
+    wall_in(&zones::local(), local)
+}
+
+fn wall_in(zone: &TimeZone, local: i64) -> Wall {
     // Far from today there are no clocks that go forward.
-    let Some(time) = civil(local) else { return Wall::Once(local) };
-    let utc = |offset: <Tz as chrono::TimeZone>::Offset| {
-        local - i64::from(offset.fix().local_minus_utc()) * 1000
-    };
-    match zone.offset_from_local_datetime(&time) {
-        chrono::MappedLocalTime::Single(offset) => Wall::Once(utc(offset)),
-        chrono::MappedLocalTime::Ambiguous(one, other) => Wall::Twice(utc(one), utc(other)),
-        chrono::MappedLocalTime::None => Wall::Never,
+    let Ok(time) = Timestamp::from_millisecond(local) else { return Wall::Once(local) };
+    let utc = |offset: Offset| local - i64::from(offset.seconds()) * 1000;
+    match zone.to_ambiguous_timestamp(Offset::UTC.to_datetime(time)).offset() {
+        AmbiguousOffset::Unambiguous { offset } => Wall::Once(utc(offset)),
+        AmbiguousOffset::Fold { before, after } => Wall::Twice(utc(before), utc(after)),
+        AmbiguousOffset::Gap { .. } => Wall::Never,
     }
 }
 
@@ -54,14 +80,18 @@ fn offsets(name: &str, year: i32, zone: Option<Tz>) -> BTreeSet<i64> {
     let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
     let names = known.entry((year, zone.map(Tz::name))).or_insert_with(|| {
         let mut names = Names::new();
-        let all = zone.as_ref().map_or(&TZ_VARIANTS[..], std::slice::from_ref);
+        let all: Vec<TimeZone> =
+            zone.map_or_else(|| zones::all().collect(), |zone| vec![zone.0.1.clone()]);
         for (zone, month) in all.iter().flat_map(|zone| (1..=12).map(move |month| (zone, month))) {
-            let Some(day) = NaiveDate::from_ymd_opt(year, month, 15) else { continue };
-            let offset = zone.offset_from_utc_date(&day);
-            if let Some(name) = offset.abbreviation() {
-                let ms = i64::from(offset.fix().local_minus_utc()) * 1000;
-                names.entry(name.to_owned()).or_default().insert(ms);
-            }
+            let day = i16::try_from(year)
+                .ok()
+                .and_then(|year| jiff::civil::Date::new(year, month, 15).ok());
+            let Some(day) = day.and_then(|day| Offset::UTC.to_timestamp(day.into()).ok()) else {
+                continue;
+            };
+            let info = zone.to_offset_info(day);
+            let ms = i64::from(info.offset().seconds()) * 1000;
+            names.entry(info.abbreviation().to_owned()).or_default().insert(ms);
         }
         names
     });

@@ -1,0 +1,115 @@
+//! The UTC offsets of one time zone, as a table that travels with a query.
+//!
+//! The client looks the zone up and sends the table to the tablets. A query therefore has one result even if the machines
+//! have different versions of the time zone database.
+
+use chrono::{DateTime, Datelike as _, NaiveDate};
+use jiff::Timestamp;
+use stela_proto::tablet as pb;
+use stela_types::wire::Malformed;
+
+use super::zones;
+
+const DAY_SECONDS: i64 = 86_400;
+/// The table ends with the year 2099. A later year uses the last year before it that has the same calendar.
+const END_YEAR: i32 = 2100;
+const END_SECONDS: i64 = 4_102_444_800;
+const MAX_TRANSITIONS: usize = 2000;
+
+/// The offsets of a zone from 1970 on. All times are in seconds.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct ZoneRules {
+    pub(crate) name: String,
+    /// The times at which the offset changes, ascending.
+    transitions: Vec<i64>,
+    /// The offset before the first transition, and after each one.
+    offsets: Vec<i32>,
+}
+
+impl ZoneRules {
+    /// The rules that this machine has for a zone.
+    pub(crate) fn find(name: &str) -> Option<Self> {
+        let zone = zones::find(name)?;
+        let first = Timestamp::UNIX_EPOCH;
+        let (mut transitions, mut offsets) = (Vec::new(), vec![zone.to_offset(first).seconds()]);
+        for change in
+            zone.following(first).take_while(|change| change.timestamp().as_second() < END_SECONDS)
+        {
+            transitions.push(change.timestamp().as_second());
+            offsets.push(change.offset().seconds());
+        }
+        Some(Self { name: zone.iana_name().unwrap_or(name).to_owned(), transitions, offsets })
+    }
+
+    /// The offset from UTC at a time.
+    pub(crate) fn offset(&self, time: i64) -> i64 {
+        let time = if time < END_SECONDS { time } else { in_equivalent_year(time).unwrap_or(time) };
+        self.offsets[self.transitions.partition_point(|change| *change <= time)].into()
+    }
+
+    /// The first time at which clocks show `local`, or `None` if they skip it.
+    pub(crate) fn earliest(&self, local: i64) -> Option<i64> {
+        let candidates =
+            [-DAY_SECONDS, 0, DAY_SECONDS].map(|shift| local - self.offset(local + shift));
+        candidates.into_iter().filter(|time| time + self.offset(*time) == local).min()
+    }
+
+    pub(crate) fn write(&self) -> pb::ZoneRules {
+        pb::ZoneRules { transitions: self.transitions.clone(), offsets: self.offsets.clone() }
+    }
+
+    pub(crate) fn read(name: &str, message: &pb::ZoneRules) -> Result<Self, Malformed> {
+        let pb::ZoneRules { transitions, offsets } = message;
+        let is_valid = transitions.len() <= MAX_TRANSITIONS
+            && transitions.is_sorted()
+            && offsets.len() == transitions.len() + 1
+            && offsets.iter().all(|offset| i64::from(*offset).abs() < DAY_SECONDS);
+        let rules = || Self {
+            name: name.to_owned(),
+            transitions: transitions.clone(),
+            offsets: offsets.clone(),
+        };
+        is_valid.then(rules).ok_or(Malformed("zone_rules"))
+    }
+}
+
+/// The same time of the same day in a year of the table whose days fall on the same weekdays.
+fn in_equivalent_year(time: i64) -> Option<i64> {
+    let new_year = DateTime::from_timestamp(time, 0)?.date_naive().with_ordinal(1)?;
+    let mut years = (END_YEAR - 28..END_YEAR).filter_map(|year| NaiveDate::from_yo_opt(year, 1));
+    let same = years.rfind(|day| {
+        day.weekday() == new_year.weekday() && day.leap_year() == new_year.leap_year()
+    })?;
+    Some(time - (new_year - same).num_seconds())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Question, QuestionText};
+
+    #[test]
+    fn the_table_agrees_with_the_database_also_after_its_end() {
+        for name in ["Europe/Berlin", "America/Santiago", "Australia/Lord_Howe"] {
+            let (rules, zone) = (ZoneRules::find(name).unwrap(), zones::find(name).unwrap());
+            for time in (0..2 * END_SECONDS).step_by(499_999) {
+                let expected = zone.to_offset(Timestamp::from_second(time).unwrap()).seconds();
+                assert_eq!(rules.offset(time), i64::from(expected), "{name} at {time}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_tablet_uses_the_rules_of_the_client() {
+        let mut text = QuestionText::default();
+        for (word, value) in [("count", "true"), ("every", "1d"), ("zone", "Europe/Berlin")] {
+            text.set(word, value).unwrap();
+        }
+        let mut message = pb::Question::from(&text.question(&[], None).unwrap());
+        message.zone_rules = Some(pb::ZoneRules { transitions: vec![], offsets: vec![-3600] });
+        let day = Question::read(&message, &[]).unwrap().every.around(100_000_000);
+        assert_eq!(*day.start(), 90_000_000);
+        message.zone_rules = Some(pb::ZoneRules { transitions: vec![1], offsets: vec![0] });
+        assert!(Question::read(&message, &[]).is_err());
+    }
+}
