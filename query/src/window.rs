@@ -1,7 +1,8 @@
 //! Sliding windows: each answer is about its own bucket and some before it.
 //!
-//! Parts can be merged, but not taken apart. So a window is a queue of two stacks, and each bucket is merged three times,
-//! however long the window is.
+//! Parts can be merged, but not taken apart. So a window is a queue of two stacks, and each bucket is merged four times,
+//! however long the window is. A merged sketch is much larger than the values of one bucket, so the older stack is divided
+//! into blocks, and only the oldest block has a merged part for each bucket: about 2 √n of them for n buckets.
 
 use stela_types::code::Refusal;
 
@@ -41,24 +42,46 @@ impl Window {
 pub(crate) struct Sliding<'a> {
     question: &'a Question,
     window: Window,
-    /// The older buckets by their first time, the oldest last. Each is merged with the newer ones among them.
+    /// The buckets of the oldest block by their first time, the oldest last. Each is merged with all newer ones that are not in
+    /// `newer`.
     older: Vec<(u64, Vec<Part>)>,
+    /// The blocks between `older` and `newer`, the oldest last.
+    blocks: Vec<Block>,
     /// The newer buckets, and all of them merged.
     newer: Vec<(u64, Vec<Part>)>,
     all_newer: Vec<Part>,
 }
 
+/// Consecutive buckets that have not been merged yet.
+struct Block {
+    /// The oldest last.
+    buckets: Vec<(u64, Vec<Part>)>,
+    /// The buckets of all newer blocks, merged.
+    later: Vec<Part>,
+}
+
 impl<'a> Sliding<'a> {
     pub(crate) fn new(question: &'a Question, window: Window) -> Self {
-        Self { question, window, older: Vec::new(), newer: Vec::new(), all_newer: question.none() }
+        Self {
+            question,
+            window,
+            older: Vec::new(),
+            blocks: Vec::new(),
+            newer: Vec::new(),
+            all_newer: question.none(),
+        }
     }
 
     /// Moves the end of the window to this bucket, and returns what all rows in the window say.
     pub(crate) fn advance(&mut self, start: u64, parts: Vec<Part>) -> Result<Vec<Part>, Refusal> {
         let first = self.question.every.back(start, self.window.0 - 1);
-        while self.older.pop_if(|(start, _)| *start < first).is_some() {}
         if self.newer.first().is_some_and(|(start, _)| *start < first) {
             self.turn_over(first)?;
+        }
+        loop {
+            while self.older.pop_if(|(start, _)| *start < first).is_some() {}
+            let Some(block) = self.blocks.pop_if(|_| self.older.is_empty()) else { break };
+            self.expand(block)?;
         }
         self.question.merge(&mut self.all_newer, &parts)?;
         self.newer.push((start, parts));
@@ -69,20 +92,78 @@ impl<'a> Sliding<'a> {
         Ok(all)
     }
 
-    /// Makes the newer buckets from this time on the older ones, of which none is left.
-    fn turn_over(&mut self, first: u64) -> Result<(), Refusal> {
+    /// Makes the oldest block the stack of older buckets.
+    fn expand(&mut self, Block { buckets, later }: Block) -> Result<(), Refusal> {
         let mut bytes = 0;
-        for (start, mut parts) in
-            self.newer.drain(..).rev().take_while(|(start, _)| *start >= first)
-        {
-            if let Some((_, later)) = self.older.last() {
-                self.question.merge(&mut parts, later)?;
-            }
+        for (start, mut parts) in buckets {
+            self.question
+                .merge(&mut parts, self.older.last().map_or(&later, |(_, later)| later))?;
             bytes += part::bytes(&parts);
             check_memory(bytes)?;
             self.older.push((start, parts));
         }
+        Ok(())
+    }
+
+    /// Divides the newer buckets from this time on into blocks. All other buckets have left the window.
+    fn turn_over(&mut self, first: u64) -> Result<(), Refusal> {
+        self.older.clear();
+        self.blocks.clear();
+        let (block_len, mut bytes, mut later) =
+            (self.newer.len().isqrt().max(1), 0, self.question.none());
+        let mut remaining = std::mem::take(&mut self.newer)
+            .into_iter()
+            .rev()
+            .take_while(|(start, _)| *start >= first)
+            .peekable();
+        while remaining.peek().is_some() {
+            let buckets: Vec<_> = remaining.by_ref().take(block_len).collect();
+            bytes += part::bytes(&later);
+            check_memory(bytes)?;
+            let block = Block { buckets, later: later.clone() };
+            block
+                .buckets
+                .iter()
+                .try_for_each(|(_, parts)| self.question.merge(&mut later, parts))?;
+            self.blocks.push(block);
+        }
         self.all_newer = self.question.none();
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use stela_types::row::Field;
+    use stela_types::schema::{Column, ColumnType};
+
+    use crate::{Aggregate, Function};
+
+    #[test]
+    fn a_long_window_of_percentiles_keeps_few_sketches() {
+        const BUCKETS: u64 = 400;
+        let columns = [Column { name: "v".into(), kind: ColumnType::Double, not_null: false }];
+        let aggregates = [Function::Median, Function::Count]
+            .map(|function| Aggregate { function, column: Some(0) });
+        let question =
+            Question::new(&columns, aggregates.into(), vec![], Every::parse("1s").unwrap(), None)
+                .unwrap();
+        let mut sliding = Sliding::new(&question, Window(BUCKETS));
+        for bucket in 0..3 * BUCKETS {
+            let mut parts = question.none();
+            for (part, aggregate) in parts.iter_mut().zip(aggregates) {
+                part.add(aggregate.function, 0, Field::Real(bucket as f64), ColumnType::Double);
+            }
+            let window = sliding.advance(bucket * 1000, parts).unwrap();
+            assert!(
+                matches!(window[1], Part::Count(rows) if rows == BUCKETS.min(bucket + 1)),
+                "{bucket}"
+            );
+            assert!(
+                sliding.older.len() + sliding.blocks.len() <= 2 * BUCKETS.isqrt() as usize + 1,
+                "{bucket}"
+            );
+        }
     }
 }
