@@ -89,10 +89,10 @@ macro_rules! writes {
                 let call = call!($call($request) -> WriteReply);
                 this.0.nameservers.ask(true, this.deadline(), call, &request)
             }
-            let id = self.0.next_write();
+            let id = self.0.request_ids.next();
             let $id = Some(id);
             let reply = send(self, pb::$request { $($field)* }).await;
-            self.0.answered.lock().push(id);
+            self.0.request_ids.release(id);
             reply
         })*
     };
@@ -167,9 +167,9 @@ impl Admin {
             let call = call!(change_user(ChangeUserRequest) -> ChangeUserReply);
             this.0.nameservers.ask(true, this.deadline(), call, &request)
         }
-        let id = self.0.next_write();
+        let id = self.0.request_ids.next();
         let reply = send(self, pb::ChangeUserRequest { request: Some(id), ..request }).await;
-        self.0.answered.lock().push(id);
+        self.0.request_ids.release(id);
         reply
     }
 

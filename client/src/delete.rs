@@ -18,9 +18,13 @@ use super::read::Way;
 use super::write::Part;
 use super::{Client, PutOutcome, Range, ReadFrom, TableHandle, WriteError};
 use stela_types::code::Code;
+use stela_types::level::Level;
 use stela_types::route::partition_of;
 use stela_types::row;
 use stela_types::schema::{Table, limits};
+
+/// From this format level on, a deletion can have an id of its own.
+const REQUEST_IDS: Level = Level(4);
 
 /// The rows of a key that a delete covers. Times are in ms since 1970. The default covers all rows of the key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -54,7 +58,59 @@ impl Client {
         key: &[u8],
         which: Deletion,
     ) -> Result<PutOutcome, WriteError> {
-        self.delete_only(table, index, key, None, which).await
+        self.delete_only(table, index, key, None, which, None).await
+    }
+
+    /// Like [`delete_only`](Self::delete_only), unless a deletion with this id has completed. The id goes with the last step, so
+    /// a retry continues a deletion that was interrupted.
+    pub(super) async fn delete_once(
+        &self,
+        table: &TableHandle,
+        index: u32,
+        key: &[u8],
+        only: Option<&Only>,
+        which: Deletion,
+        id: &str,
+    ) -> Result<PutOutcome, WriteError> {
+        if table.routes.level() < REQUEST_IDS {
+            // Without a nameserver, the known level holds.
+            let _ = table.routes.ask(&self.0).await;
+        }
+        if table.routes.level() < REQUEST_IDS {
+            return self.delete_only(table, index, key, only, which, None).await;
+        }
+        let id = format!("delete {id}");
+        let deletes_nothing = |probe| {
+            let dimensions = vec![pb::Dimension { index, key: Bytes::copy_from_slice(key) }];
+            let table_version = table.routes.definition().version();
+            let (ts, end_ts, only_there) = (Some(0), Some(0), true);
+            let request = pb::DeleteRequest {
+                dimensions,
+                ts,
+                end_ts,
+                only_there,
+                probe,
+                table_version,
+                ..Default::default()
+            };
+            self.write_with_id(
+                table,
+                (table.partition_of(key), Part::Delete(request)),
+                key.len(),
+                Some(&id),
+            )
+        };
+        match deletes_nothing(true).await {
+            Err(WriteError::Refused(e)) if e.code == Code::KeyNotFound => {}
+            Err(WriteError::Unknown(text)) if text == Code::KeyNotFound.text() => {}
+            completed => return completed,
+        }
+        let outcome = self.delete_only(table, index, key, only, which, Some(&id)).await?;
+        if only.is_some() {
+            // The rows were deleted one by one, so no request has recorded the id yet.
+            deletes_nothing(false).await.map_err(|e| WriteError::Unknown(e.to_string()))?;
+        }
+        Ok(outcome)
     }
 
     /// The same for the rows of the key that are meant; `None`: for all.
@@ -65,6 +121,7 @@ impl Client {
         key: &[u8],
         only: Option<&Only>,
         which: Deletion,
+        id: Option<&str>,
     ) -> Result<PutOutcome, WriteError> {
         let deadline = Instant::now() + self.0.timeout;
         let mut tries = 0;
@@ -72,7 +129,7 @@ impl Client {
             // Rows are also deleted from indexes that were added since the table was opened: the leader knows them.
             let definition = table.routes.definition();
             let deleted = match only {
-                None => self.delete_by(table, &definition, index, key, which).await,
+                None => self.delete_by(table, &definition, index, key, which, id).await,
                 Some(_) => self.delete_each(table, &definition, index, key, only, which).await,
             };
             match deleted {
@@ -100,6 +157,7 @@ impl Client {
         index: u32,
         key: &[u8],
         which: Deletion,
+        id: Option<&str>,
     ) -> Result<PutOutcome, WriteError> {
         if !which.only_there {
             self.delete_elsewhere(table, definition, index, key, which).await?;
@@ -114,7 +172,7 @@ impl Client {
             table_version: definition.version(),
             ..Default::default()
         };
-        self.write(table, vec![(pid, Part::Delete(request))], size).await
+        self.write_with_id(table, (pid, Part::Delete(request)), size, id).await
     }
 
     /// Deletes the entries that other partitions have of these rows.

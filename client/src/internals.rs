@@ -17,6 +17,7 @@ use super::{AggregateRows, Client, PutOutcome, Row, ScanRows, TableHandle, Write
 impl TableHandle {
     /// Like [`put_if_newest`](Self::put_if_newest), for rows in JSON. `rounded`: the columns whose integers JavaScript may
     /// have rounded to 53 bits. They match what they stand for, and change nothing if they are the same in both rows.
+    /// A retry with the same `id` gets the result of the first attempt.
     ///
     /// # Errors
     /// The same.
@@ -25,8 +26,9 @@ impl TableHandle {
         expected: Option<&T>,
         row: &T,
         rounded: &[&str],
+        id: Option<&str>,
     ) -> Result<bool, WriteError> {
-        super::requests::exchange::put_if_newest(self, expected, row, rounded).await
+        super::requests::exchange::put_if_newest(self, expected, row, rounded, id).await
     }
 }
 

@@ -59,6 +59,7 @@ mod link;
 mod manage;
 mod nameservers;
 mod read;
+mod request_ids;
 mod requests;
 mod routing;
 pub mod secure;
@@ -85,7 +86,6 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use stela_proto::nameserver::RequestId;
 
 pub use self::admin::{Admin, TableOptions};
 pub use self::delete::Deletion;
@@ -93,6 +93,7 @@ pub use self::error::{ConnectError, WriteError};
 pub use self::key::{GivenKey, Key};
 pub use self::manage::{NewTable, PartitionInfo, TableInfo, TabletInfo};
 pub use self::read::{Filter, Get, Range, ReadFrom, Scanned, TimeMatch, Traversed};
+pub use self::request_ids::{extend_idempotency_key, with_idempotency_key};
 pub use self::requests::{AggregateRows, CountRows, DeleteRows, FindRow, Page, PutRows, ScanRows};
 pub use self::table::{Row, TableHandle};
 pub use self::watch::{NewRow, Watch, WatchRows, WatchToken};
@@ -108,6 +109,7 @@ pub type Stored = WriteToken;
 
 use self::driver::Driver;
 use self::nameservers::Nameservers;
+use self::request_ids::RequestIds;
 use self::routing::Routes;
 use self::secure::Security;
 use stela_types::schema::Table;
@@ -171,19 +173,7 @@ struct Shared {
     driver: Arc<Driver>,
     nameservers: Nameservers,
     timeout: Duration,
-    /// The ids of metadata writes that were answered. The meta group remembers the answer to the last write of each
-    /// number of a client, so a write takes one that no other is using.
-    answered: Mutex<Vec<RequestId>>,
-}
-
-impl Shared {
-    /// The id of the next metadata write.
-    fn next_write(&self) -> RequestId {
-        let last = self.answered.lock().pop();
-        let last =
-            last.unwrap_or_else(|| RequestId { client: rand::random_range(1..=u64::MAX), seq: 0 });
-        RequestId { seq: last.seq + 1, ..last }
-    }
+    request_ids: RequestIds,
 }
 
 impl Client {
@@ -222,8 +212,12 @@ impl Client {
         let nameservers =
             Nameservers::connect(driver.clone(), &options.nameservers, options.cluster.as_deref())
                 .await?;
-        let shared =
-            Shared { driver, nameservers, timeout: options.timeout, answered: Mutex::default() };
+        let shared = Shared {
+            driver,
+            nameservers,
+            timeout: options.timeout,
+            request_ids: RequestIds::default(),
+        };
         let client = Self(Arc::new(shared), Arc::default());
         client.0.driver.handle().spawn(follow_nameservers(Arc::downgrade(&client.0)));
         Ok(client)

@@ -234,7 +234,8 @@ impl Client {
             // The part with the first key decides about the others.
             let decides = |(_, part): &(u32, Part)| part.has_index(first);
             let (pid, part) = parts.swap_remove(parts.iter().position(decides).unwrap_or(0));
-            outcome = self.write(table, vec![(pid, part.if_newest(newest))], size).await?;
+            let deciding = vec![(pid, part.if_newest(newest))];
+            outcome = Box::pin(self.write_once(table, deciding, size, once)).await?;
             if outcome.existed {
                 return Ok(outcome);
             }
@@ -293,12 +294,23 @@ impl Client {
         row: Row,
         newest: Option<(u64, Bytes)>,
     ) -> Result<PutOutcome, WriteError> {
+        self.put_if_newest_once(table, row, newest, None).await
+    }
+
+    /// Like [`put_if_newest`](Self::put_if_newest). A retry with the same id gets the outcome of the first attempt.
+    pub(super) async fn put_if_newest_once(
+        &self,
+        table: &TableHandle,
+        row: Row,
+        newest: Option<(u64, Bytes)>,
+        once: Option<String>,
+    ) -> Result<PutOutcome, WriteError> {
         if newest.as_ref().is_some_and(|(ts, _)| table.time_in_first(&row) < *ts) {
             let text = "the row is older than the one that it should replace";
             return Err(WriteError::Refused(Refusal::new(Code::InvalidParameter, text)));
         }
         let newest = Some(newest.map(|(ts, value)| pb::ScanRow { ts, value }));
-        self.put_rows(table, vec![row], How { newest, ..When::Always.into() }).await
+        self.put_rows(table, vec![row], How { newest, once, ..When::Always.into() }).await
     }
 
     pub(super) fn write<'a>(
@@ -308,6 +320,18 @@ impl Client {
         size: usize,
     ) -> Sending<'a, Result<PutOutcome, WriteError>> {
         Box::pin(self.write_once(table, parts, size, None))
+    }
+
+    /// Writes one part under an id that a retry by another process has too.
+    pub(super) async fn write_with_id(
+        &self,
+        table: &TableHandle,
+        part: (u32, Part),
+        size: usize,
+        id: Option<&str>,
+    ) -> Result<PutOutcome, WriteError> {
+        let once = id.map(|id| Once { id: id.to_owned(), ..Once::default() });
+        Box::pin(self.write_once(table, vec![part], size, once.as_ref())).await
     }
 
     async fn write_once(
@@ -469,7 +493,15 @@ fn request(
         }
         Part::Delete(request) => {
             let request = request.clone();
-            pb::call::Kind::Delete(pb::DeleteRequest { target, session, seq, again, ..request })
+            let once = matches!(id, Id::Once(_));
+            pb::call::Kind::Delete(pb::DeleteRequest {
+                target,
+                session,
+                seq,
+                again,
+                once,
+                ..request
+            })
         }
     }
 }

@@ -13,6 +13,7 @@
 
 mod body;
 mod change;
+mod idempotency;
 mod json;
 mod manage;
 mod openmldb;
@@ -31,7 +32,7 @@ use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::http::header::CONTENT_TYPE;
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn, from_fn_with_state};
 use axum::routing::get;
 use parking_lot::Mutex;
 use stela_client::{Client, Code, Options, Refusal, TableHandle};
@@ -191,6 +192,7 @@ pub fn router(gateway: Arc<Gateway>) -> Router {
         .route("/dbs/{db}", axum::routing::delete(manage::drop_db))
         .nest("/dbs/{db}/tables", tables())
         .nest("/tables", tables())
+        .layer(from_fn(idempotency::of_metadata))
         .layer(from_fn_with_state(gateway.clone(), threads::elsewhere))
         .with_state(gateway)
 }

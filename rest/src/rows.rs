@@ -21,7 +21,7 @@ use stela_client::{CountRows, GivenKey, Key as _, QuestionText, ScanRows, TableH
 use super::body::Sent;
 use super::json::{self, Given, ReadRow};
 use super::reply::{Failure, Result, ok};
-use super::{Gateway, Name, body};
+use super::{Gateway, Name, body, idempotency};
 
 /// How many rows a page has if the request does not say, and at most.
 const ROWS: usize = 1000;
@@ -424,8 +424,8 @@ pub(super) async fn put(
     if if_absent {
         put = put.if_absent();
     }
-    if let Some(id) = headers.get("idempotency-key") {
-        put = put.once(String::from_utf8_lossy(id.as_bytes()));
+    if let Some(id) = idempotency::key(headers) {
+        put = put.once(id);
     }
     let outcome = put.await?;
     let existed = outcome.existed && !rows.is_empty();
@@ -448,6 +448,8 @@ pub(super) async fn replace(
     gateway.table(&name).await.map_err(Failure::before)?;
     // `fetch` of JavaScript sends it. Other programs have all digits of their numbers, and mean them.
     let may_round = headers.contains_key("sec-fetch-mode");
+    let id = idempotency::key(&headers);
+    let id = id.as_deref();
     body::read(&gateway, sent, async |bytes| {
         let Exchange { expected, row } = body::value(&bytes)?;
         let (expected, row) = (&expected, &row);
@@ -457,7 +459,7 @@ pub(super) async fn replace(
                 if may_round { json::rounded(expected, table.schema()) } else { Vec::new() };
             let expected = Some(expected).filter(|row| !row.is_null()).map(given);
             let (expected, row) = (expected.as_ref(), given(row));
-            let stored = table.put_if_newest_rounded(expected, &row, &rounded).await?;
+            let stored = table.put_if_newest_rounded(expected, &row, &rounded, id).await?;
             Ok(ok(Written { stored: stored.into(), existed: false }))
         };
         gateway.on(&name, put).await.map_err(Failure::of_write)
@@ -491,11 +493,16 @@ pub(super) async fn delete(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<Name>,
     Query(words): Words,
+    headers: HeaderMap,
 ) -> Result {
-    let words = &words;
+    let (words, headers) = (&words, &headers);
     let delete = |table: Arc<TableHandle>| async move {
         let asked = Asked::parse(&table, words, &RANGE)?.in_unit_of(&table).await?;
-        let delete = within!(table.delete(asked.key(&table)?), asked);
+        let mut delete = within!(table.delete(asked.key(&table)?), asked);
+        if let Some(id) = idempotency::key(headers) {
+            // With the query, a key that is reused for other rows does not skip their deletion.
+            delete = delete.once(format!("{id} {words:?}"));
+        }
         delete.await?;
         Ok(ok(serde_json::Map::new()))
     };

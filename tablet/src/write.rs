@@ -37,6 +37,9 @@ pub(crate) const WAITING_BYTES: usize = 64 << 20;
 /// The bytes of one batch: less than a segment takes.
 const BATCH_BYTES: usize = 4 << 20;
 
+/// The level from which a deletion can have an id of its own.
+const DELETE_ONCE: Level = Level(4);
+
 /// A write as it arrived.
 pub enum Request {
     /// Rows.
@@ -274,6 +277,10 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
     if request.put().is_some_and(|put| put.once) && node.level() < ONCE {
         return refuse(caller, &level_too_low(node.level()), epoch);
     }
+    if matches!(&request, Request::Delete(delete) if delete.once) && node.level() < DELETE_ONCE {
+        // The client has heard of the level first.
+        return refuse(caller, &Code::NotServing.into(), epoch);
+    }
     let format = node.config.data_format;
     let checked = request.check_keys(p.store.table()).and_then(|()| match &request {
         Request::Put(r) => p.store.put(r, None, format, node.time.now(), node.level()),
@@ -291,6 +298,9 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
     let waiter = Waiter { caller, repeatable: id.0 != 0, level, since };
     let verdict = p.dedup.look(id.0, id.1, request.again());
     match verdict {
+        Verdict::New if matches!(&request, Request::Delete(delete) if delete.probe) => {
+            return refuse(waiter.caller, &Code::KeyNotFound.into(), epoch);
+        }
         Verdict::New if known < version => {
             return refuse(waiter.caller, &Code::StaleTable.into(), epoch);
         }

@@ -6,6 +6,7 @@
 mod bad_input;
 mod clients;
 mod http;
+mod idempotency;
 mod identity;
 mod import;
 mod process;

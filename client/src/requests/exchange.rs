@@ -1,12 +1,14 @@
 //! Compare and put: a row is stored if another one is still the newest of its key.
 
 use serde::Serialize;
+use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
 
 use super::super::fields::{self, Fields};
 use super::super::key::Only;
 use super::super::read::{Get, ReadFrom};
+use super::super::write::{How, When};
 use super::super::{TableHandle, WriteError};
 use super::write::{now, refused, row};
 
@@ -31,12 +33,13 @@ fn stands_for(given: &Value, stored: &Value) -> bool {
 }
 
 /// See [`TableHandle::put_if_newest`]. `rounded`: the columns whose integers may have been rounded to 53 bits. If such a
-/// number is the same in both rows, the new one has what is stored.
+/// number is the same in both rows, the new one has what is stored. A retry with the same `id` gets the first result.
 pub(in super::super) async fn put_if_newest<T: Serialize + ?Sized>(
     table: &TableHandle,
     expected: Option<&T>,
     new: &T,
     rounded: &[&str],
+    id: Option<&str>,
 ) -> Result<bool, WriteError> {
     let expected = expected.map(|row| fields::read(table.schema(), row)).transpose();
     let expected = expected.map_err(refused)?;
@@ -46,6 +49,7 @@ pub(in super::super) async fn put_if_newest<T: Serialize + ?Sized>(
     let Some((index, key)) = new.dimensions.first() else {
         return Err(WriteError::Refused(Code::InvalidDimension.into()));
     };
+    let once = id.map(|id| format!("exchange {id} {key:?}"));
     // The stored bytes are what the cluster compares. They depend on the version of the table that wrote them.
     let (client, get) = (&table.client, Get::default());
     let newest = client.find(table, *index, key, get, ReadFrom::Leader).await;
@@ -81,6 +85,14 @@ pub(in super::super) async fn put_if_newest<T: Serialize + ?Sized>(
         }
         _ => false,
     };
+    if !same && once.is_some() {
+        // An earlier attempt may have stored the row. The leader answers a known id with its first result, and records an
+        // unknown one as not stored, because no row meets this condition.
+        let newest =
+            Some(Some(pb::ScanRow { ts: 0, value: rand::random::<[u8; 16]>().to_vec().into() }));
+        let how = How { newest, once, ..When::Always.into() };
+        return Ok(!client.put_rows(table, vec![new], how).await?.existed);
+    }
     if !same {
         return Ok(false);
     }
@@ -89,7 +101,7 @@ pub(in super::super) async fn put_if_newest<T: Serialize + ?Sized>(
     } else {
         row(table, (given, None), time).map_err(WriteError::Refused)?
     };
-    Ok(!client.put_if_newest(table, new, newest).await?.existed)
+    Ok(!client.put_if_newest_once(table, new, newest, once).await?.existed)
 }
 
 /// Gives the new row the stored numbers, where it has those that stand for them.

@@ -135,7 +135,7 @@ impl TableHandle {
     /// # Errors
     /// [`WriteError::Refused`]: nothing was deleted. [`WriteError::Unknown`]: some rows may have been deleted.
     pub fn delete(&self, key: impl Key) -> DeleteRows<'_> {
-        DeleteRows { at: self.place(key), which: Deletion::default() }
+        DeleteRows { at: self.place(key), which: Deletion::default(), id: None }
     }
 
     /// Stores a row if `expected` is still the newest row of its key in the first index, or if the key has no row and
@@ -150,7 +150,7 @@ impl TableHandle {
         expected: Option<&T>,
         row: &T,
     ) -> Result<bool, WriteError> {
-        exchange::put_if_newest(self, expected, row, &[]).await
+        exchange::put_if_newest(self, expected, row, &[], None).await
     }
 
     /// Reads the newest row of each of these keys, in their order. It takes hardly longer than that of one key.

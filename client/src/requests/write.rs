@@ -127,9 +127,16 @@ impl<'a> IntoFuture for PutRows<'a> {
 pub struct DeleteRows<'a> {
     pub(super) at: Place<'a>,
     pub(super) which: Deletion,
+    pub(super) id: Option<String>,
 }
 
 impl DeleteRows<'_> {
+    /// Identifies the request, as [`PutRows::once`] does: a retry by any process deletes no rows that were put after the
+    /// first attempt succeeded. Below format level 4 the id is ignored.
+    pub fn once(self, id: impl Into<String>) -> Self {
+        Self { id: Some(id.into()), ..self }
+    }
+
     /// Only rows that are not older than this time, in ms since 1970.
     pub fn start(mut self, time: u64) -> Self {
         self.at.times[0] = Some(time);
@@ -171,7 +178,20 @@ impl<'a> IntoFuture for DeleteRows<'a> {
                 return Ok(PutOutcome { parts: Vec::new(), existed: false });
             }
             let table = self.at.table;
-            table.client.delete_only(table, index, &key, only.as_ref(), self.which).await
+            match &self.id {
+                None => {
+                    table
+                        .client
+                        .delete_only(table, index, &key, only.as_ref(), self.which, None)
+                        .await
+                }
+                Some(id) => {
+                    table
+                        .client
+                        .delete_once(table, index, &key, only.as_ref(), self.which, id)
+                        .await
+                }
+            }
         })
     }
 }

@@ -141,7 +141,8 @@ impl NameserverService {
         };
         let indexes = shown.iter().filter(meant).filter_map(|t| t.table.as_ref());
         if indexes.clone().flat_map(|t| &t.indexes).any(|i| i.name == index && !i.deleted) {
-            return Err(Code::IndexExists.into());
+            // The state machine rejects this, unless it is the retry of the request that added the index.
+            return Ok(());
         }
         if indexes.clone().any(|t| !t.columns.is_empty()) {
             return Ok(());

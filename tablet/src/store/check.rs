@@ -30,11 +30,7 @@ pub fn put(
     if request.rows.is_empty() {
         return Err(Malformed("rows").into());
     }
-    if !request.once {
-        check_id(request.session, request.seq)?;
-    } else if request.session == 0 || request.seq != 0 {
-        return Err(Malformed("session").into());
-    }
+    check_id(request.session, request.seq, request.once)?;
     let size = size(request)?;
     let target = request.target.unwrap_or_default();
     let failed = |reason: &dyn std::fmt::Display| {
@@ -132,7 +128,7 @@ pub fn delete(
     now: u64,
     ttls: bool,
 ) -> Result<Bytes, Refusal> {
-    check_id(request.session, request.seq)?;
+    check_id(request.session, request.seq, request.once)?;
     let keys = request.dimensions.iter().map(|d| d.key.len() + OVERHEAD);
     let rows = request.rows.iter().map(|r| r.key.len() + r.value.len() + OVERHEAD);
     let size: usize = keys.chain(rows).sum();
@@ -280,8 +276,12 @@ fn size(request: &pb::PutRequest) -> Result<usize, Refusal> {
 }
 
 /// The numbers of a session start at 1 (R32).
-fn check_id(session: u64, seq: u64) -> Result<(), Refusal> {
-    if session != 0 && seq == 0 { Err(Malformed("seq").into()) } else { Ok(()) }
+fn check_id(session: u64, seq: u64, once: bool) -> Result<(), Refusal> {
+    match once {
+        true if session == 0 || seq != 0 => Err(Malformed("session").into()),
+        false if session != 0 && seq == 0 => Err(Malformed("seq").into()),
+        _ => Ok(()),
+    }
 }
 
 fn too_large(what: &str, len: usize, most: usize) -> Refusal {

@@ -1,0 +1,21 @@
+//! The header `Idempotency-Key`: a retried write gets the response of its first attempt and changes nothing.
+
+use axum::extract::Request;
+use axum::http::HeaderMap;
+use axum::middleware::Next;
+use axum::response::Response;
+use stela_common::guard::Caller;
+
+/// The key of a request, if it has one.
+pub(crate) fn key(headers: &HeaderMap) -> Option<String> {
+    headers.get("idempotency-key").map(|key| String::from_utf8_lossy(key.as_bytes()).into_owned())
+}
+
+/// Applies the key to the changes of databases and tables that a request makes. The nameservers have one set of ids for all
+/// users and tables, so the id includes both. Writes of rows pass the key to their partitions themselves.
+pub(crate) async fn of_metadata(request: Request, next: Next) -> Response {
+    let Some(key) = key(request.headers()) else { return next.run(request).await };
+    let user = request.extensions().get::<Caller>().map_or("", Caller::name);
+    let id = format!("{user} {} {} {key}", request.method(), request.uri());
+    stela_client::with_idempotency_key(id, next.run(request)).await
+}
