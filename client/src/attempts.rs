@@ -139,6 +139,10 @@ impl<'a> Attempts<'a> {
                 return Advice::Again;
             }
         }
+        if code == Code::IndexNotFound {
+            // The index may have been dropped and added again, which gives it another number for the next request.
+            let _ = self.table.refresh().await;
+        }
         advice(code)
     }
 

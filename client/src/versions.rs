@@ -33,9 +33,11 @@ impl Versions {
         &self.last().table
     }
 
-    /// Adds a definition, if it has other columns or indexes than the newest one. Returns whether it has.
+    /// Adds a definition, if it has other columns, indexes or ttls than the newest one. Returns whether it has.
     pub(super) fn add(&self, table: &Table) -> bool {
-        let indexes = |table: &Table| table.live_indexes().map(|(at, _)| at).collect::<Vec<_>>();
+        let indexes = |table: &Table| {
+            table.live_indexes().map(|(at, index)| (at, index.ttl)).collect::<Vec<_>>()
+        };
         loop {
             let last = self.last();
             let same = table.columns.len() <= last.table.columns.len()

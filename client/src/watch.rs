@@ -93,7 +93,7 @@ impl<'a, T> WatchRows<'a, T> {
     }
 
     async fn start(self) -> Result<Watch<'a, T>, Refusal> {
-        let (table, index) = (self.table, self.table.index(self.index.as_deref())?);
+        let (table, index) = (self.table, self.table.find_index(self.index.as_deref()).await?);
         let mut keys: BTreeMap<u32, Vec<Bytes>> = BTreeMap::new();
         let (mut meant, definition) = (Meant::new(), table.routes.definition());
         for given in &self.keys {

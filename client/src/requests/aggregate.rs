@@ -229,7 +229,7 @@ impl<'a, T> AggregateRows<'a, T> {
 
     /// The columns of the answer as those of a table, and the time and the bytes of its rows.
     pub(crate) async fn ask(mut self) -> Result<(Table, Vec<(u64, Bytes)>), Refusal> {
-        let (index, (start, end)) = (self.at.sought()?.index, self.range);
+        let (index, (start, end)) = (self.at.locate().await?.index, self.range);
         if let Some((start, end)) = start.zip(end).filter(|(start, end)| start > end) {
             let text = format!("the start of the range, {start}, must not be after its end, {end}");
             return Err(Refusal::new(Code::InvalidParameter, text));

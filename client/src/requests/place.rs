@@ -46,6 +46,12 @@ pub(super) struct Sought {
 }
 
 impl Place<'_> {
+    /// Like [`sought`](Self::sought), also for an index that was added after the table was opened.
+    pub(super) async fn locate(&self) -> Result<Sought, Refusal> {
+        self.table.find_index(self.index.as_deref()).await?;
+        self.sought()
+    }
+
     /// Looks up the index. Refuses a range whose bounds are in another unit than its times.
     pub(super) fn sought(&self) -> Result<Sought, Refusal> {
         let at = self.table.index(self.index.as_deref())?;
@@ -86,7 +92,7 @@ impl Place<'_> {
 
     /// Finds a row.
     pub(super) async fn find(&self, get: Get) -> Result<Option<ScannedRow>, Refusal> {
-        let Sought { index, key, only } = self.sought()?;
+        let Sought { index, key, only } = self.locate().await?;
         if only.is_none() {
             let found = self.table.client.find(self.table, index, &key, get, self.replicas).await?;
             return Ok(found.map(|(time, value)| (key, time, value)));
@@ -109,7 +115,7 @@ impl Place<'_> {
 
     /// Counts rows.
     pub(super) async fn count(&self, filter: Filter) -> Result<u64, Refusal> {
-        let Sought { index, key, only } = self.sought()?;
+        let Sought { index, key, only } = self.locate().await?;
         if self.is_empty {
             return Ok(0);
         }

@@ -263,7 +263,7 @@ impl<T> ScanRows<'_, T> {
 
     /// Reads a page. Returns what is left of the scan as well.
     pub(crate) async fn fetch(mut self) -> Result<(Vec<(u64, Bytes)>, Option<Self>), Refusal> {
-        let mut sought = self.at.sought()?;
+        let mut sought = self.at.locate().await?;
         let mut filter = None;
         if !self.at.conditions.is_empty() {
             // The tablet then also leaves out the rows of other columns.

@@ -173,7 +173,8 @@ impl<'a> IntoFuture for DeleteRows<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let Sought { index, key, only } = self.at.sought().map_err(WriteError::Refused)?;
+            let Sought { index, key, only } =
+                self.at.locate().await.map_err(WriteError::Refused)?;
             if self.at.is_empty {
                 return Ok(PutOutcome { parts: Vec::new(), existed: false });
             }
