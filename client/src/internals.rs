@@ -15,6 +15,15 @@ use super::write::When;
 use super::{AggregateRows, Client, PutOutcome, Row, ScanRows, TableHandle, WriteError};
 
 impl TableHandle {
+    /// A key that is given as text, with each value spelled as its column stores it.
+    ///
+    /// # Errors
+    /// A value does not have the type of its column.
+    pub fn spell_key(&self, index: u32, text: &str) -> Result<bytes::Bytes, Refusal> {
+        let given = GivenKey::Text(text.to_owned().into());
+        Ok(given.checked(&self.routes.definition(), index)?.to_key())
+    }
+
     /// Like [`put_if_newest`](Self::put_if_newest), for rows in JSON. `rounded`: the columns whose integers JavaScript may
     /// have rounded to 53 bits. They match what they stand for, and change nothing if they are the same in both rows.
     /// A retry with the same `id` gets the result of the first attempt.

@@ -1,11 +1,14 @@
 //! Keys as programs have them, and as an index stores them.
 
+use std::borrow::Cow;
+use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use stela_types::code::{Code, Refusal};
 use stela_types::key;
-use stela_types::row;
-use stela_types::schema::Table;
+use stela_types::row::{self, Value};
+use stela_types::schema::{ColumnType, Table};
 
 /// A key of an index. Several columns are a tuple: `("lisbon", 7)`, or a list if their number is not known before. A null
 /// is `None::<&str>`. Bytes are a key as it is stored.
@@ -51,6 +54,68 @@ impl GivenKey {
             Self::Stored(key) | Self::Text(key) => vec![Some(key)],
             Self::Columns(columns) => columns,
         }
+    }
+
+    /// The key with each value spelled as its column stores it, such as `true` for `1`.
+    ///
+    /// # Errors
+    /// No row can have this key, because it has too few or too many values, or a value of the wrong type.
+    pub(super) fn checked(&self, table: &Table, index: u32) -> Result<Cow<'_, Self>, Refusal> {
+        let Some(index) =
+            table.indexes.get(index as usize).filter(|index| !index.columns.is_empty())
+        else {
+            return Ok(Cow::Borrowed(self));
+        };
+        let invalid = |problem: &dyn fmt::Display| {
+            let (name, columns) = (&index.name, index.columns.join(", "));
+            Refusal::new(
+                Code::InvalidParameter,
+                format!("invalid key for index {name} ({columns}): {problem}"),
+            )
+        };
+        let spell = |name: &String, text: &Bytes| {
+            let column = table.column(name).map(|at| &table.columns[at]);
+            let Some(column) =
+                column.filter(|column| column.kind != ColumnType::Varchar && text != key::NULL)
+            else {
+                return Ok(text.clone());
+            };
+            match Value::parse(&String::from_utf8_lossy(text), column).map_err(|e| invalid(&e))? {
+                Value::Null => Ok(text.clone()),
+                value => Ok::<_, Refusal>(Bytes::from(value.text())),
+            }
+        };
+        Ok(Cow::Owned(match (self, &index.columns[..]) {
+            (Self::Text(text), [name]) => Self::Text(spell(name, text)?),
+            // Values that are joined already. With an escape or another number of them, the parts are not known.
+            (Self::Text(text), names)
+                if !text.contains(&b'\\') && text.split(|b| *b == b'|').count() == names.len() =>
+            {
+                let parts = names
+                    .iter()
+                    .zip(text.split(|b| *b == b'|'))
+                    .map(|(name, part)| spell(name, &text.slice_ref(part)));
+                Self::Text(parts.collect::<Result<Vec<_>, _>>()?.join(&b'|').into())
+            }
+            (Self::Columns(values), names) if values.len() == names.len() => {
+                let each = names
+                    .iter()
+                    .zip(values)
+                    .map(|(name, text)| text.as_ref().map(|text| spell(name, text)).transpose());
+                Self::Columns(each.collect::<Result<_, _>>()?)
+            }
+            // An index without escapes can be asked with values that are joined already.
+            (Self::Columns(values), names)
+                if !values.iter().flatten().any(|text| text.contains(&b'|')) =>
+            {
+                return Err(invalid(&format!(
+                    "it must have {} values, not {}",
+                    names.len(),
+                    values.len()
+                )));
+            }
+            _ => return Ok(Cow::Borrowed(self)),
+        }))
     }
 
     /// The key as an index stores it. If rows with other columns can have it too, also what tells them apart.
@@ -279,5 +344,25 @@ mod tests {
         assert!(only.has(&row("a|b", "c")) && !only.has(&row("a", "b|c")) && !only.has(b"no row"));
         assert_eq!(Only::like(&table, 0, &row("a|b", "c")), Some(only));
         assert_eq!(Only::like(&table, 0, &row("a", "c")), None);
+    }
+
+    #[test]
+    fn a_key_that_no_row_can_have_is_rejected() {
+        use stela_types::schema::{Column, Index};
+        let columns =
+            [("city", ColumnType::Varchar), ("line", ColumnType::Int), ("ok", ColumnType::Bool)];
+        let columns =
+            columns.map(|(name, kind)| Column { name: name.into(), kind, not_null: false }).into();
+        let indexes = vec![Index::new("both", &["city", "line"]), Index::new("ok", &["ok"])];
+        let table = Table { columns, indexes, ..Table::new("t", 1, 1) };
+        let checked = |key: GivenKey, index| key.checked(&table, index).map(|key| key.to_key());
+        assert_eq!(checked(("porto", "07").given(), 0).unwrap(), "porto|7");
+        assert_eq!(checked(1.given(), 1).unwrap(), "true");
+        assert!(checked(("porto", None::<i32>).given(), 0).is_ok());
+        for (key, index) in
+            [((7, "porto").given(), 0), (("porto", 7, 1).given(), 0), ("yes".given(), 1)]
+        {
+            assert!(checked(key, index).unwrap_err().text.starts_with("invalid key for index"));
+        }
     }
 }

@@ -32,7 +32,7 @@ impl TableHandle {
                 self.check_stored_millis(index, OPERATION).await?;
             }
             for key in keys {
-                let (key, _) = key.stored(&table, at);
+                let (key, _) = key.checked(&table, at)?.stored(&table, at);
                 if let Some((newest, _)) =
                     self.client.get(self, at, &key, 0, ReadFrom::Leader).await?
                 {

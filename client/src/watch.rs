@@ -97,7 +97,7 @@ impl<'a, T> WatchRows<'a, T> {
         let mut keys: BTreeMap<u32, Vec<Bytes>> = BTreeMap::new();
         let (mut meant, definition) = (Meant::new(), table.routes.definition());
         for given in &self.keys {
-            let (key, only) = given.stored(&definition, index);
+            let (key, only) = given.checked(&definition, index)?.stored(&definition, index);
             keys.entry(table.partition_of(&key)).or_default().push(key.clone());
             meant.entry(key).or_default().push(only);
         }

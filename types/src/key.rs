@@ -17,7 +17,8 @@ use crate::code::{Code, Refusal};
 use crate::row::Value;
 use crate::schema::{ColumnType, Index, Table};
 
-const NULL: &[u8] = b"-";
+/// The text of a null value in a key.
+pub const NULL: &[u8] = b"-";
 
 /// The texts that need escapes in a column of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

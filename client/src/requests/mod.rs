@@ -119,7 +119,10 @@ impl TableHandle {
         &self,
         keys: impl IntoIterator<Item = impl Key>,
     ) -> AggregateRows<'_, T> {
-        AggregateRows::new(self.place(""), Some(keys.into_iter().map(|key| key.given()).collect()))
+        AggregateRows::new(
+            self.place(Bytes::new()),
+            Some(keys.into_iter().map(|key| key.given()).collect()),
+        )
     }
 
     /// Asks about all rows of the table. Otherwise it is like [`aggregate`](Self::aggregate).
@@ -127,7 +130,7 @@ impl TableHandle {
     /// # Errors
     /// The same.
     pub fn aggregate_all<T: DeserializeOwned>(&self) -> AggregateRows<'_, T> {
-        AggregateRows::new(self.place(""), None)
+        AggregateRows::new(self.place(Bytes::new()), None)
     }
 
     /// Deletes the rows of a key, from all indexes.

@@ -61,7 +61,7 @@ impl Place<'_> {
                 fields::check_bound(&table, index, time)?;
             }
         }
-        let (key, only) = self.key.stored(&table, at);
+        let (key, only) = self.key.checked(&table, at)?.stored(&table, at);
         Ok(Sought { index: at, key, only })
     }
 
