@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use stela_proto::nameserver::SetTtl;
 use stela_proto::nameserver::TableName;
 use stela_proto::nameserver::alter_table_request::Change;
+use stela_query::{Comparison, Condition, Test};
 use stela_types::code::{Code, Refusal};
+use stela_types::row::Value;
 use stela_types::schema::{Column, ColumnType, Index, TimeUnit, Ttl};
 use stela_types::wire;
 
@@ -44,10 +46,15 @@ impl TableHandle {
         columns: &[&str],
         time: Option<&str>,
     ) -> Result<(), Refusal> {
-        self.add_index_in_unit(name, columns, time, None).await
+        let omitted = self.add_index_in_unit(name, columns, time, None).await?;
+        if omitted > 0 {
+            tracing::warn!(index = name, omitted, "rows without a time are not in the new index");
+        }
+        Ok(())
     }
 
-    /// Like [`add_index`](Self::add_index), and declares the unit of a `BigInt` time column.
+    /// Like [`add_index`](Self::add_index), and declares the unit of a `BigInt` time column. Returns the number of
+    /// [omitted rows](Self::count_rows_without_time).
     ///
     /// # Errors
     /// The same as [`add_index`](Self::add_index).
@@ -57,7 +64,7 @@ impl TableHandle {
         columns: &[&str],
         time: Option<&str>,
         time_unit: Option<TimeUnit>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<u64, Refusal> {
         let deadline = Instant::now() + self.client.0.timeout;
         let first = self.schema().first_index().map(|at| self.schema().indexes[at].ttl);
         let ttl = first.unwrap_or_default();
@@ -65,6 +72,7 @@ impl TableHandle {
             Index { ts: time.map(str::to_owned), ttl, time_unit, ..Index::new(name, columns) };
         let index = self.routes.definition().with_declared_unit(index);
         self.check_ttl(&index).await?;
+        let omitted = self.count_rows_without_time(&index).await?;
         self.change(Change::AddIndex((&index).into())).await?;
         while self.routes.definition().filling().is_some() {
             if Instant::now() > deadline {
@@ -73,7 +81,33 @@ impl TableHandle {
             self.client.0.driver.sleep(LOOK).await;
             self.refresh().await?;
         }
-        Ok(())
+        Ok(omitted)
+    }
+
+    /// Counts the rows that a new index would omit, because their value in its time column is null or negative.
+    ///
+    /// # Errors
+    /// The refusal of the cluster.
+    pub async fn count_rows_without_time(&self, index: &Index) -> Result<u64, Refusal> {
+        let table = self.routes.definition();
+        let Some(at) = index.ts.as_ref().and_then(|ts| table.column(ts)) else { return Ok(0) };
+        let zero = match table.columns[at].kind {
+            ColumnType::BigInt => Value::BigInt(0),
+            ColumnType::Timestamp => Value::Timestamp(0),
+            _ => return Ok(0),
+        };
+        // The time column of the first index has a valid time in every row.
+        if table.live_indexes().next().is_some_and(|(_, first)| first.ts == index.ts) {
+            return Ok(0);
+        }
+        let tests = [Test::Null(true), Test::Is(Comparison::Less, zero)];
+        let filter = Condition::Any(tests.map(|test| Condition::Column(at, test)).into());
+        match self.aggregate_all::<(u64, u64)>().matching(filter).count().await {
+            Ok(counts) => Ok(counts.iter().map(|(count, _time)| count).sum()),
+            // Tablets below format level 3 cannot count by a filter. They log what they omit.
+            Err(e) if e.code == Code::LevelTooLow => Ok(0),
+            Err(e) => Err(e),
+        }
     }
 
     /// Deletes an index. The rows stay in the others.

@@ -1,15 +1,17 @@
 //! `PATCH`: changes of a table's definition.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use serde::Deserialize;
+use serde_json::json;
 
 use stela_client::Ttl;
 
 use super::body::Sent;
 use super::manage::{Column, Index, done, no_write};
-use super::reply::{Failure, Result};
+use super::reply::{Failure, Result, ok};
 use super::{Gateway, Name, body};
 
 /// The changes, in the order in which they are made. The first one that fails ends them.
@@ -43,9 +45,10 @@ pub(super) async fn change(
             }
             table.add_column(&column.name, column.kind()?).await?;
         }
+        let mut omitted = BTreeMap::new();
         for index in &changes.add_indexes {
             let columns: Vec<&str> = index.columns.iter().map(String::as_str).collect();
-            table
+            let rows = table
                 .add_index_in_unit(
                     &index.name(),
                     &columns,
@@ -53,6 +56,7 @@ pub(super) async fn change(
                     index.time_unit()?,
                 )
                 .await?;
+            omitted.extend((rows > 0).then(|| (index.name(), rows)));
         }
         for index in &changes.drop_indexes {
             table.drop_index(index).await?;
@@ -62,7 +66,7 @@ pub(super) async fn change(
             table.set_ttl(Ttl::either(limits[0], limits[1]), None).await?;
         }
         gateway.forget_tables();
-        done()
+        if omitted.is_empty() { done() } else { Ok(ok(json!({ "omitted": omitted }))) }
     })
     .await
     .map_err(no_write)

@@ -9,6 +9,7 @@ mod http;
 mod idempotency;
 mod identity;
 mod import;
+mod omissions;
 mod process;
 mod servers;
 mod settings;

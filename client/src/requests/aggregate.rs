@@ -36,6 +36,8 @@ pub struct AggregateRows<'a, T> {
     /// The first time of the range, and the first one behind it.
     pub(super) range: (Option<u64>, Option<u64>),
     text: QuestionText,
+    /// A further filter for a query about all keys.
+    matching: Option<Condition>,
     of: PhantomData<fn() -> T>,
 }
 
@@ -50,7 +52,19 @@ struct Source {
 
 impl<'a, T> AggregateRows<'a, T> {
     pub(super) fn new(at: Place<'a>, keys: Option<Vec<GivenKey>>) -> Self {
-        Self { at, keys, range: (None, None), text: QuestionText::default(), of: PhantomData }
+        Self {
+            at,
+            keys,
+            range: (None, None),
+            text: QuestionText::default(),
+            matching: None,
+            of: PhantomData,
+        }
+    }
+
+    /// Restricts a query about all keys to the rows that match a filter.
+    pub(crate) fn matching(self, filter: Condition) -> Self {
+        Self { matching: Some(filter), ..self }
     }
 
     /// Only rows that are not older than this time, in ms since 1970.
@@ -178,7 +192,7 @@ impl<'a, T> AggregateRows<'a, T> {
     fn sources(&self) -> Result<Vec<Source>, Refusal> {
         let table = self.at.table;
         let Some(keys) = &self.keys else {
-            let whole = |pid| Source { pid, key: None, only: None };
+            let whole = |pid| Source { pid, key: None, only: self.matching.clone() };
             return Ok((0..table.schema().partition_num).map(whole).collect());
         };
         let mut stored = BTreeMap::<Bytes, Vec<Option<Condition>>>::new();

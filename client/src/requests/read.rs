@@ -91,6 +91,8 @@ pub struct ScanRows<'a, T> {
     of_zero: bool,
     /// How many rows with the time 0 were returned, newest first.
     zeros_read: usize,
+    /// The newest time of the range is that of a page token.
+    is_resumed: bool,
     limit: usize,
     of: PhantomData<fn() -> T>,
 }
@@ -106,6 +108,7 @@ impl<'a, T> ScanRows<'a, T> {
             first,
             of_zero: false,
             zeros_read: 0,
+            is_resumed: false,
             limit,
             of,
         }
@@ -140,6 +143,12 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
     /// Only rows that are not newer than this time, in ms since 1970.
     pub fn until(mut self, time: u64) -> Self {
         self.at.times[1] = Some(time);
+        if self.is_resumed && (self.of_zero || time >= self.range.st) {
+            return self;
+        }
+        if std::mem::take(&mut self.is_resumed) {
+            (self.range.skip, self.left) = (0, None);
+        }
         self.range.st = time.max(1);
         self.of_zero = time == 0;
         self
@@ -227,9 +236,15 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
                 self.zeros_read = std::mem::take(&mut self.range.skip) as usize;
                 (self.range.st, self.left, self.of_zero) = (1, None, true);
             }
+            // The range ends before the page begins, so none of its rows was returned yet.
+            (false, false) if self.of_zero || (self.range.st != 0 && self.range.st < time) => {
+                (self.range.skip, self.left) = (0, None);
+                return Ok(self);
+            }
             (false, false) => self.range.st = time,
             _ => return Err(wrong()),
         }
+        self.is_resumed = !oldest_first;
         Ok(self)
     }
 
@@ -281,6 +296,10 @@ impl<T> ScanRows<'_, T> {
         if self.oldest_first {
             let zero = range.et == 0 && !self.at.above_zero;
             let first = if zero { Some(0) } else { range.et.checked_add(1) };
+            if self.first.take_if(|resumed| first.is_none_or(|first| *resumed < first)).is_some() {
+                // The range begins after the page does, so none of its rows was returned yet.
+                (self.range.skip, range.skip) = (0, 0);
+            }
             // The last time may be the one before the first: no row is in between.
             let is_empty = |first: &u64| range.st != 0 && range.st.checked_add(1) == Some(*first);
             let Some(first) = self.first.or(first).filter(|first| !is_empty(first)) else {

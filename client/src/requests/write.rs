@@ -1,5 +1,6 @@
 //! Writes.
 
+use std::collections::HashMap;
 use std::future::IntoFuture;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -64,6 +65,8 @@ impl PutRows<'_> {
                 return Err(refused(e));
             }
         };
+        let untimed: Vec<bool> =
+            given.iter().map(|(_, own)| own.is_none() && self.time.is_none()).collect();
         let several = given.len() > 1;
         let rows = given.into_iter().enumerate().map(|(at, fields)| {
             let row = row(table, fields, time).and_then(|row| check(&row).map(|_| row));
@@ -75,6 +78,7 @@ impl PutRows<'_> {
             })
         });
         let rows = rows.collect::<Result<Vec<Row>, _>>()?;
+        check_distinct(table, &rows, &untimed).map_err(WriteError::Refused)?;
         let (all, mut stored, mut sent) = (rows.len(), 0, 0);
         let mut outcome = PutOutcome { parts: Vec::new(), existed: all > 0 };
         let mut rows = rows.into_iter().peekable();
@@ -195,6 +199,27 @@ impl<'a> IntoFuture for DeleteRows<'a> {
             }
         })
     }
+}
+
+/// Rejects a batch whose rows would replace each other only because they all get the present as their time. `untimed` marks
+/// the rows that have no time of their own.
+fn check_distinct(table: &TableHandle, rows: &[Row], untimed: &[bool]) -> Result<(), Refusal> {
+    let schema = table.schema();
+    if schema.options.replace.is_nothing() || !schema.time_from_request() {
+        return Ok(());
+    }
+    let mut seen = HashMap::new();
+    for (at, row) in rows.iter().enumerate().filter(|(at, _)| untimed[*at]) {
+        if let Some(earlier) = seen.insert(row.dimensions.first(), at) {
+            let text = format!(
+                "rows {} and {} have the same key and no time, so one would replace the other (replace=time): give each row a time",
+                earlier + 1,
+                at + 1
+            );
+            return Err(Refusal::new(Code::InvalidParameter, text));
+        }
+    }
+    Ok(())
 }
 
 /// The present, in ms since 1970.

@@ -63,7 +63,7 @@ pub(super) async fn fill(node: &Arc<Node>, request: pb::FillIndexRequest) -> Res
         ..Default::default()
     };
     let mut rows: Vec<pb::TraverseRow> = Vec::new();
-    let mut filled = 0;
+    let (mut filled, mut omitted) = (0, 0);
     loop {
         let reply = read::served(node, &page, Millis::now()).await;
         wire::outcome(reply.status.as_ref())?;
@@ -74,6 +74,7 @@ pub(super) async fn fill(node: &Arc<Node>, request: pb::FillIndexRequest) -> Res
         let stored = stored.map(|r| placed(&table, index, r)).collect::<Result<Vec<_>, _>>()?;
         let stored: Vec<Row> = stored.into_iter().flatten().collect();
         filled += stored.len();
+        omitted += together - stored.len();
         for rows in some_at_a_time(stored) {
             client.fill(&handle, rows).await.map_err(|e| match e {
                 WriteError::Refused(refusal) => refusal,
@@ -82,6 +83,9 @@ pub(super) async fn fill(node: &Arc<Node>, request: pb::FillIndexRequest) -> Res
         }
         if reply.finished {
             tracing::info!(%key, index = table.indexes[index].name, rows = filled, "an index is filled");
+            if omitted > 0 {
+                tracing::warn!(%key, index = table.indexes[index].name, omitted, "rows without a valid key or time are not in the new index");
+            }
             return Ok(());
         }
         page.cursor = reply.cursor;

@@ -1,0 +1,59 @@
+//! Requests return the right rows or an error, and report the rows that they omit.
+
+use serde_json::{Value, json};
+use stela_client::Client;
+
+use crate::settings::cluster::Cluster;
+
+fn times(page: &Value) -> Vec<u64> {
+    page["rows"].as_array().unwrap().iter().map(|row| row["time"].as_u64().unwrap()).collect()
+}
+
+#[test]
+fn a_page_token_never_widens_the_range_and_a_batch_never_replaces_itself() {
+    let cluster = Cluster::start(1);
+    cluster.http("POST", "/tables", r#"{"name": "t", "partitions": 1, "replace": "time"}"#);
+    let rows: Vec<Value> =
+        (1..=9).map(|time| json!({"key": "a", "value": "v", "time": time})).collect();
+    cluster.http("POST", "/tables/t/rows", &json!(rows).to_string());
+    let get =
+        |query: &str| cluster.http("GET", &format!("/tables/t/rows?key=a&limit=2&{query}"), "");
+    for (order, bound, expected) in [
+        ("oldest_first=false", "end=4", [3, 2]),
+        ("oldest_first=false", "end=9", [7, 6]),
+        ("oldest_first=true", "start=6", [6, 7]),
+        ("oldest_first=true", "start=2", [3, 4]),
+    ] {
+        let page = get(order)["next"].as_str().unwrap().to_owned();
+        assert_eq!(
+            times(&get(&format!("{order}&{bound}&page={page}"))),
+            expected,
+            "{order} {bound}"
+        );
+    }
+
+    let (status, error) =
+        cluster.try_http("POST", "/tables/t/rows", r#"[["b", "1"], ["c", "2"], ["b", "3"]]"#);
+    assert_eq!((status, &error["stored"]), (400, &json!(0)), "{error}");
+    assert!(error["msg"].as_str().unwrap().starts_with("rows 1 and 3"), "{error}");
+}
+
+#[test]
+fn an_added_index_reports_omitted_rows_and_serves_a_client_that_only_reads() {
+    let cluster = Cluster::start(1);
+    let columns = [("k", "string"), ("at", "bigint"), ("paid", "bigint")]
+        .map(|(name, kind)| json!({"name": name, "type": kind}));
+    let table = json!({"name": "t", "partitions": 2, "columns": columns, "indexes": [{"columns": ["k"], "time": "at"}]});
+    cluster.http("POST", "/tables", &table.to_string());
+    cluster.http("POST", "/tables/t/rows", r#"[["a", 1, 5], ["a", 2, null], ["b", 3, -1]]"#);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let client = runtime.block_on(Client::connect(cluster.nameserver_endpoint())).unwrap();
+    let reader = runtime.block_on(client.table("", "t")).unwrap();
+
+    let index = json!({"add_indexes": [{"name": "by_payment", "columns": ["k"], "time": "paid"}]});
+    assert_eq!(
+        cluster.http("PATCH", "/tables/t", &index.to_string())["omitted"],
+        json!({"by_payment": 2})
+    );
+    assert_eq!(runtime.block_on(async { reader.count("a").index("by_payment").await }), Ok(1));
+}
