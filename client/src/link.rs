@@ -34,7 +34,32 @@ const FRAME: usize = 1 << 20;
 const CONNECT: Duration = Duration::from_millis(500);
 const GREET: Duration = Duration::from_secs(1);
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
-const KEEP_ALIVE_ANSWER: Duration = Duration::from_secs(1);
+/// A connection on which no byte arrives for this long is closed. An idle one has the answers to its pings.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The answer to a ping may wait behind a large message, so [`SILENCE_TIMEOUT`] decides instead.
+const KEEP_ALIVE_ANSWER: Duration = Duration::from_secs(3600);
+/// While a large message is being transferred, no call times out sooner than this.
+const TRANSFER_GRACE: Duration = Duration::from_secs(1);
+const MAX_TRANSFER_GRACE: Duration = Duration::from_secs(30);
+/// Fewer bytes between two sweeps may be pings, and are no progress of a message.
+const MIN_PROGRESS_BYTES: u64 = 512;
+/// The id of the answers by which a tablet reports that a large frame is still arriving. No call has it.
+const PROGRESS_ID: u64 = 0;
+
+/// The first and the last report of progress on the frame that is being sent.
+#[derive(Default)]
+struct Upload(Option<(Instant, Instant)>);
+
+impl Upload {
+    /// Records a report, and returns how long the upload has taken so far.
+    fn extend(&mut self, now: Instant) -> Duration {
+        let current = self.0.filter(|(_, last)| now - *last < TRANSFER_GRACE);
+        let first = current.map_or(now, |(first, _)| first);
+        self.0 = Some((first, now));
+        now - first
+    }
+}
+
 /// How often calls are checked for passed deadlines.
 const SWEEP: Duration = Duration::from_millis(50);
 const WINDOW: u32 = 4 << 20;
@@ -199,7 +224,9 @@ impl Link {
             .keep_alive_while_idle(true)
             .initial_stream_window_size(WINDOW)
             .initial_connection_window_size(WINDOW);
-        let channel = self.security.connect_from(&endpoint, self.source).await;
+        let received = Arc::new(AtomicU64::new(0));
+        let channel =
+            self.security.connect_counting(&endpoint, self.source, received.clone()).await;
         let channel = channel.map_err(|e| describe(&e))?;
         let mut client = TabletClient::new(channel)
             .max_decoding_message_size(MESSAGE)
@@ -213,23 +240,56 @@ impl Link {
         // While the cluster is getting its ID, one side may know it first. The retry of the call refreshes ours.
         if identity.cluster_id != self.cluster_id.get().map_or("", String::as_str) {
             return Err(format!(
-"the tablet at this address belongs to another cluster named '{found}': give each tablet an --endpoint that reaches it from here"
-).into());
+                "the tablet at this address belongs to another cluster named '{found}': give each tablet an --endpoint that reaches it from here"
+            )
+            .into());
         }
-        let frames = Frames { link: self.clone(), life };
+        let mut frames = tonic::Request::new(Frames { link: self.clone(), life });
+        frames.metadata_mut().insert(stela_proto::PROGRESS_HEADER, 1.into());
         let mut answers = timely("session", client.session(frames)).await?.into_inner();
         let mut sweep = tokio::time::interval(SWEEP);
         sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        // Silence is counted in sweeps, so that a process that was suspended first reads what has arrived meanwhile.
+        let (mut seen, mut silence, mut has_frame) = (0, Duration::ZERO, false);
+        let mut upload = Upload::default();
         loop {
             tokio::select! {
                 biased;
                 message = answers.message() => match message {
-                    Ok(Some(frame)) => self.dispatch(frame.answers),
+                    Ok(Some(frame)) => {
+                        has_frame = true;
+                        if frame.answers.iter().any(|answer| answer.id == PROGRESS_ID) {
+                            // Replicating the upload may take as long again.
+                            let grace = TRANSFER_GRACE + upload.extend(Instant::now()) * 2;
+                            self.extend_deadlines(grace.min(MAX_TRANSFER_GRACE));
+                        }
+                        self.dispatch(frame.answers);
+                    }
                     Ok(None) => return Ok(()),
                     Err(status) => return Err(status.into()),
                 },
-                _ = sweep.tick() => self.sweep(),
+                _ = sweep.tick() => {
+                    let total = received.load(Ordering::Relaxed);
+                    let arrived = total - std::mem::replace(&mut seen, total);
+                    silence = if arrived == 0 { silence + SWEEP } else { Duration::ZERO };
+                    if silence > SILENCE_TIMEOUT {
+                        return Err(format!("nothing received for {} s", SILENCE_TIMEOUT.as_secs()).into());
+                    }
+                    if !std::mem::take(&mut has_frame) && arrived >= MIN_PROGRESS_BYTES {
+                        self.extend_deadlines(TRANSFER_GRACE);
+                    }
+                    self.sweep();
+                }
             }
+        }
+    }
+
+    /// Keeps all calls waiting while a large message makes progress. A retry would only queue a second copy behind it.
+    fn extend_deadlines(&self, grace: Duration) {
+        let (earliest, state) = (Instant::now() + grace, &mut *self.state.lock());
+        let queued = state.queue.iter_mut().map(|queued| &mut queued.waiting);
+        for waiting in state.sent.values_mut().chain(queued) {
+            waiting.deadline = waiting.deadline.max(earliest);
         }
     }
 

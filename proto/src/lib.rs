@@ -28,5 +28,8 @@ package!(
 );
 package!(raft, "stela.raft");
 
+/// With this header, a session gets answers with the id 0 while a large frame of the client is arriving.
+pub const PROGRESS_HEADER: &str = "stela-progress";
+
 /// The descriptions of all protobuf files: a `FileDescriptorSet`.
 pub const DESCRIPTOR: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptor.bin"));

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use tonic::body::Body;
@@ -84,6 +84,19 @@ impl Security {
         })
     }
 
+    /// Opens a connection that adds the bytes it receives to `received`.
+    pub(crate) async fn connect_counting(
+        &self,
+        to: &Endpoint,
+        source: Option<IpAddr>,
+        received: Arc<AtomicU64>,
+    ) -> Result<Channel, Error> {
+        let (says_who, encrypted) = (Arc::new(AtomicBool::new(true)), Arc::default());
+        let connector = Connector { received, ..self.connector(source, &says_who, &encrypted) };
+        let inner = to.connect_with_connector(connector).await?;
+        Ok(Channel { inner, security: self.clone(), says_who, encrypted, cluster_id: None })
+    }
+
     /// A connection that is opened when there is something to send.
     #[must_use]
     pub fn connect_lazy(&self, to: &Endpoint) -> Channel {
@@ -109,7 +122,7 @@ impl Security {
         encrypted: &Arc<AtomicBool>,
     ) -> Connector {
         let (says_who, encrypted) = (says_who.clone(), encrypted.clone());
-        Connector { security: self.clone(), says_who, encrypted, source }
+        Connector { security: self.clone(), says_who, encrypted, source, received: Arc::default() }
     }
 }
 

@@ -38,9 +38,15 @@ impl Security {
         let to: Uri = format!("http://{endpoint}").parse().map_err(|e| format!("{e}"))?;
         let says_who = Arc::<AtomicBool>::default();
         let (security, has_to_say) = (self.clone(), says_who.clone());
-        let wire = Connector { security, says_who, encrypted: Arc::default(), source: None }
-            .call(to)
-            .await;
+        let wire = Connector {
+            security,
+            says_who,
+            encrypted: Arc::default(),
+            source: None,
+            received: Arc::default(),
+        }
+        .call(to)
+        .await;
         let wire = wire.map_err(|e| describe(&e))?;
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(wire).await.map_err(|e| describe(&e))?;

@@ -9,6 +9,7 @@
 //! * Secrets appear in no log and no error.
 
 mod channel;
+mod counted;
 mod files;
 mod get;
 mod link;

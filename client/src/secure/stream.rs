@@ -3,7 +3,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
@@ -16,6 +16,7 @@ use tokio_rustls::client::TlsStream;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 
+use super::counted::Counted;
 use super::peer::{self, Binding, Outcome};
 use super::wire::Wire;
 use super::{Proof, Security};
@@ -29,10 +30,12 @@ pub(super) struct Connector {
     pub(super) encrypted: Arc<AtomicBool>,
     /// The local address.
     pub(super) source: Option<IpAddr>,
+    /// Counts the bytes that its connections receive.
+    pub(super) received: Arc<AtomicU64>,
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Wire>;
+    type Response = TokioIo<Counted>;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
 
@@ -41,13 +44,14 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, to: Uri) -> Self::Future {
-        let (security, source) = (self.security.clone(), self.source);
+        let (security, source, received) =
+            (self.security.clone(), self.source, self.received.clone());
         let (says_who, encrypted) = (self.says_who.clone(), self.encrypted.clone());
         Box::pin(async move {
             let (wire, has_to_say) = open(&security, source, &to).await?;
             says_who.store(has_to_say, Ordering::Release);
             encrypted.store(matches!(wire, Wire::Tls(_)), Ordering::Release);
-            Ok(TokioIo::new(wire))
+            Ok(TokioIo::new(Counted { wire, received }))
         })
     }
 }

@@ -6,12 +6,14 @@
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use futures::Stream;
 use prost::Message;
 use stela_shard::frame;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::Instant;
 use tokio_util::io::poll_read_buf;
 use tonic::Status;
 
@@ -19,6 +21,10 @@ use super::{FRAME, MAX_MESSAGE};
 
 /// The least room for what arrives, bytes. After so much of it, this side sends what it has to say meanwhile.
 const ROOM: usize = 64 << 10;
+
+/// While a message takes longer than this to arrive, both sides get an empty message at this interval. Their timeouts
+/// therefore measure progress in bytes, and not in whole messages.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A connection on which this side sends what `out` yields, and receives messages of the type `In`.
 pub struct Link<Io, Out, In> {
@@ -31,6 +37,8 @@ pub struct Link<Io, Out, In> {
     unanswered: usize,
     leaving: BytesMut,
     is_flushed: bool,
+    /// Since when a message has been arriving without a report of progress.
+    partial_since: Option<Instant>,
     _in: PhantomData<fn() -> In>,
 }
 
@@ -44,6 +52,7 @@ impl<Io, Out, In> Link<Io, Out, In> {
             unanswered: 0,
             leaving: BytesMut::new(),
             is_flushed: true,
+            partial_since: None,
             _in: PhantomData,
         }
     }
@@ -52,7 +61,7 @@ impl<Io, Out, In> Link<Io, Out, In> {
 impl<Io, Out, In> Link<Io, Out, In>
 where
     Io: AsyncRead + AsyncWrite + Unpin,
-    Out: Stream<Item: Message> + Unpin,
+    Out: Stream<Item: Message + Default> + Unpin,
     In: Message + Default,
 {
     /// Sends what there is. Ready when the link is over.
@@ -83,10 +92,22 @@ where
 
     /// The next message. `None`: the other side has closed the connection.
     fn poll_arrived(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<In, Status>>> {
+        let mut has_read = false;
         loop {
             let message = frame::take(&mut self.arrived, MAX_MESSAGE);
             if let Some(message) = message.map_err(|e| Status::aborted(e.to_string())).transpose() {
+                self.partial_since = None;
                 return Poll::Ready(Some(message));
+            }
+            if has_read
+                && self.partial_since.get_or_insert_with(Instant::now).elapsed()
+                    >= PROGRESS_INTERVAL
+            {
+                self.partial_since = Some(Instant::now());
+                if self.leaving.is_empty() {
+                    frame::put(&Out::Item::default(), &mut self.leaving);
+                }
+                return Poll::Ready(Some(Ok(In::default())));
             }
             self.arrived.reserve(ROOM);
             let read = ready!(poll_read_buf(Pin::new(&mut self.io), cx, &mut self.arrived))?;
@@ -94,6 +115,7 @@ where
                 return Poll::Ready(None);
             }
             self.unanswered += read;
+            has_read = true;
         }
     }
 }
@@ -101,7 +123,7 @@ where
 impl<Io, Out, In> Stream for Link<Io, Out, In>
 where
     Io: AsyncRead + AsyncWrite + Unpin,
-    Out: Stream<Item: Message> + Unpin,
+    Out: Stream<Item: Message + Default> + Unpin,
     In: Message + Default,
 {
     type Item = Result<In, Status>;
@@ -197,5 +219,31 @@ mod tests {
         one.write_all(b"HTTP/1.1 404 Not Found\r\n").await.unwrap();
         let mut follower = ToLeaders::new(other, stream::pending::<ToLeader>());
         assert!(follower.next().await.unwrap().is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_message_is_progress_for_both_sides() {
+        use stela_proto::replication::{Run, ToFollower, ToLeader};
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+        let large = ToFollower {
+            runs: vec![Run { records: vec![7; 20_000].into(), ..Run::default() }],
+            ..ToFollower::default()
+        };
+        let mut encoded = BytesMut::new();
+        frame::put(&large, &mut encoded);
+        let (near, mut far) = tokio::io::duplex(1 << 16);
+        let sender = tokio::spawn(async move {
+            for chunk in encoded.chunks(1000) {
+                far.write_all(chunk).await.unwrap();
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            far.read(&mut [0; 1000]).await.unwrap()
+        });
+        let mut link = Link::<_, _, ToFollower>::new(near, futures::stream::pending::<ToLeader>());
+        let mut next = async || {
+            tokio::time::timeout(Duration::from_secs(3), futures::StreamExt::next(&mut link)).await
+        };
+        while next().await.expect("the link was silent").unwrap().unwrap() != large {}
+        assert!(sender.await.unwrap() > 0, "the sender heard nothing");
     }
 }
