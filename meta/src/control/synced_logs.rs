@@ -17,6 +17,10 @@ use stela_types::level::Level;
 
 /// The shortest time between two of these commands.
 const EVERY: Duration = Duration::from_secs(1);
+/// The interval is at least this many times as long as the last command took. On slow disks the Raft log is therefore idle
+/// most of the time, and failovers and heartbeats seldom wait for bookkeeping.
+const IDLE_FACTOR: u32 = 10;
+const MAX_INTERVAL: Duration = Duration::from_secs(30);
 /// The first format level with this command.
 const NOTES: Level = Level(3);
 
@@ -28,6 +32,10 @@ pub struct SyncedLogs {
     noted: Option<Vec<Position>>,
     /// When they were last seen to change.
     changed: Option<Millis>,
+    /// When the pending command was first returned.
+    proposed: Option<Millis>,
+    /// How long the last command took until it was applied.
+    latency: Duration,
 }
 
 impl SyncedLogs {
@@ -47,8 +55,11 @@ impl SyncedLogs {
         let same = self.noted.as_ref().is_some_and(|n| positions.clone().eq(n.iter().copied()));
         if !same && self.noted.replace(positions.collect()).is_some() {
             self.changed = Some(now);
+            self.latency =
+                self.proposed.take().map_or(self.latency, |proposed| now.since(proposed));
         }
-        if self.changed.is_some_and(|changed| now.since(changed) < EVERY) {
+        let interval = (self.latency * IDLE_FACTOR).clamp(EVERY, MAX_INTERVAL);
+        if self.changed.is_some_and(|changed| now.since(changed) < interval) {
             return None;
         }
         let grown = state.tablets.iter().filter_map(|(tablet, known)| {
@@ -57,6 +68,7 @@ impl SyncedLogs {
             grown.then_some(SyncedLog { tablet: *tablet, incarnation, upto })
         });
         let logs: Vec<SyncedLog> = grown.collect();
+        self.proposed = (!logs.is_empty()).then(|| self.proposed.unwrap_or(now));
         (!logs.is_empty()).then_some(Command::NoteSynced { logs })
     }
 }

@@ -18,6 +18,7 @@ pub mod channels;
 pub mod coalesce;
 pub mod codec;
 mod compare;
+mod confirm;
 pub mod digest;
 mod distance;
 mod diverged;

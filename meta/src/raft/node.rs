@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::SnapshotPolicy;
-use openraft::error::{CheckIsLeaderError, RaftError};
+
 use parking_lot::Mutex;
 use stela_common::fs::Disk;
 use stela_common::version;
@@ -24,7 +24,7 @@ use stela_meta_state::command::{Proposal, Reply};
 use stela_types::ids::NodeId;
 use stela_types::level::Level;
 use tokio::sync::{SetOnce, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::addresses::{self, Addresses};
@@ -34,7 +34,7 @@ use super::coalesce::Coalesce;
 use super::compare;
 use super::distance;
 use super::diverged::Rival;
-use super::error::{DEADLINE, NotLeading, ProposeError};
+use super::error::{NotLeading, ProposeError};
 use super::learners::Admission;
 use super::levels::{Levels, Said};
 use super::log::LogStore;
@@ -185,8 +185,8 @@ impl RaftNode {
         let raft = Raft::new(id, Arc::new(settings), network, self.log.clone(), machine);
         let raft = raft.await.map_err(|e| wrong(e.to_string()))?;
         let confirms = {
-            let raft = raft.clone();
-            Coalesce::start(move || confirm(raft.clone()))
+            let (node, raft) = (Arc::downgrade(self), raft.clone());
+            Coalesce::start(move || super::confirm::round(node.clone(), raft.clone()))
         };
         let asks = {
             let node = Arc::downgrade(self);
@@ -488,21 +488,6 @@ impl RaftNode {
     pub(super) fn speaker(&self, node: u64) -> Speaker {
         Speaker { cluster: self.config.cluster.clone(), node, dir_uuid: self.dir_uuid.clone() }
     }
-}
-
-/// One round: a quorum confirms that this nameserver leads. Without an answer it asks once more (O2, R17).
-async fn confirm(raft: Raft) -> Result<u64, NotLeading> {
-    for _ in 0..2 {
-        match timeout(DEADLINE, raft.ensure_linearizable()).await {
-            Ok(Ok(id)) => return Ok(id.map_or(0, |id| id.index)),
-            Ok(Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_)))) => {}
-            Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to)))) => {
-                return Err(NotLeading { hint: to.leader_node.map(|peer| peer.endpoint) });
-            }
-            Ok(Err(RaftError::Fatal(_))) | Err(_) => break,
-        }
-    }
-    Err(NotLeading { hint: None })
 }
 
 pub(super) fn settings(config: &Config) -> openraft::Config {

@@ -164,6 +164,16 @@ impl Raft for Service {
         }))
     }
 
+    async fn current_vote(
+        &self,
+        request: Request<pb::CurrentVoteRequest>,
+    ) -> Result<Response<pb::CurrentVoteReply>, Status> {
+        self.node.check(request.get_ref().from.as_ref())?;
+        Ok(Response::new(pb::CurrentVoteReply {
+            vote: self.node.log().vote().as_ref().map(codec::vote),
+        }))
+    }
+
     async fn reach(
         &self,
         request: Request<pb::ReachRequest>,

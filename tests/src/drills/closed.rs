@@ -62,7 +62,7 @@ enum Right {
 use Right::{All, Here, Login};
 
 /// Every service with its calls, what each needs, and the field that names the database or the table.
-const CALLS: [(&str, Right, &str); 89] = [
+const CALLS: [(&str, Right, &str); 90] = [
     ("nameserver.Nameserver/Cluster", Login, ""),
     ("nameserver.Nameserver/ShowDb", Login, ""),
     ("nameserver.Nameserver/ShowTable", Here(1), "db"),
@@ -114,6 +114,7 @@ const CALLS: [(&str, Right, &str); 89] = [
     ("heartbeat.Registry/ChangeInSync", Right::Server, ""),
     ("raft.Raft/AppendEntries", Right::Server, ""),
     ("raft.Raft/Vote", Right::Server, ""),
+    ("raft.Raft/CurrentVote", Right::Server, ""),
     ("raft.Raft/InstallSnapshot", Right::Server, ""),
     ("raft.Raft/Introduce", Right::Server, ""),
     ("raft.Raft/Forward", Right::Server, ""),

@@ -159,6 +159,12 @@ impl LogStore {
         self.inner.tail.lock().committed
     }
 
+    /// The vote that this member holds. It may not be on disk yet.
+    #[must_use]
+    pub fn vote(&self) -> Option<Vote> {
+        self.inner.tail.lock().vote
+    }
+
     /// Its first and last entry.
     #[must_use]
     pub fn ends(&self) -> Ends {

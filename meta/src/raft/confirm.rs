@@ -1,0 +1,95 @@
+//! Confirms that this nameserver leads, for leases and linearizable reads (R17).
+//!
+//! The library handles one thing at a time, and waits for each sync of the log. Its confirmation therefore queues behind
+//! every entry, on the leader and on the followers. So the leader first asks the voters for their current vote directly,
+//! which needs no disk. A member changes its vote in memory before it grants it, so no other leader can have been elected
+//! before a majority answered with this leader's term. If that round fails, the library decides.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use openraft::error::{CheckIsLeaderError, RaftError};
+use stela_proto::raft as pb;
+use tokio::time::timeout;
+
+use super::channels::Lane;
+use super::codec;
+use super::error::{DEADLINE, NotLeading};
+use super::node::RaftNode;
+use super::types::{Peer, Raft, Vote};
+
+/// One round of confirmation. Returns an index up to which the state here has everything that was committed before.
+pub(super) async fn round(node: Weak<RaftNode>, raft: Raft) -> Result<u64, NotLeading> {
+    if let Some(node) = node.upgrade()
+        && let Ok(Some(index)) = timeout(
+            Duration::from_millis(node.config().raft.deadline_ms()),
+            node.confirm_by_votes(&raft),
+        )
+        .await
+    {
+        return Ok(index);
+    }
+    // Without an answer of a quorum, it asks once more (O2).
+    for _ in 0..2 {
+        match timeout(DEADLINE, raft.ensure_linearizable()).await {
+            Ok(Ok(id)) => return Ok(id.map_or(0, |id| id.index)),
+            Ok(Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_)))) => {}
+            Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to)))) => {
+                return Err(NotLeading { hint: to.leader_node.map(|peer| peer.endpoint) });
+            }
+            Ok(Err(RaftError::Fatal(_))) | Err(_) => break,
+        }
+    }
+    Err(NotLeading { hint: None })
+}
+
+impl RaftNode {
+    /// Returns `None` if this round cannot decide: the leader has committed nothing in its term yet, the membership is
+    /// changing, or too few voters agree. Nameservers of 0.3 and earlier do not answer.
+    async fn confirm_by_votes(&self, raft: &Raft) -> Option<u64> {
+        let (id, vote, committed) =
+            (self.member()?.id, self.log().vote()?, self.log().committed()?);
+        let (leads, stored) = {
+            let metrics = raft.metrics();
+            let metrics = metrics.borrow();
+            (
+                metrics.state.is_leader() && metrics.running_state.is_ok(),
+                metrics.membership_config.clone(),
+            )
+        };
+        let [voters] = &stored.membership().get_joint_config()[..] else { return None };
+        let is_settled = leads
+            && vote.committed
+            && vote.leader_id.node_id == id
+            && committed.leader_id == vote.leader_id
+            && *stored.log_id() <= Some(committed)
+            && voters.contains(&id);
+        if !is_settled {
+            return None;
+        }
+
+        let others = stored.nodes().filter(|(other, _)| **other != id && voters.contains(other));
+        let mut answers: FuturesUnordered<_> =
+            others.map(|(other, peer)| self.vote_of(id, *other, peer)).collect();
+        let mut missing = voters.len() / 2;
+        while missing > 0 {
+            missing -= usize::from(
+                answers.next().await?.is_some_and(|theirs| theirs.leader_id == vote.leader_id),
+            );
+        }
+        let is_unchanged =
+            self.log().vote() == Some(vote) && raft.metrics().borrow().membership_config == stored;
+        is_unchanged.then_some(())?;
+        self.store().watch().wait_for(|applied| *applied >= committed.index).await.ok()?;
+        Some(committed.index)
+    }
+
+    async fn vote_of(&self, id: u64, other: u64, peer: &Peer) -> Option<Vote> {
+        let mut client = self.channels().client(&self.addresses().of(peer), Lane::Talk).ok()?;
+        let from = Some(self.speaker(id).to(other, &peer.dir_uuid));
+        let reply = client.current_vote(pb::CurrentVoteRequest { from }).await.ok()?;
+        reply.get_ref().vote.as_ref().map(codec::vote_of)
+    }
+}
