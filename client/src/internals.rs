@@ -6,20 +6,24 @@ use bytes::Bytes;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::schema::Table;
+use tokio_util::sync::CancellationToken;
 
+use super::Key as _;
 use super::read::{
     Answer, Get, Question, Range, ReadFrom, Scanned, Selection, Traversed, Way, common, found,
     get_request, question, scan_request, scanned, something_else,
 };
 use super::write::When;
-use super::{AggregateRows, Client, PutOutcome, Row, ScanRows, TableHandle, WriteError};
+use super::{
+    AggregateRows, Client, GivenKey, PutOutcome, PutRows, Row, ScanRows, TableHandle, WriteError,
+};
 
 impl TableHandle {
     /// A key that is given as text, with each value spelled as its column stores it.
     ///
     /// # Errors
     /// A value does not have the type of its column.
-    pub fn spell_key(&self, index: u32, text: &str) -> Result<bytes::Bytes, Refusal> {
+    pub fn spell_key(&self, index: u32, text: &str) -> Result<Bytes, Refusal> {
         let given = GivenKey::Text(text.to_owned().into());
         Ok(given.checked(&self.routes.definition(), index)?.to_key())
     }
@@ -41,6 +45,14 @@ impl TableHandle {
     }
 }
 
+impl PutRows<'_> {
+    /// Sends no further batch once `stop` is cancelled. Dropping the request instead could leave a row in only some indexes.
+    pub fn until_cancelled(mut self, stop: CancellationToken) -> Self {
+        self.stop = Some(stop);
+        self
+    }
+}
+
 impl<T> ScanRows<'_, T> {
     /// Reads the time and the stored bytes of all rows.
     ///
@@ -57,7 +69,13 @@ impl<T> ScanRows<'_, T> {
     }
 }
 
-impl<T> AggregateRows<'_, T> {
+impl<'a, T> AggregateRows<'a, T> {
+    /// Calls `meter` with the additional bytes whenever the query takes more memory. An error ends the query.
+    pub fn metered(mut self, meter: &'a (dyn Fn(usize) -> Result<(), Refusal> + Sync)) -> Self {
+        self.meter = Some(meter);
+        self
+    }
+
     /// The columns of the answer as those of a table, and the time and the bytes of each of its rows.
     ///
     /// # Errors

@@ -139,6 +139,7 @@ impl<'a, T> WatchRows<'a, T> {
             meant,
             batches,
             ready: VecDeque::new(),
+            buffered_bytes: 0,
             token: Arc::new(token),
             of: PhantomData,
         })
@@ -267,6 +268,7 @@ pub struct Watch<'a, T> {
     batches: SelectAll<BoxStream<'a, Result<Batch, Refusal>>>,
     /// Rows that were received.
     ready: VecDeque<(u32, Position, Option<pb::NewRow>)>,
+    buffered_bytes: usize,
     token: Arc<WatchToken>,
     of: PhantomData<fn() -> T>,
 }
@@ -275,6 +277,12 @@ impl<T: DeserializeOwned> Watch<'_, T> {
     /// The next row; `None`: the watch has ended with the last error.
     pub async fn next(&mut self) -> Option<Result<NewRow<T>, Refusal>> {
         StreamExt::next(self).await
+    }
+
+    /// The bytes of the rows that have been received and not returned yet.
+    #[must_use]
+    pub fn buffered_bytes(&self) -> usize {
+        self.buffered_bytes
     }
 
     /// Says which rows were returned.
@@ -294,6 +302,7 @@ impl<T: DeserializeOwned> Stream for Watch<'_, T> {
                 // Copied only while the program still has the last one.
                 Arc::make_mut(&mut this.token).positions.insert(pid, behind);
                 let Some(pb::NewRow { key, ts, value, .. }) = row else { continue };
+                this.buffered_bytes -= key.len() + value.len();
                 let only = this.meant.get(&key);
                 if only.is_some_and(|only| !only.iter().flatten().any(|only| only.has(&value))) {
                     continue;
@@ -312,6 +321,8 @@ impl<T: DeserializeOwned> Stream for Watch<'_, T> {
                     return Poll::Ready(Some(Err(e)));
                 }
                 Some(Ok(Batch { pid, rows, end })) => {
+                    this.buffered_bytes +=
+                        rows.iter().map(|(_, row)| row.key.len() + row.value.len()).sum::<usize>();
                     this.ready
                         .extend(rows.into_iter().map(|(behind, row)| (pid, behind, Some(row))));
                     this.ready.push_back((pid, end, None));

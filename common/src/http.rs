@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::{Body, HttpBody as _, to_bytes};
+use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, HeaderName};
 use axum::http::{HeaderValue, Method, StatusCode};
@@ -25,14 +25,13 @@ use serde_json::{Map, Value, json};
 use tonic::service::{Routes, RoutesBuilder};
 use tower_http::cors::{AllowOrigin, CorsLayer};
 
+use crate::budget::{self, Account, BodyError};
 use crate::code::{Code, Refusal};
 use crate::guard::{self, Guard};
 use crate::logging;
 
 /// The longest body, in bytes.
 pub(crate) const LONGEST: usize = 1 << 20;
-/// The time limit for a body to arrive.
-const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An HTTP error: its status, and the refusal in its body.
 pub type Rejected = (StatusCode, Refusal);
@@ -69,25 +68,21 @@ fn pages_of_others(pages: &[HeaderValue]) -> CorsLayer {
 /// # Errors
 /// The body is too long, does not arrive in time, or is not the expected JSON.
 pub async fn read<T: DeserializeOwned>(request: Request) -> Result<T, Rejected> {
-    let reject = |status, code, text: String| Err((status, Refusal::new(code, text)));
-    let long = || {
-        let text = format!("the body is longer than {LONGEST} bytes, or was cut off");
-        reject(StatusCode::PAYLOAD_TOO_LARGE, Code::TooLarge, text)
-    };
-    let body = request.into_body();
-    // A body that is announced as too long is refused without reading it.
-    if body.size_hint().lower() > LONGEST as u64 {
-        return long();
-    }
-    match tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, LONGEST)).await {
-        Ok(Ok(bytes)) => parse(&bytes).map_err(|r| (StatusCode::BAD_REQUEST, r)),
-        // The only other errors are those of the connection, and then nobody reads the answer.
-        Ok(Err(_)) => long(),
-        Err(_) => {
-            let text = format!("the body has not arrived within {} s", BODY_TIMEOUT.as_secs());
-            reject(StatusCode::REQUEST_TIMEOUT, Code::Malformed, text)
+    let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
+    match budget::collect(request.into_body(), LONGEST, &account, 1).await {
+        Ok(bytes) => parse(&bytes).map_err(|refusal| (StatusCode::BAD_REQUEST, refusal)),
+        Err(BodyError::TooLong) => {
+            let text = format!("the body is longer than {LONGEST} bytes");
+            Err((StatusCode::PAYLOAD_TOO_LARGE, Refusal::new(Code::TooLarge, text)))
         }
+        Err(BodyError::Failed(refusal)) => Err(unread_body(refusal)),
     }
+}
+
+/// The error for a body that timed out, or for which the budget had no room.
+pub(crate) fn unread_body(refusal: Refusal) -> Rejected {
+    let is_busy = refusal.code == Code::Busy;
+    (if is_busy { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::REQUEST_TIMEOUT }, refusal)
 }
 
 /// Parses a JSON object as a value. Unknown keys are ignored.

@@ -3,6 +3,7 @@
 //!
 //! Dependencies point one way: `proto <- types <- client <- common <- rest <- {meta, tablet} <- cli`.
 
+pub mod budget;
 pub mod clock;
 pub mod discovery;
 pub mod failpoint;

@@ -110,6 +110,12 @@ impl<'a> Answer<'a> {
         Ok(())
     }
 
+    /// The approximate memory that the parts take, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.parts.bytes
+    }
+
     /// What the rows say that were added so far.
     #[must_use]
     pub fn into_parts(self) -> Parts {

@@ -2,19 +2,15 @@
 
 use std::convert::Infallible;
 use std::io::Read as _;
-use std::time::Duration;
 
-use axum::body::{Body, HttpBody as _};
+use axum::body::Body;
 use axum::extract::{FromRequest, Request};
-use bytes::{Bytes, BytesMut};
-use http_body_util::BodyExt as _;
+use bytes::Bytes;
 use serde_json::Value;
 use stela_client::{Code, Refusal};
-use stela_common::guard::{Caller, Origin};
+use stela_common::budget::{self, Account, BodyError};
 use stela_common::infinite::Infinite;
-use tokio::time::{Instant, timeout_at};
 
-use super::Gateway;
 use super::reply::{Failure, Result};
 
 /// The longest body, in bytes.
@@ -22,20 +18,20 @@ const LONGEST: usize = 16 << 20;
 /// The most objects and lists in a body, and the most values and names.
 const NESTED: usize = 100_000;
 const VALUES: usize = 2_000_000;
-/// The size of all bodies together.
-pub(crate) const ALL: usize = 64 << 20;
-/// The time limit for a body to arrive.
-const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+/// A body is in memory as text, as values, and as encoded rows.
+const COPIES: usize = 3;
+/// The memory that a parsed value takes besides its text.
+const VALUE_BYTES: usize = 48;
 
-/// A body, and who sends it.
+/// A body, and the account of its sender.
 pub(crate) struct Sent {
     body: Body,
-    by: String,
+    account: Account,
 }
 
 impl From<Body> for Sent {
     fn from(body: Body) -> Self {
-        Self { body, by: String::new() }
+        Self { body, account: Account::default() }
     }
 }
 
@@ -43,56 +39,28 @@ impl<S: Sync> FromRequest<S> for Sent {
     type Rejection = Infallible;
 
     async fn from_request(request: Request, _: &S) -> std::result::Result<Self, Infallible> {
-        let caller = request.extensions().get::<Caller>().map_or("", Caller::name);
-        let origin = request.extensions().get::<Origin>().and_then(|o| o.tcp.remote_addr());
-        let by =
-            format!("{caller} {}", origin.map(|from| from.ip().to_string()).unwrap_or_default());
-        Ok(Self { body: request.into_body(), by })
+        let account = request.extensions().get().cloned().unwrap_or_default();
+        Ok(Self { body: request.into_body(), account })
     }
 }
 
-/// Reads a body, and calls `with` with it while it counts as being in memory.
+/// Reads a body, and calls `with` while the body and its values are charged.
 pub(crate) async fn read<T>(
-    gateway: &Gateway,
     sent: impl Into<Sent>,
     with: impl AsyncFnOnce(Bytes) -> Result<T>,
 ) -> Result<T> {
-    let Sent { mut body, by } = sent.into();
-    let refuse = |code, text: String| Err(Failure::before(Refusal::new(code, text)));
-    let long = || {
-        let most = LONGEST >> 20;
-        refuse(Code::TooLarge, format!("the body is longer than {most} MiB: send it in parts"))
-    };
-    // A body that is announced as too long is refused without reading it.
-    if body.size_hint().lower() > LONGEST as u64 {
-        return long();
-    }
-    let (mut room, mut all) = (gateway.room.part_of(by), BytesMut::new());
-    let until = Instant::now() + BODY_TIMEOUT;
-    // The room for a known length is taken with the first bytes.
-    let size = body.size_hint().exact().map(|bytes| usize::try_from(bytes).unwrap_or(LONGEST));
-    let mut known = size;
-    loop {
-        let Ok(frame) = timeout_at(until, body.frame()).await else {
-            let text = format!("the body has not arrived within {} s", BODY_TIMEOUT.as_secs());
-            return refuse(Code::Malformed, text);
-        };
-        let data = match frame {
-            None => break,
-            Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
-            // The connection has ended, and nobody reads the answer.
-            Some(Err(e)) => return refuse(Code::Malformed, format!("the body was cut off: {e}")),
-        };
-        if all.len() + data.len() > LONGEST {
-            return long();
-        }
-        let more = if size.is_some() { known.take().unwrap_or(0) } else { data.len() };
-        if !matches!(timeout_at(until, room.grow(more)).await, Ok(true)) {
-            return refuse(Code::Busy, Code::Busy.text().into());
-        }
-        all.extend_from_slice(&data);
-    }
-    with(all.freeze()).await
+    let Sent { body, account } = sent.into();
+    let bytes = budget::collect(body, LONGEST, &account, COPIES).await.map_err(|error| {
+        Failure::before(match error {
+            BodyError::TooLong => Refusal::new(
+                Code::TooLarge,
+                format!("the body is longer than {} MiB: send it in parts", LONGEST >> 20),
+            ),
+            BodyError::Failed(refusal) => refusal,
+        })
+    })?;
+    let _values = account.charge(count(&bytes).1.min(VALUES) * VALUE_BYTES);
+    with(bytes.clone()).await
 }
 
 /// Counts the objects and lists, and all values and names, in a text that should be JSON.

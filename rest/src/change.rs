@@ -35,7 +35,8 @@ pub(super) async fn change(
     Path(name): Path<Name>,
     sent: Sent,
 ) -> Result {
-    body::read(&gateway, sent, async |bytes| {
+    body::read(sent, async |bytes| {
+        stela_client::extend_idempotency_key(&bytes);
         let changes = body::value::<Changes>(&bytes)?;
         let table = gateway.table(&name).await?;
         for column in &changes.add_columns {

@@ -5,8 +5,8 @@
 //! OpenMLDB's API server has. `GET /openapi.json` describes all of them.
 //!
 //! **Invariants**
-//! * Input from outside can neither cause a panic nor grow without a bound: bodies are limited in size, one by one and
-//!   all together.
+//! * Input from outside can neither cause a panic nor grow without a bound: bodies, pages, queries and watches draw from
+//!   the server's [budget](stela_common::budget).
 //! * Requests are handled on threads of their own. Much JSON delays neither heartbeats nor elections.
 //! * The answer to a write says whether something was stored: `"stored"` is a number of rows, or `null` if it is not
 //!   known.
@@ -16,9 +16,9 @@ mod change;
 mod idempotency;
 mod json;
 mod manage;
+mod memory;
 mod openmldb;
 mod reply;
-mod room;
 mod rows;
 mod threads;
 mod watch;
@@ -30,18 +30,15 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use self::reply::Failure;
+use self::threads::Threads;
 use axum::Router;
 use axum::http::header::CONTENT_TYPE;
 use axum::middleware::{from_fn, from_fn_with_state};
 use axum::routing::get;
 use parking_lot::Mutex;
 use stela_client::{Client, Code, Options, Refusal, TableHandle};
-use tokio::sync::{OnceCell, Semaphore};
-
-use self::body::ALL;
-use self::reply::Failure;
-use self::room::Room;
-use self::threads::Threads;
+use tokio::sync::OnceCell;
 
 /// The description of all calls.
 const OPENAPI: &str = include_str!("../openapi.json");
@@ -52,8 +49,6 @@ const FRESH: Duration = Duration::from_secs(1);
 const ANSWERS: Duration = Duration::from_millis(500);
 /// The most open tables.
 const TABLES: usize = 10_000;
-/// The most questions that are answered at a time. Others wait, since each answer may take much memory.
-const QUESTIONS: usize = 8;
 
 /// The way from a server to its cluster.
 pub struct Gateway {
@@ -61,9 +56,6 @@ pub struct Gateway {
     client: OnceCell<Client>,
     /// Open tables, and since when. Each is opened again after a while, as it may have changed.
     tables: Mutex<HashMap<Name, (Instant, Arc<TableHandle>)>>,
-    /// Room for bodies.
-    room: Arc<Room>,
-    questions: Semaphore,
     threads: Threads,
 }
 
@@ -75,8 +67,7 @@ impl Gateway {
             options: Box::new(options),
             client: OnceCell::new(),
             tables: Mutex::default(),
-            room: Room::new(ALL),
-            questions: Semaphore::new(QUESTIONS),
+
             threads: Threads::default(),
         })
     }

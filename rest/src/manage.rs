@@ -112,7 +112,8 @@ pub(super) async fn create_table(
     Path(name): Path<Name>,
     sent: Sent,
 ) -> Result {
-    body::read(&gateway, sent, async |bytes| {
+    body::read(sent, async |bytes| {
+        stela_client::extend_idempotency_key(&bytes);
         let table = body::value::<Table>(&bytes)?.definition(&name.db)?;
         gateway.client().await?.create_table(table).await?;
         gateway.forget_tables();
@@ -139,7 +140,8 @@ pub(super) async fn create_db(State(gateway): State<Arc<Gateway>>, sent: Sent) -
     struct Database {
         name: String,
     }
-    body::read(&gateway, sent, async |bytes| {
+    body::read(sent, async |bytes| {
+        stela_client::extend_idempotency_key(&bytes);
         let Database { name } = body::value(&bytes)?;
         gateway.client().await?.create_db(&name).await?;
         done()

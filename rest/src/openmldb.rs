@@ -13,6 +13,7 @@ use stela_types::schema::{Column, Index, Table};
 
 use super::body::Sent;
 use super::reply::{Failure, Result, Stored, ok, response};
+use super::threads::Disconnected;
 use super::{Gateway, Name, body, rows};
 
 fn answer(result: Result) -> Response {
@@ -98,6 +99,7 @@ pub(super) async fn put(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<Name>,
     headers: HeaderMap,
+    Extension(gone): Extension<Disconnected>,
     sent: Sent,
 ) -> Response {
     #[derive(serde::Deserialize)]
@@ -106,7 +108,7 @@ pub(super) async fn put(
     }
     let put = async || {
         gateway.table(&name).await.map_err(Failure::before)?;
-        body::read(&gateway, sent, async |bytes| {
+        body::read(sent, async |bytes| {
             let Put { value } = body::value(&bytes)?;
             if value.is_empty() || !value.iter().all(Value::is_array) {
                 return Err(Failure {
@@ -114,8 +116,9 @@ pub(super) async fn put(
                     ..said("Invalid value in body")
                 });
             }
-            let (value, headers) = (&value, &headers);
-            let put = |table: Arc<_>| async move { rows::put(&table, value, false, headers).await };
+            let (value, headers, gone) = (&value, &headers, &gone);
+            let put =
+                |table: Arc<_>| async move { rows::put(&table, value, false, headers, gone).await };
             gateway.on(&name, put).await.map_err(Failure::of_write)
         })
         .await

@@ -116,7 +116,12 @@ pub(crate) fn ok(rest: impl Serialize) -> Response {
         rest: T,
     }
     match serde_json::to_string(&Answer { code: 0, msg: "ok", rest }) {
-        Ok(body) => text(StatusCode::OK, format!("{body}\n")),
+        Ok(mut body) => {
+            body.push('\n');
+            // The budget charges the length.
+            body.shrink_to_fit();
+            text(StatusCode::OK, body)
+        }
         Err(e) => Failure::invalid(format!("the answer is not JSON: {e}")).into_response(),
     }
 }

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{Path, Query, State};
+use axum::extract::{Extension, Path, Query, State};
 use axum::http::HeaderMap;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -20,7 +20,9 @@ use stela_client::{CountRows, GivenKey, Key as _, QuestionText, ScanRows, TableH
 
 use super::body::Sent;
 use super::json::{self, Given, ReadRow};
+use super::memory::{Memory, Meter};
 use super::reply::{Failure, Result, ok};
+use super::threads::Disconnected;
 use super::{Gateway, Name, body, idempotency};
 
 /// How many rows a page has if the request does not say, and at most.
@@ -257,22 +259,32 @@ pub(super) async fn read(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<Name>,
     Query(words): Words,
+    memory: Memory,
 ) -> Result {
-    let (gateway, words) = (&gateway, &words);
-    gateway.on(&name, |table| async move { read_from(gateway, &table, words).await }).await
+    let (gateway, words, memory) = (&gateway, &words, &memory);
+    gateway.on(&name, |table| async move { read_from(gateway, &table, words, memory).await }).await
 }
 
-async fn read_from(gateway: &Gateway, table: &TableHandle, words: &[(String, String)]) -> Result {
+async fn read_from(
+    gateway: &Gateway,
+    table: &TableHandle,
+    words: &[(String, String)],
+    memory: &Memory,
+) -> Result {
     let others = ["limit", "page", "newest", "numbers", "oldest_first", QUESTION];
     let takes = [&RANGE[..], &others].concat();
     let asked = Asked::parse(table, words, &takes)?.in_unit_of(table).await?;
     if !asked.question.aggregates.is_empty() {
-        let _turn = gateway.questions.acquire().await;
-        return aggregates(table, &asked).await;
+        return memory.query(|meter| aggregates(table, &asked, meter)).await;
     }
     if asked.keys.is_empty() {
-        return all(gateway, table, &asked).await;
+        return memory.page(all(gateway, table, &asked)).await;
     }
+    memory.page(of_keys(table, &asked)).await
+}
+
+/// A page of the rows of some keys.
+async fn of_keys(table: &TableHandle, asked: &Asked) -> Result {
     let conditions = &asked.question.conditions;
     if asked.newest && !conditions.is_empty() {
         let text = "newest and where go together only without a key: for the newest row that meets a condition, give limit=1";
@@ -315,12 +327,13 @@ async fn read_from(gateway: &Gateway, table: &TableHandle, words: &[(String, Str
 }
 
 /// Aggregates of the rows of some keys, or of the whole table.
-async fn aggregates(table: &TableHandle, asked: &Asked) -> Result {
+async fn aggregates(table: &TableHandle, asked: &Asked, meter: Arc<Meter>) -> Result {
+    let meter = |bytes| meter.add(bytes);
     let question = match &asked.keys[..] {
         [] => table.aggregate_all::<ReadRow>(),
         keys => table.aggregate_keys(keys),
     };
-    let question = within!(question, asked).asking(asked.question.clone());
+    let question = within!(question, asked).asking(asked.question.clone()).metered(&meter);
     let (columns, mut rows) = question.with_columns().await?;
     if asked.numbers_as_text {
         rows = rows.into_iter().map(|row| row.with_numbers_as_text(&columns)).collect();
@@ -398,15 +411,17 @@ pub(super) async fn write(
     Path(name): Path<Name>,
     Query(words): Words,
     headers: HeaderMap,
+    Extension(gone): Extension<Disconnected>,
     sent: Sent,
 ) -> Result {
     let table = gateway.table(&name).await.map_err(Failure::before)?;
     let asked =
         Asked::parse(&table, &words, &["if_absent"]).map_err(|e| Failure::before(e.refusal))?;
-    body::read(&gateway, sent, async |bytes| {
+    body::read(sent, async |bytes| {
         let rows = rows(body::values(&bytes)?);
-        let (rows, asked, headers) = (&rows, &asked, &headers);
-        let put = |table: Arc<_>| async move { put(&table, rows, asked.if_absent, headers).await };
+        let (rows, asked, headers, gone) = (&rows, &asked, &headers, &gone);
+        let put =
+            |table: Arc<_>| async move { put(&table, rows, asked.if_absent, headers, gone).await };
         gateway.on(&name, put).await.map_err(Failure::of_write)
     })
     .await
@@ -418,9 +433,10 @@ pub(super) async fn put(
     rows: &[Value],
     if_absent: bool,
     headers: &HeaderMap,
+    gone: &Disconnected,
 ) -> Result {
     let given: Vec<Given<'_>> = rows.iter().map(|row| Given::new(row, table.schema())).collect();
-    let mut put = table.put_all(&given);
+    let mut put = table.put_all(&given).until_cancelled(gone.0.clone());
     if if_absent {
         put = put.if_absent();
     }
@@ -450,7 +466,7 @@ pub(super) async fn replace(
     let may_round = headers.contains_key("sec-fetch-mode");
     let id = idempotency::key(&headers);
     let id = id.as_deref();
-    body::read(&gateway, sent, async |bytes| {
+    body::read(sent, async |bytes| {
         let Exchange { expected, row } = body::value(&bytes)?;
         let (expected, row) = (&expected, &row);
         let put = |table: Arc<TableHandle>| async move {

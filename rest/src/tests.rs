@@ -49,8 +49,7 @@ async fn a_cluster_that_does_not_answer_is_no_fault_of_the_request() {
 
 #[tokio::test]
 async fn a_body_has_a_limit() {
-    let gateway = Gateway::new(|| Options::new(Vec::new()));
-    let read = async |body: Body| body::read(&gateway, body, async |bytes| Ok(bytes.len())).await;
+    let read = async |body: Body| body::read(body, async |bytes| Ok(bytes.len())).await;
     assert_eq!(read(Body::from("abc")).await, Ok(3));
     let long = vec![b' '; (16 << 20) + 1];
     let announced = read(Body::from(long.clone())).await.unwrap_err();
@@ -59,7 +58,6 @@ async fn a_body_has_a_limit() {
     let parts: Vec<_> = parts.collect();
     let streamed = read(Body::from_stream(futures::stream::iter(parts))).await.unwrap_err();
     assert_eq!(streamed.refusal.code, Code::TooLarge);
-    assert!(gateway.room.is_empty());
 }
 
 #[test]

@@ -9,6 +9,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use stela_client::{Code, Refusal};
 use tokio::runtime::{Builder, Runtime};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Gateway;
@@ -41,18 +42,30 @@ impl Drop for Threads {
     }
 }
 
-/// Handles a request on these threads. A read ends when its caller goes away; a write is finished.
+/// Cancelled when the caller of a request has disconnected.
+#[derive(Clone)]
+pub(crate) struct Disconnected(pub(crate) CancellationToken);
+
+/// Handles a request on these threads, until its caller disconnects. A change of rows is not aborted, because that could leave
+/// a row in only some indexes: a put stops before its next batch, and a deletion completes its key.
 pub(crate) async fn elsewhere(
     State(gateway): State<Arc<Gateway>>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
     let unable = |text: String| Failure::from(Refusal::new(Code::Busy, text)).into_response();
-    let is_read = request.method() == Method::GET;
+    let changes_rows = match *request.method() {
+        Method::PUT => true,
+        Method::POST | Method::DELETE => request.uri().path().ends_with("/rows"),
+        _ => false,
+    };
+    let disconnected = CancellationToken::new();
+    request.extensions_mut().insert(Disconnected(disconnected.clone()));
+    let _on_disconnect = disconnected.drop_guard();
     let task = match gateway.threads.runtime() {
         Ok(runtime) => runtime.spawn(next.run(request)),
         Err(e) => return unable(format!("cannot start threads: {e}")),
     };
-    let ended = if is_read { AbortOnDropHandle::new(task).await } else { task.await };
+    let ended = if changes_rows { task.await } else { AbortOnDropHandle::new(task).await };
     ended.unwrap_or_else(|e| unable(format!("the request was not finished: {e}")))
 }

@@ -1,45 +1,38 @@
 //! New rows as server-sent events. The id of an event is the token to go on from; browsers send the last one by
 //! themselves after a cut connection (`Last-Event-ID`).
+//!
+//! A watch has a request open at each partition, whose reply arrives whether or not the client reads. So when the client
+//! or the budget holds it up, the watch is closed, and later reopened from its token.
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{Path, Query, State};
 use axum::http::HeaderMap;
+use axum::response::IntoResponse as _;
 use axum::response::sse::{Event, KeepAlive, Sse};
-use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
 use serde_json::json;
-use stela_client::{Refusal, TableHandle, WatchToken};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use stela_client::{Refusal, TableHandle, Watch, WatchToken};
+use stela_common::budget::{Account, Charge};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::json::ReadRow;
+use super::memory::{Memory, PAGE_BYTES};
 use super::reply::{Result, status};
 use super::rows::Asked;
 use super::{Gateway, Name};
 
-/// How many events wait for a slow client, and how large they are together, in KiB. A larger one waits alone.
-const WAITING: usize = 64;
-const WAITING_KIB: usize = 1024;
-
-/// An event, with its room.
-type Waiting = (Event, Option<OwnedSemaphorePermit>);
-
-/// Where events are sent to.
-struct Events {
-    sender: mpsc::Sender<Waiting>,
-    room: Arc<Semaphore>,
-}
-
-impl Events {
-    /// Sends an event with so many bytes. Returns whether anybody waits for it.
-    async fn send(&self, event: Event, bytes: usize) -> bool {
-        let kib = u32::try_from((bytes >> 10).min(WAITING_KIB)).unwrap_or(u32::MAX);
-        let room = self.room.clone().acquire_many_owned(kib).await;
-        self.sender.send((event, room.ok())).await.is_ok()
-    }
-}
+/// The number of events that wait for a slow client.
+const QUEUED_EVENTS: usize = 64;
+/// After this time without a row, the token is sent if it has moved past rows that the filter skipped. Otherwise a quiet
+/// watch would fall out of the log, and could not resume.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// A client that makes no room for an event within this time holds the watch up.
+const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// `GET .../watch`: with `?key=..` or the columns of an index, only rows of these keys. `after` is the token of an
 /// earlier event.
@@ -48,84 +41,146 @@ pub(super) async fn watch(
     Path(name): Path<Name>,
     Query(words): Query<Vec<(String, String)>>,
     headers: HeaderMap,
+    Memory(account): Memory,
 ) -> Result {
-    let (words, headers) = (&words, &headers);
-    gateway.on(&name, |table| async move { begin(table, words, headers).await }).await
+    let (words, headers, account) = (&words, &headers, &account);
+    gateway
+        .on(&name, |table| async move { begin(table, words, headers, account.clone()).await })
+        .await
 }
 
-async fn begin(table: Arc<TableHandle>, words: &[(String, String)], headers: &HeaderMap) -> Result {
+async fn begin(
+    table: Arc<TableHandle>,
+    words: &[(String, String)],
+    headers: &HeaderMap,
+    account: Account,
+) -> Result {
     let mut asked = Asked::parse(&table, words, &["key", "index", "after", "numbers", "where"])?;
     if let Some(last) = headers.get("last-event-id") {
         asked.after = Some(String::from_utf8_lossy(last.as_bytes()).into_owned());
     }
     let after = asked.after.as_deref().map(str::parse::<WatchToken>).transpose()?;
-    let (sender, waiting) = mpsc::channel(WAITING);
-    let events = Events { sender, room: Arc::new(Semaphore::new(WAITING_KIB)) };
-    let (began, begins) = tokio::sync::oneshot::channel();
+    let (events, queued) = mpsc::channel(QUEUED_EVENTS);
+    let (began, begins) = oneshot::channel();
     tokio::spawn(async move {
+        let feed = Feed { table, asked, account, events };
         tokio::select! {
-            () = events.sender.closed() => {}
-            () = send(&table, asked, after, began, &events) => {}
+            () = feed.events.closed() => {}
+            _ = feed.run(after, began) => {}
         }
     });
     // What is wrong with the request is said before the stream begins.
     if let Ok(Err(refusal)) = begins.await {
         return Err(refusal.into());
     }
-    Ok(stream(ReceiverStream::new(waiting)))
+    let events = ReceiverStream::new(queued).map(|(event, _)| Ok::<_, Infallible>(event));
+    Ok(Sse::new(events).keep_alive(KeepAlive::default()).into_response())
 }
 
-fn stream(events: ReceiverStream<Waiting>) -> Response {
-    let taken = events.map(|(event, _)| Ok::<_, Infallible>(event));
-    Sse::new(taken).keep_alive(KeepAlive::default()).into_response()
-}
-
-async fn send(
-    table: &TableHandle,
+/// Produces the events of one response. Its functions return `None` when the response has ended.
+struct Feed {
+    table: Arc<TableHandle>,
     asked: Asked,
-    after: Option<WatchToken>,
-    began: tokio::sync::oneshot::Sender<std::result::Result<(), Refusal>>,
-    events: &Events,
-) {
-    let mut watch = table.watch::<ReadRow>();
-    for key in &asked.keys {
-        watch = watch.key(key);
-    }
-    for condition in &asked.question.conditions {
-        watch = watch.filter(condition);
-    }
-    if let Some(index) = &asked.index {
-        watch = watch.index(index);
-    }
-    if let Some(after) = after {
-        watch = watch.after(after);
-    }
-    let mut watch = match watch.await {
-        Ok(watch) => watch,
-        // If nobody waits for it, the client is gone.
-        Err(refusal) => return drop(began.send(Err(refusal))),
-    };
-    // An id without data: a client that is cut off before the first row goes on from here.
-    let first = Event::default().id(watch.token().to_string());
-    if began.send(Ok(())).is_err() || !events.send(first, 0).await {
-        return;
-    }
-    while let Some(next) = watch.next().await {
-        let (event, bytes) = match next {
-            Ok(new) => {
-                let row = asked.shown(table, new.row);
-                let data = serde_json::to_string(&row).unwrap_or_default();
-                let bytes = data.len();
-                (Event::default().id(new.token.to_string()).data(data), bytes)
-            }
-            Err(Refusal { code, text }) => {
-                let status = status(code).as_u16();
-                let error = json!({ "code": code as i32, "msg": text, "status": status });
-                (Event::default().event("error").data(error.to_string()), 0)
-            }
+    account: Account,
+    events: mpsc::Sender<(Event, Charge)>,
+}
+
+impl Feed {
+    async fn run(
+        &self,
+        after: Option<WatchToken>,
+        began: oneshot::Sender<std::result::Result<(), Refusal>>,
+    ) -> Option<()> {
+        let mut token = match self.open(after.clone()).await {
+            Ok(watch) => watch.token().clone(),
+            Err(refusal) => return began.send(Err(refusal)).ok(),
         };
-        if !events.send(event, bytes).await {
-            return;
+        began.send(Ok(())).ok()?;
+        // An id without data: a client that is cut off before the first row goes on from here.
+        self.events.send(self.position(&token)).await.ok()?;
+        // A watch that resumes has rows waiting for it.
+        let mut reservation = if after.is_some() { PAGE_BYTES } else { 0 };
+        loop {
+            let Ok(charge) = self.account.reserve(reservation).await else { continue };
+            match self.open(Some(token)).await {
+                Ok(watch) => token = self.forward(watch, charge).await?,
+                Err(refusal) => return self.events.send(self.error(&refusal)).await.ok(),
+            }
+            // The watch is reopened when the client has read everything.
+            drop(self.events.reserve_many(QUEUED_EVENTS).await.ok()?);
+            reservation = PAGE_BYTES;
         }
+    }
+
+    async fn open(
+        &self,
+        after: Option<WatchToken>,
+    ) -> std::result::Result<Watch<'_, ReadRow>, Refusal> {
+        let mut watch = self.table.watch::<ReadRow>();
+        for key in &self.asked.keys {
+            watch = watch.key(key);
+        }
+        for condition in &self.asked.question.conditions {
+            watch = watch.filter(condition);
+        }
+        if let Some(index) = &self.asked.index {
+            watch = watch.index(index);
+        }
+        if let Some(after) = after {
+            watch = watch.after(after);
+        }
+        watch.await
+    }
+
+    /// Sends the rows of a watch until something holds it up, and returns the token after the last event that was sent.
+    /// `buffered` starts as the reservation for the first rows, and then follows what the watch has buffered.
+    async fn forward(
+        &self,
+        mut watch: Watch<'_, ReadRow>,
+        mut buffered: Charge,
+    ) -> Option<WatchToken> {
+        let mut sent = Arc::new(watch.token().clone());
+        // The reservation covers the first event, so that every reopening makes progress.
+        let mut is_reserved = buffered.bytes() > 0;
+        loop {
+            let next = timeout(PROGRESS_INTERVAL, watch.next()).await;
+            buffered.resize(watch.buffered_bytes());
+            if !std::mem::take(&mut is_reserved) && !self.account.has_room(PAGE_BYTES / 8) {
+                return Some(Arc::unwrap_or_clone(sent));
+            }
+            let (event, token) = match next {
+                Ok(Some(Ok(new))) => {
+                    let data = serde_json::to_string(&self.asked.shown(&self.table, new.row))
+                        .unwrap_or_default();
+                    let id = new.token.to_string();
+                    let charge = self.charge(id.len() + data.len());
+                    ((Event::default().id(id).data(data), charge), new.token)
+                }
+                Ok(Some(Err(refusal))) => (self.error(&refusal), Arc::new(watch.token().clone())),
+                Ok(None) => return None,
+                Err(_) if *watch.token() == *sent => continue,
+                Err(_) => (self.position(watch.token()), Arc::new(watch.token().clone())),
+            };
+            match timeout(SEND_TIMEOUT, self.events.send(event)).await {
+                Ok(queued) => queued.ok()?,
+                Err(_) => return Some(Arc::unwrap_or_clone(sent)),
+            }
+            sent = token;
+        }
+    }
+
+    fn charge(&self, bytes: usize) -> Charge {
+        self.account.charge(bytes).in_transfer(true)
+    }
+
+    fn position(&self, token: &WatchToken) -> (Event, Charge) {
+        let id = token.to_string();
+        let charge = self.charge(id.len());
+        (Event::default().id(id), charge)
+    }
+
+    fn error(&self, Refusal { code, text }: &Refusal) -> (Event, Charge) {
+        let error = json!({ "code": *code as i32, "msg": text, "status": status(*code).as_u16() });
+        (Event::default().event("error").data(error.to_string()), self.charge(text.len()))
     }
 }

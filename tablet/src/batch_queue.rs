@@ -2,7 +2,7 @@
 //! several if one would be too large.
 //!
 //! There is no timer: while the transport is busy, more collects; when it is idle, one message is sent at once. Code
-//! that adds data of unlimited size must wait for [`BatchQueue::room`] first.
+//! that adds data of unlimited size must charge it to the budget.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,11 +21,6 @@ pub trait Gather: Default + Send + 'static {
     fn cut(&mut self) -> Self {
         std::mem::take(self)
     }
-
-    /// Its approximate size in bytes; 0 if the size is limited by itself.
-    fn weight(&self) -> usize {
-        0
-    }
 }
 
 struct Gathered<T> {
@@ -38,8 +33,8 @@ struct Gathered<T> {
 
 struct Shared<T> {
     state: Mutex<Gathered<T>>,
-    /// The contents were taken.
-    taken: Notify,
+    /// Notified when the receiving end is dropped.
+    gone: Notify,
 }
 
 /// The sending end. Cheap to clone.
@@ -59,7 +54,7 @@ impl<T: Gather> Default for BatchQueue<T> {
             closed: false,
             gone: false,
         });
-        Self(Arc::new(Shared { state, taken: Notify::new() }))
+        Self(Arc::new(Shared { state, gone: Notify::new() }))
     }
 }
 
@@ -91,21 +86,12 @@ impl<T: Gather> BatchQueue<T> {
         }
     }
 
-    /// Waits until less than `most` bytes wait to be sent, or the receiving end is gone.
-    pub async fn room(&self, most: usize) {
-        while !self.has_room(most) {
-            let mut taken = std::pin::pin!(self.0.taken.notified());
-            taken.as_mut().enable();
-            if self.has_room(most) {
-                return;
-            }
-            taken.await;
+    /// Waits until the receiving end is gone.
+    pub async fn abandoned(&self) {
+        let gone = self.0.gone.notified();
+        if !self.0.state.lock().gone {
+            gone.await;
         }
-    }
-
-    fn has_room(&self, most: usize) -> bool {
-        let state = self.0.state.lock();
-        state.gone || state.gathered.weight() < most
     }
 
     /// The receiving end.
@@ -116,12 +102,14 @@ impl<T: Gather> BatchQueue<T> {
 }
 
 /// The receiving end: a stream of messages.
-pub struct Taker<T>(Arc<Shared<T>>);
+pub struct Taker<T: Gather>(Arc<Shared<T>>);
 
-impl<T> Drop for Taker<T> {
+impl<T: Gather> Drop for Taker<T> {
     fn drop(&mut self) {
-        self.0.state.lock().gone = true;
-        self.0.taken.notify_waiters();
+        let mut state = self.0.state.lock();
+        (state.gone, state.gathered) = (true, T::default());
+        drop(state);
+        self.0.gone.notify_waiters();
     }
 }
 
@@ -143,10 +131,7 @@ impl<T: Gather> Stream for Taker<T> {
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
         let mut shared = self.0.state.lock();
         if !shared.gathered.is_empty() {
-            let gathered = shared.gathered.cut();
-            drop(shared);
-            self.0.taken.notify_waiters();
-            return Poll::Ready(Some(gathered));
+            return Poll::Ready(Some(shared.gathered.cut()));
         }
         if shared.closed {
             return Poll::Ready(None);
@@ -166,10 +151,6 @@ mod tests {
         fn is_empty(&self) -> bool {
             Vec::is_empty(self)
         }
-
-        fn weight(&self) -> usize {
-            self.len()
-        }
     }
 
     #[test]
@@ -188,18 +169,12 @@ mod tests {
     }
 
     #[test]
-    fn there_is_room_when_it_was_taken_or_nobody_takes_it() {
+    fn a_queue_is_abandoned_when_its_stream_is_dropped() {
         let queue = BatchQueue::<Vec<u32>>::default();
-        let mut stream = queue.stream();
-        queue.fill(|v| v.extend([1, 2]));
-        assert!(queue.room(3).now_or_never().is_some());
-        assert!(queue.room(2).now_or_never().is_none());
-        let mut waiting = std::pin::pin!(queue.room(2));
+        let stream = queue.stream();
+        let mut waiting = std::pin::pin!(queue.abandoned());
         assert!(waiting.as_mut().now_or_never().is_none());
-        assert!(stream.next().now_or_never().is_some());
-        assert!(waiting.now_or_never().is_some());
-        queue.fill(|v| v.extend([1, 2]));
         drop(stream);
-        assert!(queue.room(1).now_or_never().is_some());
+        assert!(waiting.now_or_never().is_some() && queue.abandoned().now_or_never().is_some());
     }
 }

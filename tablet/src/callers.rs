@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use stela_common::budget::{Account, Charge};
 use stela_common::log::AppendError;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
@@ -14,15 +15,34 @@ use crate::batch_queue::{BatchQueue, Gather};
 
 /// Answers that wait for the stream of one session.
 #[derive(Default)]
-pub struct Answers(pub pb::SessionAnswer);
+pub struct Answers(pub pb::SessionAnswer, Option<Charge>);
+
+/// Answers are charged in steps of this size, so that most small ones touch no shared counter.
+const CHARGE_STEP_BYTES: usize = 4 << 10;
+
+impl Answers {
+    /// Charges all answers from now on to this account.
+    pub fn charge_to(&mut self, account: &Account) {
+        self.1 = Some(account.charge(0).in_transfer(true));
+    }
+
+    /// Adds answers, and charges them.
+    pub fn add(&mut self, push: impl FnOnce(&mut pb::SessionAnswer)) {
+        push(&mut self.0);
+        if let Some(charge) = &mut self.1 {
+            charge.resize(self.0.bytes().next_multiple_of(CHARGE_STEP_BYTES));
+        }
+    }
+}
 
 impl Gather for Answers {
     fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    fn weight(&self) -> usize {
-        self.0.bytes()
+    fn cut(&mut self) -> Self {
+        let next = self.1.as_ref().map(|charge| charge.account().charge(0).in_transfer(true));
+        std::mem::replace(self, Self(pb::SessionAnswer::default(), next))
     }
 }
 
@@ -40,7 +60,9 @@ impl Caller {
         match self {
             // A caller that is gone needs no answer.
             Self::Unary(sender) => drop(sender.send(reply.clone())),
-            Self::Session(queue, id) => queue.fill(|a| a.0.push_put(id, reply)),
+            Self::Session(queue, id) => {
+                queue.fill(|answers| answers.add(|to| to.push_put(id, reply)))
+            }
         }
     }
 }

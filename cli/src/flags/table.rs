@@ -366,6 +366,13 @@ pub(crate) const FLAGS: &[Flag] = &[
         "file with the lists of certificates that were revoked (X509 CRL, in PEM)",
     ),
     flag(
+        "max_buffer_mb",
+        Kind::Number,
+        "256",
+        SERVERS,
+        "MiB of memory for the requests and responses of clients, at least 32; one user gets at most half, and further requests wait",
+    ),
+    flag(
         "cors",
         Kind::Text,
         "",

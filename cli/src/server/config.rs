@@ -103,6 +103,13 @@ fn guard(flags: &Flags, cluster: &str) -> Result<Arc<Guard>, FlagError> {
         .browsers
         .allow(&pages)
         .map_err(|why| FlagError::new(format!("--cors is wrong: {why}")))?;
+    let buffer_mb = usize::try_from(flags.number("max_buffer_mb")).unwrap_or(usize::MAX);
+    if !(32..=1 << 20).contains(&buffer_mb) {
+        return Err(FlagError::new(format!(
+            "--max_buffer_mb must be between 32 and 1048576, not {buffer_mb}"
+        )));
+    }
+    guard.budget.set_limit(buffer_mb << 20);
     let age = flags.number("rules_max_age");
     guard.rules.hold_for((age > 0).then(|| Duration::from_secs(age)));
     Ok(Arc::new(guard))

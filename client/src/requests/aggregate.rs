@@ -23,6 +23,8 @@ placed!(AggregateRows<T>, conditions);
 
 /// How many partitions or keys are asked about at a time.
 const AT_ONCE: usize = 4;
+/// The memory that a field of a converted row takes besides its value.
+const FIELD_BYTES: usize = 96;
 /// For how long rows of an answer are computed before other tasks get their turn.
 const TURN: Duration = Duration::from_micros(500);
 
@@ -38,8 +40,12 @@ pub struct AggregateRows<'a, T> {
     text: QuestionText,
     /// A further filter for a query about all keys.
     matching: Option<Condition>,
+    /// Is told of each growth of the memory that the query takes. An error ends the query.
+    pub(crate) meter: Option<&'a Meter<'a>>,
     of: PhantomData<fn() -> T>,
 }
+
+pub(crate) type Meter<'a> = dyn Fn(usize) -> Result<(), Refusal> + Sync + 'a;
 
 /// Rows of one partition.
 struct Source {
@@ -58,6 +64,7 @@ impl<'a, T> AggregateRows<'a, T> {
             range: (None, None),
             text: QuestionText::default(),
             matching: None,
+            meter: None,
             of: PhantomData,
         }
     }
@@ -188,6 +195,10 @@ impl<'a, T> AggregateRows<'a, T> {
         self.of(Function::percentile(percent), column)
     }
 
+    fn meter(&self, more_bytes: usize) -> Result<(), Refusal> {
+        self.meter.map_or(Ok(()), |meter| meter(more_bytes))
+    }
+
     /// Where the rows are. A key that is given twice counts once.
     fn sources(&self) -> Result<Vec<Source>, Refusal> {
         let table = self.at.table;
@@ -233,7 +244,9 @@ impl<'a, T> AggregateRows<'a, T> {
             let call = |epoch| pb::call::Kind::Aggregate(aimed(&request, epoch, |r| &mut r.target));
             let reply: pb::AggregateReply =
                 table.client.ask_for(&q, replicas, Duration::ZERO, call).await?;
+            let before = answer.bytes();
             answer.merge(question.read_parts(&reply.buckets, &schema.columns)?)?;
+            self.meter(answer.bytes().saturating_sub(before))?;
             if reply.cursor.is_empty() {
                 return Ok(answer.into_parts());
             }
@@ -263,7 +276,9 @@ impl<'a, T> AggregateRows<'a, T> {
         while let Some(parts) = gathered.next().await {
             answer.merge(parts?)?;
         }
+        let before = answer.bytes();
         answer.complete(&self.text, start, end)?;
+        self.meter(answer.bytes().saturating_sub(before))?;
         let (columns, mut rows) = (answer.columns().to_vec(), Vec::new());
         let mut turn = Instant::now();
         for bucket in answer.rows() {
@@ -272,6 +287,8 @@ impl<'a, T> AggregateRows<'a, T> {
                 if self.text.every.is_some() { time } else { unit.to_millis(start.unwrap_or(0)) };
             let value = row::encode(&columns, &values)
                 .map_err(|e| Refusal::new(Code::InvalidParameter, e.to_string()))?;
+            // A row exists encoded, converted, and in the form in which it is passed on.
+            self.meter(3 * value.len() + FIELD_BYTES * (columns.len() + 1))?;
             rows.push((time, value.into()));
             if turn.elapsed() > TURN {
                 tokio::task::yield_now().await;

@@ -63,7 +63,7 @@ impl TableHandle {
         rows: impl IntoIterator<Item = &'r T>,
     ) -> PutRows<'_> {
         let rows = fields::read_all(self.schema(), rows);
-        PutRows { table: self, rows, time: None, how: When::Always.into() }
+        PutRows { table: self, rows, time: None, how: When::Always.into(), stop: None }
     }
 
     /// Reads the newest row of a key, or `None`.

@@ -6,6 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use stela_types::code::{Code, Refusal};
 use stela_types::schema::Ack;
+use tokio_util::sync::CancellationToken;
 
 use super::super::fields::{self, Fields, Mismatch};
 use super::super::write::{How, When, check};
@@ -28,6 +29,8 @@ pub struct PutRows<'a> {
     pub(super) rows: Result<Vec<(Fields, Option<u64>)>, Mismatch>,
     pub(super) time: Option<u64>,
     pub(super) how: How,
+    /// No further batch is sent once this is cancelled.
+    pub(crate) stop: Option<CancellationToken>,
 }
 
 impl PutRows<'_> {
@@ -97,7 +100,14 @@ impl PutRows<'_> {
             // Each of the requests has an id of its own.
             let once = self.how.once.as_ref().map(|id| format!("{sent} {id}"));
             let how = How { once, ..self.how.clone() };
-            match table.client.put_rows(table, some, how).await {
+            let result = match &self.stop {
+                Some(stop) if stop.is_cancelled() => Err(WriteError::Refused(Refusal::new(
+                    Code::RpcFailed,
+                    "the caller has disconnected",
+                ))),
+                _ => table.client.put_rows(table, some, how).await,
+            };
+            match result {
                 Ok(done) => outcome.add(done),
                 Err(e) if stored == 0 => return Err(e),
                 Err(e) => {

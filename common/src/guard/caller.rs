@@ -306,7 +306,7 @@ impl Guard {
                 Ok(()) => known(Who::Peer(pass)),
                 Err(refusal) => {
                     // It proves another one when it connects again.
-                    origin.into_iter().for_each(|origin| origin.taker.close());
+                    origin.into_iter().for_each(|origin| origin.activity.close());
                     Err(refusal)
                 }
             };

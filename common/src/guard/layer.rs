@@ -2,24 +2,26 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use axum::body::{Body, Bytes, HttpBody as _, to_bytes};
+use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, Method, StatusCode, request};
 use axum::middleware::Next;
 use axum::response::Response;
-use tokio::time::timeout;
+use parking_lot::Mutex;
 use tonic::transport::server::TcpConnectInfo;
 
 use super::access::Role;
+use super::caller::ANYBODY;
 use super::connection::Proven;
 use super::methods::{self, Need};
 use super::{Caller, Guard, audit, lasting};
+use crate::budget::{self, Account, BodyError, Charge};
 use crate::code::{Code, Refusal};
-use crate::http::{self, rejected};
-use crate::listen::{About, Taker};
+use crate::http::{self, Rejected, rejected};
+use crate::listen::Activity;
 
 /// A request with this header is told who the server takes its sender for.
 pub const WHO: &str = "stela-who";
@@ -31,8 +33,8 @@ const CHECKED_AGAIN_AFTER: std::time::Duration = std::time::Duration::from_milli
 const LONGEST: usize = 4 << 20;
 /// The longest message of somebody who asks whether the server is there.
 const GREETING: usize = 1024;
-/// The time limit for a message to arrive.
-const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The memory that a request takes besides its body, while it is being served.
+const REQUEST_OVERHEAD_BYTES: usize = 4 << 10;
 
 /// Where a request comes from.
 #[derive(Clone, Debug)]
@@ -41,8 +43,8 @@ pub struct Origin {
     pub tcp: TcpConnectInfo,
     /// What the other side proved when the connection began.
     pub proven: Arc<OnceLock<Proven>>,
-    /// The answers that it has not taken.
-    pub taker: Arc<Taker>,
+    /// Its progress, and whether it has to close.
+    pub activity: Arc<Activity>,
 }
 
 impl Origin {
@@ -144,7 +146,23 @@ pub async fn check(State(guard): State<Arc<Guard>>, request: Request, next: Next
 #[derive(Clone, Copy)]
 struct Denied;
 
-/// Runs the service. An answer with rows has a place until the client has taken it; who is refused never gets one.
+/// The account of a request. Without authentication, each address counts as a user. Its HTTP requests are apart from its
+/// sessions, because the gateway of a server on the same machine serves the former through the latter.
+fn account(
+    guard: &Guard,
+    asked: &Asked,
+    caller: Option<&Caller>,
+    origin: Option<&Origin>,
+) -> Account {
+    let connection = origin.map(|origin| origin.activity.clone());
+    if let Some(name) = caller.map(Caller::name).filter(|name| *name != ANYBODY) {
+        return guard.budget.account(name, connection);
+    }
+    let address = origin.and_then(|origin| origin.tcp.remote_addr()).map(|from| from.ip());
+    guard.budget.account(&format!("({address:?} {})", asked.grpc), connection)
+}
+
+/// Runs the service for a request that has been let in.
 async fn serve(
     guard: &Guard,
     kind: Option<&str>,
@@ -152,55 +170,61 @@ async fn serve(
     request: Request,
     next: Next,
 ) -> Response {
-    let origin = request.extensions().get::<Origin>();
-    origin.into_iter().for_each(|origin| origin.taker.is_welcome());
-    let taker = origin.filter(|_| kind.is_some_and(methods::has_rows)).map(|o| o.taker.clone());
-    let Some(taker) = taker else { return next.run(request).await };
-    let Some(place) = guard.answers.place(&taker, About::Rows).await else {
-        return untaken(asked);
+    request.extensions().get::<Origin>().into_iter().for_each(|origin| origin.activity.admit());
+    if asked.need == Some(Need::Peer) {
+        // Replication, Raft and heartbeats have limits of their own, and must never wait for clients.
+        return next.run(request).await;
+    }
+    within_budget(guard, kind.is_some(), asked, request, next).await
+}
+
+/// Runs the service, and charges the request and the response. The services charge what they buffer in between to the
+/// [`Account`] among the extensions, and may hand a [`Charge`] over with those of the response.
+async fn within_budget(
+    guard: &Guard,
+    is_unary: bool,
+    asked: &Asked,
+    request: Request,
+    next: Next,
+) -> Response {
+    let (mut head, mut body) = request.into_parts();
+    let account = account(guard, asked, head.extensions.get(), head.extensions.get());
+    let held = match account.reserve(REQUEST_OVERHEAD_BYTES).await {
+        Ok(charge) => Arc::new(Mutex::new(charge)),
+        Err(busy) => return answer(asked, StatusCode::SERVICE_UNAVAILABLE, busy),
     };
-    place.keep(next.run(request).await)
+    if asked.grpc {
+        body = budget::charge_messages(body, account.clone(), is_unary.then(|| held.clone()));
+    }
+    head.extensions.insert(account.clone());
+    let (mut head, body) = next.run(Request::from_parts(head, body)).await.into_parts();
+    let body = budget::charge_frames(body, account);
+    head.extensions.remove::<Arc<Charge>>();
+    Response::from_parts(head, body)
 }
 
-fn untaken(asked: &Asked) -> Response {
-    let text = "too many answers on this connection are not taken yet";
-    answer(asked, StatusCode::SERVICE_UNAVAILABLE, Refusal::new(Code::Busy, text))
-}
-
-/// Answers somebody who may be a stranger, and gets little room.
+/// Answers a health check, which needs no login. Its account is that of no user, so a greedy one does not fail it.
 async fn greet(guard: &Guard, asked: &Asked, request: Request, next: Next) -> Response {
-    let taker = request.extensions().get::<Origin>().map(|origin| origin.taker.clone());
-    let place = match &taker {
-        None => None,
-        Some(taker) => match guard.answers.place(taker, About::Health).await {
-            None => return untaken(asked),
-            place => place,
-        },
-    };
     let (head, body) = request.into_parts();
-    let bytes = match received(body, GREETING).await {
-        Ok(bytes) => bytes,
-        Err(refusal) => return refused(asked, StatusCode::PAYLOAD_TOO_LARGE, refusal),
-    };
-    let response = next.run(Request::from_parts(head, Body::from(bytes))).await;
-    match place {
-        Some(place) => place.keep(response),
-        None => response,
+    let connection = head.extensions.get::<Origin>().map(|origin| origin.activity.clone());
+    let account = guard.budget.account("(health checks)", connection);
+    match received(body, GREETING, &account).await {
+        Ok(bytes) => {
+            let response = next.run(Request::from_parts(head, Body::from(bytes))).await;
+            response.map(|body| budget::charge_frames(body, account))
+        }
+        Err((status, refusal)) => refused(asked, status, refusal),
     }
 }
 
-async fn received(body: Body, longest: usize) -> Result<Bytes, Refusal> {
-    // A body whose declared length is over the limit is rejected without waiting for it.
-    if body.size_hint().lower() <= longest as u64
-        && let Ok(Ok(bytes)) = timeout(MESSAGE_TIMEOUT, to_bytes(body, longest)).await
-    {
-        return Ok(bytes);
-    }
-    let seconds = MESSAGE_TIMEOUT.as_secs();
-    let text = format!(
-        "the message is longer than {longest} bytes, or has not arrived within {seconds} s"
-    );
-    Err(Refusal::new(Code::TooLarge, text))
+async fn received(body: Body, longest: usize, account: &Account) -> Result<Bytes, Rejected> {
+    budget::collect(body, longest, account, 1).await.map_err(|error| match error {
+        BodyError::TooLong => {
+            let text = format!("the message is longer than {longest} bytes");
+            (StatusCode::PAYLOAD_TOO_LARGE, Refusal::new(Code::TooLarge, text))
+        }
+        BodyError::Failed(refusal) => http::unread_body(refusal),
+    })
 }
 
 async fn checked(guard: &Arc<Guard>, kind: Option<&str>, request: Request, next: Next) -> Response {
@@ -233,7 +257,7 @@ async fn checked(guard: &Arc<Guard>, kind: Option<&str>, request: Request, next:
     // A session looks after itself.
     let goes_on = kind.is_none() && !matches!(asked.need, Some(Need::Table(_)));
     // The server reads the rows under its own name, and a question about them may take any time.
-    let reads_rows = kind == Some("http") && head.method == Method::GET;
+    let reads_rows = kind == Some("http") && [Method::GET, Method::HEAD].contains(&head.method);
     if free && !recorded && !says_who && !goes_on {
         // A session asks again what its caller may do.
         let caller = guard.nobody(origin.as_ref());
@@ -296,9 +320,10 @@ async fn checked(guard: &Arc<Guard>, kind: Option<&str>, request: Request, next:
     if recorded || (asked.grpc && by_message && is_user) {
         // The routes of OpenMLDB's tools have a lower limit than gRPC and the REST API.
         let longest = if asked.grpc || kind == Some("http") { LONGEST } else { http::LONGEST };
-        let bytes = match received(body, longest).await {
+        let account = account(guard, &asked, Some(&caller), origin.as_ref());
+        let bytes = match received(body, longest, &account).await {
             Ok(bytes) => bytes,
-            Err(refusal) => return refused(&asked, StatusCode::PAYLOAD_TOO_LARGE, refusal),
+            Err((status, refusal)) => return refused(&asked, status, refusal),
         };
         message = audit::Message::of(head.uri.path(), &bytes, asked.grpc);
         body = Body::from(bytes);

@@ -19,7 +19,7 @@ impl Guard {
         } else if open {
             self.nobody(Some(origin))
         } else if self.takes_unproven().await {
-            origin.taker.is_welcome();
+            origin.activity.admit();
             return Ok(self.nobody(Some(origin)));
         } else {
             found?
@@ -35,7 +35,7 @@ impl Guard {
             }
             _ => {}
         }
-        origin.taker.is_welcome();
+        origin.activity.admit();
         Ok(caller)
     }
 }

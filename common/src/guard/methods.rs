@@ -47,12 +47,6 @@ pub fn label(path: &str) -> Option<&'static str> {
     (!STREAMS.contains(&name)).then_some(name)
 }
 
-/// Whether the answer to such a request may be long: it has rows, and is there at once.
-#[must_use]
-pub fn has_rows(label: &str) -> bool {
-    matches!(label, "Get" | "Scan" | "Traverse" | "Aggregate" | "http" | "LostRead")
-}
-
 /// What a caller needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Need {

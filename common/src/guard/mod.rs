@@ -52,7 +52,7 @@ use self::browser::Browsers;
 use self::certificate::Revoked;
 use self::passwords::Passwords;
 use self::rules::Rules;
-use crate::listen::Answers;
+use crate::budget::Budget;
 use crate::metrics::Requests;
 
 /// The files that a server proves itself with, and by which it knows others.
@@ -125,8 +125,8 @@ pub struct Guard {
     pub requests: Requests,
     /// How many were refused.
     pub refused: AtomicU64,
-    /// The answers that clients have not taken.
-    pub answers: Answers,
+    /// The memory for the requests and responses of clients.
+    pub budget: Arc<Budget>,
 }
 
 impl fmt::Debug for Guard {
@@ -151,7 +151,7 @@ impl Default for Guard {
             passwords: Passwords::default(),
             requests: Requests::default(),
             refused: AtomicU64::new(0),
-            answers: Answers::default(),
+            budget: Arc::default(),
         }
     }
 }

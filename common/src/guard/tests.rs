@@ -227,7 +227,7 @@ async fn a_token_is_good_as_soon_as_it_was_given() {
     while guard.access.receiver_count() < 2 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    assert!(guard.answers.are_all_free(), "somebody who is not known has the place of an answer");
+    assert_eq!(guard.budget.used(), 0, "an unauthenticated request draws from the budget");
     let token = Token { hash: token_hash(&token), made: 0, until: 0 };
     let user = User {
         roles: [("*".to_owned(), Role::Admin)].into(),

@@ -8,7 +8,7 @@
 //!   HTTP/1.1 with a time limit for the next request.)
 //! * If the system refuses connections, the accept loop pauses between attempts, and logs a warning from time to time.
 
-mod answers;
+mod activity;
 mod stream;
 
 use std::collections::VecDeque;
@@ -28,7 +28,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
-pub use self::answers::{About, Answers, Taker};
+pub use self::activity::Activity;
 use self::stream::Stream;
 use crate::guard::{Guard, Origin, Proven};
 
@@ -153,7 +153,7 @@ struct Door {
     /// Connections that have not sent a request, the oldest first. Some may have sent one since the last check.
     silent: VecDeque<Arc<Silent>>,
     /// Connections that were strangers when they began, the oldest first. Some may have logged in since.
-    strangers: VecDeque<Weak<Taker>>,
+    strangers: VecDeque<Weak<Activity>>,
     told: Option<Instant>,
     guard: Arc<Guard>,
     /// Where links go.
@@ -169,13 +169,13 @@ impl Door {
                     let _ = stream.set_nodelay(true); // small answers would be delayed without it
                     let silent = Arc::new(Silent::default());
                     self.silent.push_back(silent.clone());
-                    let (taker, proven) = (self.guard.answers.connected(), Arc::default());
-                    self.strangers.push_back(Arc::downgrade(&taker));
+                    let (activity, proven) = (self.guard.budget.connected(), Arc::default());
+                    self.strangers.push_back(Arc::downgrade(&activity));
                     let (tcp, links) = (stream.connect_info(), self.links.clone());
                     let known = Arc::clone(&proven);
                     return Connection {
                         tcp,
-                        taker,
+                        activity,
                         stream: Stream::new(stream, self.guard.clone(), known, links.is_some()),
                         proven,
                         links,
@@ -213,12 +213,13 @@ impl Door {
         if self.silent.len() > 2 * self.most {
             self.silent.retain(|s| !s.over.load(Ordering::Acquire));
         }
-        let is_strange = |taker: &Weak<Taker>| taker.upgrade().is_some_and(|t| t.is_strange());
-        while self.strangers.front().is_some_and(|taker| !is_strange(taker)) {
+        let is_unauthenticated =
+            |activity: &Weak<Activity>| activity.upgrade().is_some_and(|t| t.is_unauthenticated());
+        while self.strangers.front().is_some_and(|activity| !is_unauthenticated(activity)) {
             self.strangers.pop_front();
         }
         if self.strangers.len() > 2 * self.most {
-            self.strangers.retain(is_strange);
+            self.strangers.retain(is_unauthenticated);
         }
         if let Ok(room) = self.room.clone().try_acquire_owned() {
             return room;
@@ -242,9 +243,11 @@ impl Door {
                 return silent.close.notify_one();
             }
         }
-        while let Some(taker) = self.strangers.pop_front() {
-            if let Some(taker) = taker.upgrade().filter(|taker| taker.is_strange()) {
-                return taker.close();
+        while let Some(activity) = self.strangers.pop_front() {
+            if let Some(activity) =
+                activity.upgrade().filter(|activity| activity.is_unauthenticated())
+            {
+                return activity.close();
             }
         }
     }
@@ -293,7 +296,7 @@ impl Drop for Opening {
 pub struct Connection {
     stream: Stream,
     tcp: TcpConnectInfo,
-    taker: Arc<Taker>,
+    activity: Arc<Activity>,
     /// What the other side has proven, once the connection has begun.
     proven: Arc<OnceLock<Proven>>,
     /// Present until the connection has chosen its protocol.
@@ -307,8 +310,8 @@ impl Connected for Connection {
     type ConnectInfo = Origin;
 
     fn connect_info(&self) -> Origin {
-        let (tcp, taker) = (self.tcp.clone(), self.taker.clone());
-        Origin { tcp, proven: self.proven.clone(), taker }
+        let (tcp, activity) = (self.tcp.clone(), self.activity.clone());
+        Origin { tcp, proven: self.proven.clone(), activity }
     }
 }
 
@@ -319,11 +322,12 @@ impl AsyncRead for Connection {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.taker.is_closed(cx) {
+        if this.activity.is_closed(cx) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         let before = buf.filled().len();
         let read = this.stream.poll_read(cx, buf);
+        this.activity.add_received(buf.filled().len() - before);
         let Some(opening) = &mut this.opening else { return read };
         if let Some(wire) = this.stream.take_link() {
             this.opening = None;
@@ -374,10 +378,12 @@ impl AsyncWrite for Connection {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         // One that takes nothing is not read either.
-        if this.taker.is_closed(cx) {
+        if this.activity.is_closed(cx) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
-        this.stream.poll_write(cx, bufs)
+        let written = ready!(this.stream.poll_write(cx, bufs))?;
+        this.activity.add_sent(written);
+        Poll::Ready(Ok(written))
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -30,6 +30,19 @@ impl Text {
         let refused = guard.refused.load(std::sync::atomic::Ordering::Relaxed);
         let help = "Calls that were refused because of who sent them.";
         self.counter("stela_denied_total", help, refused as f64);
+        let budget = &guard.budget;
+        let help = "Bytes of clients' requests and responses that the server buffers.";
+        self.gauge("stela_buffer_bytes", help, budget.used() as f64);
+        self.gauge(
+            "stela_buffer_limit_bytes",
+            "The limit of these buffers.",
+            budget.limit() as f64,
+        );
+        let help = "Requests that were rejected after waiting for buffer memory.";
+        self.counter("stela_buffer_rejections_total", help, budget.rejected() as f64);
+        let help =
+            "Connections that were closed because they held buffers and transferred nothing.";
+        self.counter("stela_stalled_connections_total", help, budget.closed() as f64);
         if let Some(ends) = guard.certificate_ends() {
             let left = ends.saturating_sub(Duration::from_millis(wall_ms()));
             let help = "Seconds until the certificate of this server ends.";

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use stela_common::budget::Account;
 use stela_common::clock::Millis;
 use stela_common::log::RecordRef;
 use stela_proto::tablet::{self as pb, answer};
@@ -36,13 +37,17 @@ const BYTES: usize = 256 << 10;
 const KEYS: usize = 10_000;
 
 /// Serves a request. If no row has come since, it waits for one.
-pub(super) async fn served(node: &Arc<Node>, mut request: pb::ChangesRequest) -> pb::ChangesReply {
+pub(super) async fn served(
+    node: &Arc<Node>,
+    mut request: pb::ChangesRequest,
+    account: &Account,
+) -> pb::ChangesReply {
     let wait = Duration::from_millis(request.wait_ms.into()).min(LONGEST);
     let deadline = Instant::now() + wait;
     loop {
         // Rows that come after this are noticed.
         let next = next_rows(node, key_of(request.target()));
-        let reply = read::served(node, &request, Millis::now()).await;
+        let reply = read::served(node, &request, Millis::now(), account).await;
         let (Ok(()), Some(after)) = (wire::outcome(reply.status.as_ref()), request.after) else {
             return reply;
         };

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stela_client::{Client, Options, Row, WriteError};
+use stela_common::budget::Account;
 use stela_common::clock::Millis;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
@@ -65,7 +66,7 @@ pub(super) async fn fill(node: &Arc<Node>, request: pb::FillIndexRequest) -> Res
     let mut rows: Vec<pb::TraverseRow> = Vec::new();
     let (mut filled, mut omitted) = (0, 0);
     loop {
-        let reply = read::served(node, &page, Millis::now()).await;
+        let reply = read::served(node, &page, Millis::now(), &Account::default()).await;
         wire::outcome(reply.status.as_ref())?;
         rows.extend(reply.rows);
         // Older inserts of the last key and time may be on the next page, and come first.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use stela_common::budget::Account;
 use stela_common::clock::Millis;
 use stela_proto::tablet as pb;
 use stela_types::code::Refusal;
@@ -21,7 +22,7 @@ pub(crate) async fn how_far(
     node: &Arc<Node>,
     target: pb::Target,
 ) -> Result<(Offset, u64), Refusal> {
-    read::served(node, &HowFar(target), Millis::now()).await
+    read::served(node, &HowFar(target), Millis::now(), &Account::default()).await
 }
 
 impl Read for HowFar {

@@ -16,6 +16,7 @@ use std::time::Instant;
 
 use futures::Stream;
 use futures::stream::BoxStream;
+use stela_common::budget::Account;
 use stela_common::clock::Millis;
 use stela_common::guard::{self, Rights, Role};
 use stela_common::metrics::Text;
@@ -46,6 +47,8 @@ use crate::write::{self, Inbox};
 const MAX_REQUEST: usize = limits::REQUEST + (5 << 20);
 /// The largest answer, bytes.
 const MAX_ANSWER: usize = 64 << 20;
+/// An estimate of a page of saved entries, in bytes.
+const LOST_REPLY_BYTES: usize = 4 << 20;
 /// The most reads outside of sessions that wait for a permit.
 pub(crate) const PARKED: usize = 4096;
 
@@ -66,14 +69,20 @@ fn may(
     }
 }
 
+/// The account that a request draws from.
+fn account(extensions: &tonic::Extensions) -> Account {
+    extensions.get().cloned().unwrap_or_default()
+}
+
 /// Waits for new rows, which the caller must still be allowed to read when they come.
 async fn new_rows(
     node: &Arc<Node>,
     caller: Option<&guard::Caller>,
     request: pb::ChangesRequest,
+    account: &Account,
 ) -> pb::ChangesReply {
     let target = request.target();
-    let reply = changes::served(node, request).await;
+    let reply = changes::served(node, request, account).await;
     match may(node, caller, target, Role::Reader) {
         Ok(()) => reply,
         Err(refusal) => pb::ChangesRequest::reply(Err(refusal), About::default()),
@@ -136,11 +145,12 @@ impl Service {
         if let Err(refusal) = may {
             return Ok(Response::new(R::reply(Err(refusal), About::default())));
         }
+        let account = account(request.extensions());
         let (request, since, begun) = (request.into_inner(), Millis::now(), Instant::now());
-        let reply = match read::at_once(&self.node, &request, since) {
+        let reply = match read::at_once(&self.node, &request, since, &account) {
             Some(reply) => reply,
             None => match self.parked.try_acquire_many(request.weight()) {
-                Ok(_place) => read::served(&self.node, &request, since).await,
+                Ok(_place) => read::served(&self.node, &request, since, &account).await,
                 Err(_) => R::reply(Err(Code::Busy.into()), About::default()),
             },
         };
@@ -289,7 +299,7 @@ impl Tablet for Service {
             let reply = pb::ChangesRequest::reply(Err(Code::Busy.into()), About::default());
             return Ok(Response::new(reply));
         };
-        Ok(Response::new(new_rows(&self.node, caller, request).await))
+        Ok(Response::new(new_rows(&self.node, caller, request, &account(&extensions)).await))
     }
 
     async fn backup(
@@ -360,6 +370,10 @@ impl Tablet for Service {
         &self,
         request: Request<pb::LostReadRequest>,
     ) -> Result<Response<pb::LostReadReply>, Status> {
+        let _reserved = account(request.extensions())
+            .reserve(LOST_REPLY_BYTES)
+            .await
+            .map_err(|busy| Status::unavailable(busy.text))?;
         let request = request.into_inner();
         self.with_files(move |files| lost::read(files, &request)).await
     }
@@ -378,7 +392,16 @@ impl Tablet for Service {
     ) -> Result<Response<tonic::codegen::BoxStream<pb::SessionAnswer>>, Status> {
         let rights = request.extensions().get::<guard::Caller>().cloned().map(Rights::new);
         let (node, inbox) = (self.node.clone(), self.inbox.clone());
-        Ok(Response::new(session::serve(node, inbox, rights, request.into_inner())))
+        let account = account(request.extensions());
+        let reports_progress = request.metadata().contains_key(stela_proto::PROGRESS_HEADER);
+        Ok(Response::new(session::serve(
+            node,
+            inbox,
+            rights,
+            account,
+            reports_progress,
+            request.into_inner(),
+        )))
     }
 }
 

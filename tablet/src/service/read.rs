@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use stela_common::budget::Account;
 use stela_common::clock::Millis;
 use stela_proto::tablet as pb;
 use stela_replica::message;
@@ -47,6 +48,8 @@ pub(super) trait Read {
     type Found: Send + 'static;
     /// The name of such reads among the figures.
     const KIND: ReadKind;
+    /// An estimate of a large reply, in bytes.
+    const REPLY_BYTES: usize = 4 << 20;
 
     fn target(&self) -> pb::Target;
     fn find(&self, node: &Node, partition: &LocalReplica) -> Result<Self::Found, Refusal>;
@@ -96,19 +99,32 @@ enum Look<R: Read> {
     Read(R::Found, Option<Epoch>, About),
 }
 
-/// Serves a read that arrived at `since`, at once or when a permit has arrived.
-pub(super) async fn served<R: Read>(node: &Arc<Node>, request: &R, since: Millis) -> R::Reply {
+/// Serves a read that arrived at `since`, at once or when a permit has arrived. The reply is built only while the account has
+/// room, and the caller must charge it before it waits for anything.
+pub(super) async fn served<R: Read>(
+    node: &Arc<Node>,
+    request: &R,
+    since: Millis,
+    account: &Account,
+) -> R::Reply {
     let deadline = tokio::time::Instant::now() + PARKED;
     loop {
+        if let Err(busy) = account.admit().await {
+            return R::reply(Err(busy), About::default());
+        }
         let mut turn = if request.is_long() { Some(Turn::next().await) } else { None };
+        if turn.is_some() && !account.has_room(0) {
+            continue;
+        }
         let mut look = look(node, request, since);
         if let Look::Read(found, epoch, about) = look {
+            // Many reads can be on other threads at a time, so they are charged in advance.
+            let is_deferred = turn.is_some() || node.cold.load(Ordering::Relaxed);
+            let _estimate = is_deferred.then(|| account.charge(R::REPLY_BYTES));
             let work = move || R::read(found);
             let read = match turn.take() {
                 Some(turn) => turn.run(work).await,
-                None if node.cold.load(Ordering::Relaxed) => {
-                    tokio::task::spawn_blocking(work).await
-                }
+                None if is_deferred => tokio::task::spawn_blocking(work).await,
                 None => Ok(work()),
             };
             let read = read.unwrap_or_else(|e| std::panic::resume_unwind(e.into_panic()));
@@ -131,8 +147,13 @@ pub(super) async fn served<R: Read>(node: &Arc<Node>, request: &R, since: Millis
 }
 
 /// Serves a read that arrived at `since`, if that needs no waiting.
-pub(super) fn at_once<R: Read>(node: &Node, request: &R, since: Millis) -> Option<R::Reply> {
-    if request.is_long() {
+pub(super) fn at_once<R: Read>(
+    node: &Node,
+    request: &R,
+    since: Millis,
+    account: &Account,
+) -> Option<R::Reply> {
+    if request.is_long() || !account.has_room(0) {
         return None;
     }
     let mut look = look(node, request, since);

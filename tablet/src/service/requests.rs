@@ -27,6 +27,7 @@ fn at_any(from: i32, at_least: u64, uncleans: u64) -> Option<(u64, Offset)> {
 
 impl Read for pb::GetRequest {
     const KIND: ReadKind = ReadKind::Get;
+    const REPLY_BYTES: usize = 1 << 20;
     type Reply = pb::GetReply;
     type Found = FoundRows;
 
@@ -169,6 +170,7 @@ impl InSession for pb::ScanRequest {
 
 impl Read for pb::CountRequest {
     const KIND: ReadKind = ReadKind::Count;
+    const REPLY_BYTES: usize = 0;
     type Reply = pb::CountReply;
     type Found = u64;
 

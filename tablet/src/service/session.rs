@@ -2,10 +2,12 @@
 //! are done, again in frames.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use prost::Message;
+use stela_common::budget::Account;
 use stela_common::clock::Millis;
 use stela_common::guard::{self, Rights, Role};
 use stela_proto::tablet::{self as pb, call};
@@ -22,8 +24,12 @@ use crate::metrics::{KINDS, ReadKind};
 use crate::node::Node;
 use crate::write::{Inbox, Request};
 
-/// The most bytes of answers that a client has not taken; above that it is not served any more.
-const UNTAKEN: usize = 16 << 20;
+/// The memory that a waiting read takes besides its request.
+const TASK_BYTES: usize = 2 << 10;
+/// While a large frame is arriving, the client is told so at this interval, and keeps its calls waiting.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(400);
+/// Fewer bytes in that interval may be pings.
+const MIN_PROGRESS_BYTES: u64 = 512;
 /// The most reads of one session that wait for a permit.
 const PARKED: usize = 1024;
 
@@ -32,9 +38,12 @@ pub(super) fn serve(
     node: Arc<Node>,
     inbox: Arc<Inbox>,
     mut rights: Option<Rights>,
+    account: Account,
+    reports_progress: bool,
     mut frames: Streaming<pb::SessionFrame>,
 ) -> BoxStream<'static, Result<pb::SessionAnswer, Status>> {
     let queue = BatchQueue::<Answers>::default();
+    queue.fill(|answers| answers.charge_to(&account));
     let (end, ended) = oneshot::channel();
     // The last message to a client that sent an invalid frame.
     let last = futures::stream::once(ended).filter_map(async |why| why.ok().map(Err));
@@ -49,6 +58,10 @@ pub(super) fn serve(
                 None => std::future::pending().await,
             }
         });
+        let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
+        progress.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        // The bytes that had been received at the last tick, and whether a frame has ended since then.
+        let (mut received, mut has_frame) = (account.received_bytes(), false);
         loop {
             let frame = tokio::select! {
                 () = node.stop.cancelled() => break,
@@ -58,29 +71,49 @@ pub(super) fn serve(
                     break;
                 }
                 frame = frames.message() => frame,
+                _ = progress.tick(), if reports_progress => {
+                    let before = std::mem::replace(&mut received, account.received_bytes());
+                    let is_within_frame = !std::mem::take(&mut has_frame);
+                    if is_within_frame && received - before >= MIN_PROGRESS_BYTES && account.has_room(0) {
+                        // A client that asks for progress gives no call the id 0.
+                        queue.fill(|answers| answers.add(|to| to.push(&pb::Answer { id: 0, kind: None })));
+                    }
+                    continue;
+                }
             };
+            has_frame = true;
             match frame {
                 Ok(Some(frame)) => {
-                    let (begun, mut reads) = (Instant::now(), [0; KINDS]);
+                    let (begun, mut counts) = (Instant::now(), [0; KINDS]);
+
                     for call in frame.calls {
-                        // A client that does not take its answers is not served any more.
-                        queue.room(UNTAKEN).await;
+                        // A client that does not read its answers is not served any more.
+                        if let Err(busy) = account.admit().await {
+                            let _ = end.send(Status::unavailable(busy.text));
+                            return queue.close();
+                        }
                         let refused =
                             rights.as_mut().and_then(|r| may(&node, r, begun, &call).err());
                         match refused {
                             None => {
-                                let places = (&parked, &watching);
-                                let caller = caller.as_ref();
-                                let read = serve_call(&node, &inbox, &queue, places, caller, call);
-                                read.into_iter().for_each(|kind| reads[kind as usize] += 1);
+                                let reads = Reads {
+                                    node: &node,
+                                    queue: &queue,
+                                    parked: &parked,
+                                    watching: &watching,
+                                    account: &account,
+                                    id: call.id,
+                                };
+                                let read = serve_call(reads, &inbox, caller.as_ref(), call);
+                                read.into_iter().for_each(|kind| counts[kind as usize] += 1);
                             }
                             Some(refusal) => refuse(&queue, call, refusal),
                         }
                     }
                     // They are too short to be measured one by one.
-                    let all: u32 = reads.iter().sum();
+                    let all: u32 = counts.iter().sum();
                     if all > 0 {
-                        node.reads.add_all(reads, begun.elapsed() / all);
+                        node.reads.add_all(counts, begun.elapsed() / all);
                     }
                 }
                 Ok(None) => break,
@@ -137,15 +170,12 @@ fn refuse(queue: &BatchQueue<Answers>, call: pb::Call, refusal: Refusal) {
 
 /// Returns the kind of a read that was answered at once.
 fn serve_call(
-    node: &Arc<Node>,
+    reads: Reads<'_>,
     inbox: &Inbox,
-    queue: &BatchQueue<Answers>,
-    (parked, watching): (&Arc<Semaphore>, &Arc<Semaphore>),
     caller: Option<&guard::Caller>,
     call: pb::Call,
 ) -> Option<ReadKind> {
-    let id = call.id;
-    let reads = Reads { node, queue, parked, watching, id };
+    let Reads { queue, id, .. } = reads;
     match call.kind {
         Some(call::Kind::Put(r)) => {
             inbox.offer(Request::Put(r), Caller::Session(queue.clone(), id))
@@ -177,6 +207,7 @@ struct Reads<'a> {
     queue: &'a BatchQueue<Answers>,
     parked: &'a Arc<Semaphore>,
     watching: &'a Arc<Semaphore>,
+    account: &'a Account,
     id: u64,
 }
 
@@ -184,11 +215,11 @@ impl Reads<'_> {
     /// Serves a read at once, or in a task of its own if it has to wait for a permit. Returns its kind if that was at once.
     fn serve<R>(self, request: R) -> Option<ReadKind>
     where
-        R: InSession + Send + Sync + 'static,
+        R: InSession + Message + Send + Sync + 'static,
         R::Reply: Send,
     {
         let (id, since) = (self.id, Millis::now());
-        if let Some(reply) = read::at_once(self.node, &request, since) {
+        if let Some(reply) = read::at_once(self.node, &request, since, self.account) {
             answer_read::<R>(self.queue, id, reply);
             return Some(R::KIND);
         }
@@ -198,11 +229,16 @@ impl Reads<'_> {
             return None;
         };
         let (node, queue, begun) = (self.node.clone(), self.queue.clone(), Instant::now());
+        let charge = self.account.charge(TASK_BYTES + request.encoded_len());
         tokio::spawn(async move {
-            let reply = read::served(&node, &request, since).await;
-            node.reads.add(R::KIND, begun.elapsed(), 1);
-            queue.room(UNTAKEN).await;
-            answer_read::<R>(&queue, id, reply);
+            tokio::select! {
+                biased;
+                () = queue.abandoned() => {}
+                reply = read::served(&node, &request, since, charge.account()) => {
+                    node.reads.add(R::KIND, begun.elapsed(), 1);
+                    answer_read::<R>(&queue, id, reply);
+                }
+            }
             drop(permit);
         });
         None
@@ -216,15 +252,18 @@ impl Reads<'_> {
             return answer_read::<pb::ChangesRequest>(self.queue, id, reply);
         };
         let (node, queue) = (self.node.clone(), self.queue.clone());
+        let charge = self.account.charge(TASK_BYTES + request.encoded_len());
         tokio::spawn(async move {
-            let reply = new_rows(&node, caller.as_ref(), request).await;
-            queue.room(UNTAKEN).await;
-            answer_read::<pb::ChangesRequest>(&queue, id, reply);
+            tokio::select! {
+                biased;
+                () = queue.abandoned() => {}
+                reply = new_rows(&node, caller.as_ref(), request, charge.account()) => answer_read::<pb::ChangesRequest>(&queue, id, reply),
+            }
             drop(permit);
         });
     }
 }
 
 fn answer_read<R: InSession>(queue: &BatchQueue<Answers>, id: u64, reply: R::Reply) {
-    queue.fill(|a| R::answer(id, reply, &mut a.0));
+    queue.fill(|answers| answers.add(|to| R::answer(id, reply, to)));
 }

@@ -1,0 +1,335 @@
+//! One byte budget per server, from which every buffered request and response of a client draws.
+//!
+//! Each user has an [`Account`]. Work waits until its account has room, and then [charges](Charge) what it really buffers.
+//!
+//! **Invariants**
+//! * A user has room only while it holds less than what is left for the others. One user therefore gets at most half of
+//!   the budget, a second greedy user a quarter, and a user who holds nothing always has room.
+//! * Large reservations leave an eighth of the budget to small requests, and the two kinds wait in separate queues.
+//! * While work waits, connections that hold bytes and transfer nothing are closed. Work that only waits is never cut off:
+//!   after 20 s it gets an error response.
+
+mod request;
+mod response;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use axum::body::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+
+pub use self::request::{BodyError, collect};
+pub(crate) use self::request::{charge_messages, watch_for_abandonment};
+pub(crate) use self::response::charge_frames;
+use crate::code::{Code, Refusal};
+use crate::listen::Activity;
+
+/// The default of `--max_buffer_mb`, in bytes.
+pub const DEFAULT_BYTES: usize = 256 << 20;
+/// A reservation up to this size is small.
+pub const SMALL_BYTES: usize = 256 << 10;
+/// How long work waits for room.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// While work waits, a connection is closed that has held bytes for this long without progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The budget of a server.
+#[derive(Debug)]
+pub struct Budget {
+    limit: AtomicUsize,
+    used: AtomicUsize,
+    /// The number of queues whose first entry waits for room.
+    waiting: AtomicUsize,
+    released: Notify,
+    rejected: AtomicU64,
+    closed: AtomicU64,
+    users: Mutex<HashMap<String, Weak<User>>>,
+    connections: Mutex<Vec<Weak<Activity>>>,
+    last_stall_check: Mutex<Option<Instant>>,
+}
+
+impl Default for Budget {
+    fn default() -> Self {
+        Self {
+            limit: AtomicUsize::new(DEFAULT_BYTES),
+            used: AtomicUsize::new(0),
+            waiting: AtomicUsize::new(0),
+            released: Notify::new(),
+            rejected: AtomicU64::new(0),
+            closed: AtomicU64::new(0),
+            users: Mutex::default(),
+            connections: Mutex::default(),
+            last_stall_check: Mutex::default(),
+        }
+    }
+}
+
+impl Budget {
+    /// Sets the limit, before the server accepts connections.
+    pub fn set_limit(&self, bytes: usize) {
+        self.limit.store(bytes, Relaxed);
+    }
+
+    /// The limit in bytes.
+    #[must_use]
+    pub fn limit(&self) -> usize {
+        self.limit.load(Relaxed)
+    }
+
+    /// The bytes that all users hold.
+    #[must_use]
+    pub fn used(&self) -> usize {
+        self.used.load(SeqCst)
+    }
+
+    /// The number of requests that were rejected after waiting for room.
+    #[must_use]
+    pub fn rejected(&self) -> u64 {
+        self.rejected.load(Relaxed)
+    }
+
+    /// The number of stalled connections that were closed.
+    #[must_use]
+    pub fn closed(&self) -> u64 {
+        self.closed.load(Relaxed)
+    }
+
+    /// The account of a user, for the requests on one connection.
+    #[must_use]
+    pub fn account(self: &Arc<Self>, user: &str, connection: Option<Arc<Activity>>) -> Account {
+        let mut users = self.users.lock();
+        let user = users.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
+            if users.len() == users.capacity() {
+                users.retain(|_, user| user.strong_count() > 0);
+            }
+            let new = Arc::new(User {
+                budget: self.clone(),
+                used: AtomicUsize::new(0),
+                queues: Default::default(),
+            });
+            users.insert(user.to_owned(), Arc::downgrade(&new));
+            new
+        });
+        Account { user, connection }
+    }
+
+    /// Registers a new connection.
+    pub(crate) fn connected(&self) -> Arc<Activity> {
+        let activity = Arc::new(Activity::default());
+        let mut connections = self.connections.lock();
+        if connections.len() == connections.capacity() {
+            connections.retain(|connection| connection.strong_count() > 0);
+        }
+        connections.push(Arc::downgrade(&activity));
+        activity
+    }
+
+    fn close_stalled_connections(&self) {
+        let now = Instant::now();
+        {
+            let mut last = self.last_stall_check.lock();
+            if last.is_some_and(|last| now - last < STALL_CHECK_INTERVAL) {
+                return;
+            }
+            *last = Some(now);
+        }
+        let connections: Vec<_> =
+            self.connections.lock().iter().filter_map(Weak::upgrade).collect();
+        let stalled =
+            connections.iter().filter(|connection| connection.stalled_for(now) > STALL_TIMEOUT);
+        let closed = stalled.map(|connection| connection.close()).count();
+        if closed > 0 {
+            self.closed.fetch_add(closed as u64, Relaxed);
+            tracing::warn!(
+                connections = closed,
+                "requests wait for --max_buffer_mb: closed connections that hold buffers and transfer nothing"
+            );
+        }
+    }
+}
+
+#[derive(Debug)]
+struct User {
+    budget: Arc<Budget>,
+    used: AtomicUsize,
+    /// The queues of small and of large reservations. Only the first entry of each is woken when bytes are released.
+    queues: [tokio::sync::Mutex<()>; 2],
+}
+
+/// A user's share of the budget.
+#[derive(Clone, Debug)]
+pub struct Account {
+    user: Arc<User>,
+    connection: Option<Arc<Activity>>,
+}
+
+/// An account with a budget of its own, for work that no client has requested.
+impl Default for Account {
+    fn default() -> Self {
+        Arc::new(Budget::default()).account("", None)
+    }
+}
+
+impl Account {
+    /// Whether the user may buffer this many more bytes. Anything larger than a quarter of the budget counts as a quarter,
+    /// so that it can run when the user holds little else.
+    #[must_use]
+    pub fn has_room(&self, bytes: usize) -> bool {
+        let (budget, limit) = (&self.user.budget, self.user.budget.limit());
+        let available = if bytes <= SMALL_BYTES { limit } else { limit - limit / 8 };
+        self.user.used.load(SeqCst) + budget.used() + 2 * bytes.min(limit / 4) < available
+    }
+
+    /// Whether a reservation of this size excludes a second one by the same user, so that waiting for more is pointless.
+    #[must_use]
+    pub fn is_largest(&self, bytes: usize) -> bool {
+        bytes >= self.user.budget.limit() / 4
+    }
+
+    /// Waits for room, and charges the bytes.
+    ///
+    /// # Errors
+    /// [`Code::Busy`] if there is no room within 20 s.
+    pub async fn reserve(&self, bytes: usize) -> Result<Charge, Refusal> {
+        let queue = &self.user.queues[usize::from(bytes > SMALL_BYTES)];
+        if self.has_room(bytes) && (bytes <= SMALL_BYTES || queue.try_lock().is_ok()) {
+            return Ok(self.charge(bytes));
+        }
+        let budget = &self.user.budget;
+        let wait = Box::pin(async {
+            let _first = queue.lock().await;
+            let _waiting = Waiting::begin(budget);
+            loop {
+                let released = budget.released.notified();
+                if self.has_room(bytes) {
+                    return self.charge(bytes);
+                }
+                budget.close_stalled_connections();
+                // The timeout only schedules the next check for stalled connections.
+                let _ = timeout(STALL_CHECK_INTERVAL, released).await;
+            }
+        });
+        timeout(WAIT_TIMEOUT, wait).await.map_err(|_| {
+            budget.rejected.fetch_add(1, Relaxed);
+            Refusal::new(
+                Code::Busy,
+                "this user's share of the server's buffers is in use: read the pending responses or send fewer requests concurrently, or raise --max_buffer_mb",
+            )
+        })
+    }
+
+    /// Waits until the user has any room. The caller must charge what it buffers before it waits for anything else.
+    ///
+    /// # Errors
+    /// The same as [`reserve`](Self::reserve).
+    pub async fn admit(&self) -> Result<(), Refusal> {
+        if self.has_room(0) { Ok(()) } else { self.reserve(0).await.map(drop) }
+    }
+
+    /// Charges bytes that are buffered already, even if the user has no room.
+    #[must_use]
+    pub fn charge(&self, bytes: usize) -> Charge {
+        let mut charge = Charge { account: self.clone(), bytes: 0, is_in_transfer: false };
+        charge.resize(bytes);
+        charge
+    }
+
+    /// The number of bytes that the connection has received.
+    #[must_use]
+    pub fn received_bytes(&self) -> u64 {
+        self.connection.as_ref().map_or(0, |connection| connection.received_bytes())
+    }
+}
+
+/// Counts a queue as waiting for as long as it exists.
+struct Waiting<'a>(&'a Budget);
+
+impl<'a> Waiting<'a> {
+    fn begin(budget: &'a Budget) -> Self {
+        budget.waiting.fetch_add(1, SeqCst);
+        Self(budget)
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.waiting.fetch_sub(1, SeqCst);
+    }
+}
+
+/// Bytes that an account holds until this is dropped.
+#[derive(Debug)]
+pub struct Charge {
+    account: Account,
+    bytes: usize,
+    is_in_transfer: bool,
+}
+
+impl Charge {
+    /// The charged bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The account that holds them.
+    #[must_use]
+    pub fn account(&self) -> &Account {
+        &self.account
+    }
+
+    /// Changes the charged bytes, even if the user has no room.
+    pub fn resize(&mut self, bytes: usize) {
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        if before == bytes {
+            return;
+        }
+        // Atomic additions wrap, so this also subtracts.
+        let (change, user) = (bytes.wrapping_sub(before), &self.account.user);
+        user.used.fetch_add(change, SeqCst);
+        user.budget.used.fetch_add(change, SeqCst);
+        if let Some(connection) = self.account.connection.as_ref().filter(|_| self.is_in_transfer) {
+            connection.in_transfer.fetch_add(change, Relaxed);
+        }
+        if bytes < before && user.budget.waiting.load(SeqCst) > 0 {
+            user.budget.released.notify_waiters();
+        }
+    }
+
+    /// Marks whether the bytes wait for the client to read or to send them. Only such bytes make a connection stalled.
+    #[must_use]
+    pub fn in_transfer(mut self, is_in_transfer: bool) -> Self {
+        if let Some(connection) = &self.account.connection
+            && std::mem::replace(&mut self.is_in_transfer, is_in_transfer) != is_in_transfer
+        {
+            let change = if is_in_transfer { self.bytes } else { self.bytes.wrapping_neg() };
+            connection.in_transfer.fetch_add(change, Relaxed);
+        }
+        self
+    }
+
+    /// Ties the charge to a buffer, until its last slice is dropped.
+    #[must_use]
+    pub fn attach(self, bytes: Bytes) -> Bytes {
+        struct Charged(Bytes, #[expect(dead_code, reason = "it is held for its Drop")] Charge);
+        impl AsRef<[u8]> for Charged {
+            fn as_ref(&self) -> &[u8] {
+                &self.0
+            }
+        }
+        Bytes::from_owner(Charged(bytes, self))
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.resize(0);
+    }
+}

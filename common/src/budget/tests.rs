@@ -1,0 +1,86 @@
+use axum::body::Body;
+use futures::FutureExt as _;
+use http_body_util::BodyExt as _;
+
+use super::*;
+
+const MIB: usize = 1 << 20;
+
+fn budget() -> Arc<Budget> {
+    let budget = Arc::new(Budget::default());
+    budget.set_limit(64 * MIB);
+    budget
+}
+
+/// Takes large reservations until one has to wait.
+fn exhaust(account: &Account) -> Vec<Charge> {
+    std::iter::from_fn(|| account.reserve(MIB).now_or_never()?.ok()).collect()
+}
+
+#[tokio::test]
+async fn greedy_users_leave_room_for_others_and_for_their_own_small_requests() {
+    let budget = budget();
+    let accounts = ["ada", "bob", "eve"].map(|user| budget.account(user, None));
+    let held = accounts.each_ref().map(|account| {
+        let held = exhaust(account);
+        assert!(account.has_room(1000));
+        held
+    });
+    assert_eq!(held.each_ref().map(Vec::len), [27, 14, 7]);
+
+    assert!(budget.account("kim", None).has_room(MIB));
+    drop(held);
+    assert_eq!(budget.used(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_closes_a_stalled_connection_but_not_one_that_waits_or_reads() {
+    let budget = budget();
+    let [stalled, waiting, reading] = [(); 3].map(|()| budget.connected());
+    let account = |connection: &Arc<Activity>| budget.account("ada", Some(connection.clone()));
+    let _unread = account(&stalled).charge(20 * MIB).in_transfer(true);
+    let _working = account(&waiting).charge(5 * MIB);
+    let _being_read = account(&reading).charge(5 * MIB).in_transfer(true);
+    let reads = async {
+        loop {
+            reading.add_sent(10_000);
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    };
+    let waiter = account(&waiting);
+    let rejected = tokio::select! { reserved = waiter.reserve(MIB) => reserved.unwrap_err(), () = reads => unreachable!() };
+    assert_eq!((rejected.code, budget.rejected(), budget.closed()), (Code::Busy, 1, 1));
+    let cx = std::task::Context::from_waker(std::task::Waker::noop());
+    assert_eq!(
+        [stalled, waiting, reading].map(|connection| connection.is_closed(&cx)),
+        [true, false, false]
+    );
+}
+
+#[tokio::test]
+async fn a_response_is_charged_before_it_is_polled_and_until_it_is_written() {
+    let budget = budget();
+    let mut body = charge_frames(Body::from(vec![0; MIB]), budget.account("ada", None));
+    assert_eq!((budget.used(), http_body::Body::size_hint(&body).exact()), (MIB, Some(MIB as u64)));
+    let frame = body.frame().await;
+    drop(body);
+    assert_eq!(budget.used(), MIB);
+    drop(frame);
+    assert_eq!(budget.used(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_body_is_read_as_long_as_it_makes_progress() {
+    let (budget, pause) = (budget(), Duration::from_secs(10));
+    let account = budget.account("ada", None);
+    let body = |bytes: usize| {
+        Body::from_stream(futures::stream::unfold(0, move |sent| async move {
+            tokio::time::sleep(pause).await;
+            (sent < 20).then(|| (Ok::<_, std::io::Error>(vec![0; bytes]), sent + 1))
+        }))
+    };
+    let read = collect(body(50_000), MIB, &account, 2).await.unwrap();
+    assert_eq!((read.len(), budget.used()), (1_000_000, 2_000_000));
+    assert!(matches!(collect(body(1), MIB, &account, 2).await, Err(BodyError::Failed(_))));
+    assert!(matches!(collect(body(60_000), MIB, &account, 2).await, Err(BodyError::TooLong)));
+}

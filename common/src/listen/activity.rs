@@ -1,0 +1,84 @@
+//! What the server knows of one connection beyond its bytes: its progress, and whether it has to close.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::task::Context;
+use std::time::Duration;
+
+use futures::task::AtomicWaker;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// Fewer bytes may be pings, and are no progress.
+const MIN_PROGRESS_BYTES: u64 = 1024;
+
+/// The state of a connection that its requests share with the listener and the budget.
+#[derive(Debug, Default)]
+pub struct Activity {
+    /// The charged bytes that wait for the client to read or to send them.
+    pub(crate) in_transfer: AtomicUsize,
+    received: AtomicU64,
+    sent: AtomicU64,
+    /// The bytes that had been transferred when progress was last observed, and the time of that.
+    last_progress: Mutex<Option<(u64, Instant)>>,
+    is_admitted: AtomicBool,
+    lingers: AtomicBool,
+    closed: AtomicBool,
+    waker: AtomicWaker,
+}
+
+impl Activity {
+    pub(crate) fn add_received(&self, bytes: usize) {
+        self.received.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn add_sent(&self, bytes: usize) {
+        self.sent.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.received.load(Ordering::Relaxed)
+    }
+
+    /// For how long the calls of this function have seen bytes in transfer and no progress.
+    pub(crate) fn stalled_for(&self, now: Instant) -> Duration {
+        let transferred = self.received_bytes() + self.sent.load(Ordering::Relaxed);
+        let mut last = self.last_progress.lock();
+        if self.in_transfer.load(Ordering::Relaxed) == 0 || self.closed.load(Ordering::Relaxed) {
+            *last = None;
+            return Duration::ZERO;
+        }
+        last.take_if(|(before, _)| transferred - *before >= MIN_PROGRESS_BYTES);
+        now - last.get_or_insert((transferred, now)).1
+    }
+
+    /// Records that a request has passed authentication, or needed none.
+    pub(crate) fn admit(&self) {
+        self.is_admitted.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the connection has done nothing yet but health checks and failed logins, and is still open.
+    pub(super) fn is_unauthenticated(&self) -> bool {
+        !self.is_admitted.load(Ordering::Relaxed) && !self.closed.load(Ordering::Relaxed)
+    }
+
+    /// Records that the client may still be sending a request that has been answered.
+    pub(crate) fn linger(&self) {
+        self.lingers.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn lingers(&self) -> bool {
+        self.lingers.load(Ordering::Relaxed)
+    }
+
+    /// Ends the connection.
+    pub(crate) fn close(&self) {
+        self.closed.store(true, Ordering::Release);
+        self.waker.wake();
+    }
+
+    /// Whether the connection has to end. Otherwise the task is woken when it has to.
+    pub(crate) fn is_closed(&self, cx: &Context<'_>) -> bool {
+        self.waker.register(cx.waker());
+        self.closed.load(Ordering::Acquire)
+    }
+}
