@@ -180,3 +180,19 @@ fn one_statement_of_sql() {
     assert_eq!(other.out.lines().count(), 1);
     assert_eq!(ask("sql_client", "drop table t", &["--strict-exit"]).status, 1);
 }
+
+#[test]
+fn a_client_that_sends_its_whole_body_first_gets_the_early_response() {
+    let (root, ip) = (tempfile::tempdir().unwrap(), address());
+    let mut server = Server::start(&words(&nameserver(&ip, root.path())));
+    server.line();
+    let body = " ".repeat(24 << 20);
+    for (path, status) in
+        [("/dbs", 413), ("/NameServer/ShowTable", 413), ("/tables/missing/rows", 404)]
+    {
+        // Sending panics if the server resets the connection.
+        let request =
+            crate::settings::http::Request::send(&format!("{ip}:6527"), "POST", path, &body);
+        assert_eq!(request.json().0, status, "{path}");
+    }
+}

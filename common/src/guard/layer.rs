@@ -7,7 +7,7 @@ use std::time::Instant;
 use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
-use axum::http::{HeaderValue, Method, StatusCode, request};
+use axum::http::{HeaderValue, Method, StatusCode, Version, request};
 use axum::middleware::Next;
 use axum::response::Response;
 use parking_lot::Mutex;
@@ -234,6 +234,9 @@ async fn checked(guard: &Arc<Guard>, kind: Option<&str>, request: Request, next:
     if let Some(origin) = &origin {
         // Where the libraries look for it.
         head.extensions.insert(origin.tcp.clone());
+        if head.version < Version::HTTP_2 {
+            body = budget::watch_for_abandonment(body, origin.activity.clone());
+        }
     }
     if let Some(why) = guard.browsers.refuse(&head) {
         return refused(&asked, StatusCode::FORBIDDEN, Refusal::new(Code::NotAllowed, why));

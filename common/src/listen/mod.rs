@@ -9,6 +9,7 @@
 //! * If the system refuses connections, the accept loop pauses between attempts, and logs a warning from time to time.
 
 mod activity;
+mod linger;
 mod stream;
 
 use std::collections::VecDeque;
@@ -29,6 +30,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
 pub use self::activity::Activity;
+use self::linger::Linger;
 use self::stream::Stream;
 use crate::guard::{Guard, Origin, Proven};
 
@@ -186,6 +188,7 @@ impl Door {
                             silent,
                         }),
                         room: Some(room),
+                        linger: None,
                     };
                 }
                 // The client has closed the connection already. Accept the next one at once.
@@ -304,6 +307,8 @@ pub struct Connection {
     /// Where it goes if it becomes a link.
     links: Option<mpsc::UnboundedSender<Link>>,
     room: Option<OwnedSemaphorePermit>,
+    /// Present once the server has closed its direction and discards what still arrives.
+    linger: Option<Linger>,
 }
 
 impl Connected for Connection {
@@ -368,7 +373,17 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().stream.poll_shutdown(cx)
+        let this = self.get_mut();
+        if this.linger.is_none() {
+            ready!(this.stream.poll_shutdown(cx))?;
+            if !this.activity.lingers() {
+                return Poll::Ready(Ok(()));
+            }
+        }
+        if !this.activity.is_closed(cx) {
+            ready!(this.linger.get_or_insert_with(Linger::new).poll(&mut this.stream, cx));
+        }
+        Poll::Ready(Ok(()))
     }
 
     fn poll_write_vectored(
