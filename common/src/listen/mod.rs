@@ -2,8 +2,8 @@
 //!
 //! **Invariants**
 //! * They never use up all open files of the process: the log, snapshots and connections to other servers need some. At
-//!   the limit, a connection is closed to make room for the next one: one that has not sent a request yet, or else one
-//!   whose sender nobody knows. If there is none, the next connection waits.
+//!   the limit, a connection is closed to make room for the next one: the oldest one that has not authenticated,
+//!   so a new client outlives the idle connections before it. If there is none, the next connection waits.
 //! * A connection without a request is closed after a while. (Afterwards its protocol watches it: HTTP/2 with pings,
 //!   HTTP/1.1 with a time limit for the next request.)
 //! * If the system refuses connections, the accept loop pauses between attempts, and logs a warning from time to time.
@@ -16,7 +16,6 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -25,8 +24,8 @@ use rustix::process::{Resource, getrlimit};
 use stela_client::secure::{Wire, answer_link};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpListener;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
 pub use self::activity::Activity;
@@ -44,7 +43,7 @@ const OPENING: usize = 24;
 /// The pause after an error of the system before the next attempt.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a connection may take to end before another one is closed, too.
-const MAKES_ROOM: Duration = Duration::from_secs(1);
+const MAKES_ROOM: Duration = Duration::from_millis(100);
 /// The shortest time between two warnings.
 const REPEAT: Duration = Duration::from_secs(60);
 /// The number of open files that connections leave to the rest of the process, or half of all if that is less.
@@ -135,7 +134,7 @@ fn bounded(
         room: Arc::new(Semaphore::new(most)),
         most,
         patience,
-        silent: VecDeque::new(),
+
         strangers: VecDeque::new(),
         told: None,
         guard,
@@ -152,8 +151,6 @@ struct Door {
     room: Arc<Semaphore>,
     most: usize,
     patience: Duration,
-    /// Connections that have not sent a request, the oldest first. Some may have sent one since the last check.
-    silent: VecDeque<Arc<Silent>>,
     /// Connections that were strangers when they began, the oldest first. Some may have logged in since.
     strangers: VecDeque<Weak<Activity>>,
     told: Option<Instant>,
@@ -169,8 +166,7 @@ impl Door {
                 Ok((stream, _)) => {
                     let room = self.room().await;
                     let _ = stream.set_nodelay(true); // small answers would be delayed without it
-                    let silent = Arc::new(Silent::default());
-                    self.silent.push_back(silent.clone());
+
                     let (activity, proven) = (self.guard.budget.connected(), Arc::default());
                     self.strangers.push_back(Arc::downgrade(&activity));
                     let (tcp, links) = (stream.connect_info(), self.links.clone());
@@ -183,9 +179,8 @@ impl Door {
                         links,
                         opening: Some(Opening {
                             read: 0,
-                            closed: Box::pin(closed(silent.clone(), self.patience)),
+                            closed: Box::pin(sleep(self.patience)),
                             ended: false,
-                            silent,
                         }),
                         room: Some(room),
                         linger: None,
@@ -207,15 +202,8 @@ impl Door {
         }
     }
 
-    /// Waits for room for one connection. At the limit, the connection that has been silent for longest is closed.
+    /// Waits for room for one connection. At the limit, the oldest unauthenticated connection is closed.
     async fn room(&mut self) -> OwnedSemaphorePermit {
-        // Connections that have sent a request are removed from the list.
-        while self.silent.front().is_some_and(|s| s.over.load(Ordering::Acquire)) {
-            self.silent.pop_front();
-        }
-        if self.silent.len() > 2 * self.most {
-            self.silent.retain(|s| !s.over.load(Ordering::Acquire));
-        }
         let is_unauthenticated =
             |activity: &Weak<Activity>| activity.upgrade().is_some_and(|t| t.is_unauthenticated());
         while self.strangers.front().is_some_and(|activity| !is_unauthenticated(activity)) {
@@ -241,11 +229,6 @@ impl Door {
 
     /// Closes the connection that matters least, if there is one.
     fn close_one(&mut self) {
-        while let Some(silent) = self.silent.pop_front() {
-            if !silent.over.load(Ordering::Acquire) {
-                return silent.close.notify_one();
-            }
-        }
         while let Some(activity) = self.strangers.pop_front() {
             if let Some(activity) =
                 activity.upgrade().filter(|activity| activity.is_unauthenticated())
@@ -264,35 +247,11 @@ impl Door {
 }
 
 /// A connection that has not sent a request yet.
-#[derive(Default)]
-struct Silent {
-    /// Tells the connection to close.
-    close: Notify,
-    /// The connection has sent a request, or is closed.
-    over: AtomicBool,
-}
-
-/// Completes when a silent connection has to close.
-async fn closed(silent: Arc<Silent>, patience: Duration) {
-    let deadline = sleep(patience);
-    tokio::select! {
-        () = silent.close.notified() => {}
-        () = deadline => {}
-    }
-}
-
 struct Opening {
     read: usize,
-    closed: Pin<Box<dyn Future<Output = ()> + Send>>,
+    closed: Pin<Box<Sleep>>,
     /// The end was reported. A reader may poll again.
     ended: bool,
-    silent: Arc<Silent>,
-}
-
-impl Drop for Opening {
-    fn drop(&mut self) {
-        self.silent.over.store(true, Ordering::Release);
-    }
 }
 
 /// An accepted connection.
@@ -437,13 +396,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn at_the_limit_a_silent_connection_makes_room_and_one_that_speaks_does_not() {
+    async fn at_the_limit_a_silent_connection_makes_room_and_an_authenticated_one_does_not() {
         let (at, mut incoming) = listen(2, FIRST_REQUEST_TIMEOUT).await;
         let mut speaks = TcpStream::connect(at).await.unwrap();
         speaks.write_all(&[b'x'; OPENING]).await.unwrap();
         let mut first = incoming.next().await.unwrap().unwrap();
         let mut opening = [0; OPENING];
         first.read_exact(&mut opening).await.unwrap();
+        first.activity.admit();
         let first = served(first);
         let mut silent = TcpStream::connect(at).await.unwrap();
         let second = served(incoming.next().await.unwrap().unwrap());
@@ -464,5 +424,21 @@ mod tests {
         let begun = Instant::now();
         assert_eq!(served(incoming.next().await.unwrap().unwrap()).await.unwrap(), 3);
         assert!(begun.elapsed() >= patience);
+    }
+
+    #[tokio::test]
+    async fn an_idle_stranger_gives_way_to_a_client_that_has_not_spoken_yet() {
+        let (at, mut incoming) = listen(2, FIRST_REQUEST_TIMEOUT).await;
+        let mut idle = TcpStream::connect(at).await.unwrap();
+        idle.write_all(&[b'x'; OPENING]).await.unwrap();
+        let mut stranger = incoming.next().await.unwrap().unwrap();
+        stranger.read_exact(&mut [0; OPENING]).await.unwrap();
+        let stranger = served(stranger);
+        let _connections =
+            [TcpStream::connect(at).await.unwrap(), TcpStream::connect(at).await.unwrap()];
+        let client = served(incoming.next().await.unwrap().unwrap());
+        let _next = incoming.next().await.unwrap().unwrap();
+        stranger.await.unwrap();
+        assert!(!client.is_finished());
     }
 }
