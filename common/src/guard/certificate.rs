@@ -52,12 +52,18 @@ pub struct Shown {
     /// Whom it belongs to in this cluster; `None`: to nobody.
     pub(super) whom: Option<Named>,
     until_ms: u64,
-    id: Id,
+    /// Its own id, and those of the CAs above it.
+    chain: Vec<Id>,
 }
 
 impl Shown {
-    /// Reads it. `None`: it cannot be read.
-    pub(super) fn read(certificate: &[u8], cluster: &str) -> Option<Self> {
+    /// Reads a certificate. `authorities` are those that the peer has sent and those that this server trusts. `None`: it cannot
+    /// be read.
+    pub(super) fn read<'a>(
+        certificate: &[u8],
+        authorities: impl IntoIterator<Item = &'a CertificateDer<'a>>,
+        cluster: &str,
+    ) -> Option<Self> {
         let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
         let names = parsed.subject_alternative_name().ok().flatten();
         let user = user_uri(cluster, "");
@@ -72,14 +78,37 @@ impl Shown {
             })
         });
         let until = u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or(0);
-        let id = (parsed.issuer().as_raw().to_vec(), parsed.raw_serial().to_vec());
-        Some(Self { whom, until_ms: until.saturating_mul(1000), id })
+        let authorities =
+            authorities.into_iter().filter_map(|der| Some(X509Certificate::from_der(der).ok()?.1));
+        Some(Self {
+            whom,
+            until_ms: until.saturating_mul(1000),
+            chain: chain(parsed, authorities.collect()),
+        })
     }
 
     /// Whether its time has not ended. A connection can be open for longer.
     pub(super) fn is_valid(&self) -> bool {
         wall_ms() < self.until_ms
     }
+}
+
+/// The ids of a certificate and of every candidate that is above it on some path.
+fn chain<'a>(
+    certificate: X509Certificate<'a>,
+    mut candidates: Vec<X509Certificate<'a>>,
+) -> Vec<Id> {
+    let (mut pending, mut ids) = (vec![certificate], Vec::new());
+    while let Some(next) = pending.pop() {
+        pending.extend(candidates.extract_if(.., |candidate| has_issued(candidate, &next)));
+        ids.push((next.issuer().as_raw().to_vec(), next.raw_serial().to_vec()));
+    }
+    ids
+}
+
+/// Compares names, as path validation does. The key ids, which are optional, do not count: a revoked CA could forge them.
+fn has_issued(authority: &X509Certificate<'_>, certificate: &X509Certificate<'_>) -> bool {
+    authority.subject().as_raw() == certificate.issuer().as_raw()
 }
 
 /// Certificates that their authority has revoked.
@@ -105,7 +134,37 @@ impl Revoked {
         Ok(Self(all))
     }
 
+    /// Whether the certificate or a CA above it is revoked (RFC 5280, 6.1.3). rustls would check this only at the handshake,
+    /// but a new list must also end the connections that are open.
     pub(super) fn has(&self, shown: &Shown) -> bool {
-        self.0.contains(&shown.id)
+        shown.chain.iter().any(|id| self.0.contains(id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+
+    fn params(name: &str) -> CertificateParams {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params
+    }
+
+    #[test]
+    fn revoking_an_intermediate_ca_revokes_everything_below_it() {
+        let key = || KeyPair::generate().unwrap();
+        let root = CertifiedIssuer::self_signed(params("root"), key()).unwrap();
+        let team = CertifiedIssuer::signed_by(params("team"), key(), &root).unwrap();
+        let group = CertifiedIssuer::signed_by(params("group"), key(), &team).unwrap();
+        let below = params("ada").signed_by(&key(), &group).unwrap();
+        let beside = params("bob").signed_by(&key(), &root).unwrap();
+        let shown =
+            |der: &[u8]| Shown::read(der, [root.der(), team.der(), group.der()], "c").unwrap();
+        let revoked = Revoked([shown(team.der()).chain[0].clone()].into());
+        assert!(revoked.has(&shown(below.der())));
+        assert!(!revoked.has(&shown(beside.der())));
     }
 }

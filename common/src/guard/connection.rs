@@ -5,7 +5,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
-use rustls::pki_types::CertificateDer;
 use stela_client::secure::peer::{self, Binding};
 use stela_client::secure::{Wire, canonical};
 use tokio::net::TcpStream;
@@ -57,10 +56,13 @@ impl Guard {
                     |error| tracing::debug!(%error, "a connection failed to begin TLS"),
                 )?;
                 let state = shaken.get_ref().1;
-                let shown: Option<&CertificateDer<'_>> =
-                    state.peer_certificates().and_then(<[_]>::first);
+                let served = self.tls.as_ref().map(|tls| tls.get());
+                let trusted = served.iter().flat_map(|served| &served.authorities);
+                let shown = state.peer_certificates().and_then(<[_]>::split_first);
                 now.encrypted = true;
-                now.certificate = shown.and_then(|der| Shown::read(der, &self.cluster));
+                now.certificate = shown.and_then(|(own, sent)| {
+                    Shown::read(own, sent.iter().chain(trusted), &self.cluster)
+                });
                 Wire::from(shaken)
             }
         };

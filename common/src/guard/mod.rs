@@ -37,6 +37,7 @@ use std::time::Duration;
 use axum::http::HeaderMap;
 use parking_lot::RwLock;
 use rustls::ServerConfig;
+use rustls::pki_types::CertificateDer;
 use rustls::server::WebPkiClientVerifier;
 use stela_client::secure::{self, Reloaded};
 use tokio::sync::watch;
@@ -100,6 +101,8 @@ struct Served {
     ends: Option<Duration>,
     /// The certificate says that it belongs to the cluster.
     proves: bool,
+    /// The certificates in `--tls_ca`, which a peer need not send.
+    authorities: Vec<CertificateDer<'static>>,
 }
 
 /// What a server knows of others. It lets everybody in until the metadata says otherwise.
@@ -292,11 +295,13 @@ fn tls(
         };
         let chain = secure::certificates(&files[0])?;
         let ends = certificate::ends(&chain);
-        let shown = chain.first().and_then(|der| certificate::Shown::read(der, &cluster));
+        let shown = chain.first().and_then(|der| certificate::Shown::read(der, [], &cluster));
         let proves = shown.is_some_and(|shown| shown.whom == Some(Named::Server));
         let own = begun.with_single_cert(chain, secure::key(&files[1])?);
         let mut config = own.map_err(|e| text(&e))?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Ok(Served { config: Arc::new(config), ends, proves })
+        let authorities =
+            files.get(2).map(|ca| secure::certificates(ca)).transpose()?.unwrap_or_default();
+        Ok(Served { config: Arc::new(config), ends, proves, authorities })
     })
 }
