@@ -52,3 +52,41 @@ async fn set(request: Request) -> Response {
         Err(why) => wrong(why),
     }
 }
+
+/// Limits a message that others can cause to one in ten seconds.
+#[derive(Debug, Default)]
+pub struct RateLimit(parking_lot::Mutex<(Option<tokio::time::Instant>, u64)>);
+
+impl RateLimit {
+    const INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
+
+    /// No message has been logged yet.
+    #[must_use]
+    pub const fn new() -> Self {
+        Self(parking_lot::Mutex::new((None, 0)))
+    }
+
+    /// If the message may be logged now, returns how often it was suppressed since the last time.
+    pub fn allow(&self) -> Option<u64> {
+        let (last, suppressed) = &mut *self.0.lock();
+        if last.is_some_and(|last| last.elapsed() < Self::INTERVAL) {
+            *suppressed += 1;
+            return None;
+        }
+        *last = Some(tokio::time::Instant::now());
+        Some(std::mem::take(suppressed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn suppressed_messages_are_counted() {
+        let limit = RateLimit::new();
+        assert_eq!([(); 3].map(|()| limit.allow()), [Some(0), None, None]);
+        tokio::time::advance(RateLimit::INTERVAL).await;
+        assert_eq!(limit.allow(), Some(2));
+    }
+}

@@ -19,6 +19,7 @@ use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor, Value};
 
 use stela_proto::nameserver::TableName;
 
+use super::passwords::TOKEN_PREFIX;
 use super::{Caller, Origin};
 use crate::clock::Millis;
 use crate::code::{Code, Refusal};
@@ -33,6 +34,8 @@ const FRAME: usize = 5;
 /// A request that is longer is recorded without its content, in bytes.
 const SHOWN: usize = 64 << 10;
 
+/// A token has 49 characters. Most of one is hidden too.
+const MIN_TOKEN_CHARS: usize = 32;
 /// The failed logins of a second that are recorded one by one.
 const FAILED: u32 = 5;
 
@@ -165,11 +168,27 @@ fn claimed(head: &Parts) -> String {
         return "nobody".into();
     };
     if !kind.eq_ignore_ascii_case("basic") {
-        return format!("with a {} ", kind.chars().take(20).collect::<String>()).trim().into();
+        let known = ["Bearer", "Peer"].into_iter().find(|known| kind.eq_ignore_ascii_case(known));
+        return format!("with a {}", known.unwrap_or("scheme that is not supported"));
     }
     let decoded = STANDARD.decode(value.trim()).ok().and_then(|both| String::from_utf8(both).ok());
     let name = decoded.as_deref().and_then(|both| both.split_once(':')).map(|(name, _)| name);
-    name.unwrap_or_default().chars().take(64).collect()
+    masked(name.unwrap_or_default()).chars().take(64).collect()
+}
+
+/// Hides tokens in a text from a client. Many services take a token as the user name, so clients send one there by mistake.
+fn masked(text: &str) -> String {
+    let is_token_char = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    let mask = |word: &str| {
+        let (name, end) = word.split_at(word.find(|c| !is_token_char(c)).unwrap_or(word.len()));
+        match name.find(TOKEN_PREFIX) {
+            Some(at) if name.len() - at >= MIN_TOKEN_CHARS => {
+                format!("{}(a token){end}", &name[..at])
+            }
+            _ => word.to_owned(),
+        }
+    };
+    text.split_inclusive(|c| !is_token_char(c)).map(mask).collect()
 }
 
 /// Records that somebody is not who it says.
@@ -186,7 +205,7 @@ pub(super) fn failed_login(origin: Option<&Origin>, head: &Parts, refusal: &Refu
         tracing::info!(target: "audit", failed_logins = before, "more failed logins were not recorded one by one");
     }
     if now <= FAILED {
-        let (user, from, path) = (claimed(head), from(origin), head.uri.path());
+        let (user, from, path) = (claimed(head), from(origin), masked(head.uri.path()));
         tracing::info!(target: "audit", user, from, action = "login", request = path, result = refusal.text);
     }
 }
@@ -313,5 +332,20 @@ mod tests {
         let body = br#"{"name":"t","nested":[{"token":"canary"}]}"#.to_vec().into();
         let text = Message::of("/tables", &body, false).unwrap().text();
         assert!(text.contains("\"name\":\"t\"") && !text.contains("canary"), "{text}");
+    }
+
+    #[test]
+    fn a_token_in_the_place_of_a_name_is_masked() {
+        let token = crate::guard::new_token();
+        let claim = |authorization: String| {
+            let request = axum::http::Request::builder().header(AUTHORIZATION, authorization);
+            claimed(&request.body(()).unwrap().into_parts().0)
+        };
+        let basic = |name: &str| claim(format!("Basic {}", STANDARD.encode(format!("{name}:x"))));
+        assert_eq!(
+            [basic(&token), basic(&format!("Bearer {token}")), basic("stela_admin")],
+            ["(a token)", "Bearer (a token)", "stela_admin"]
+        );
+        assert!(!claim(format!("{token} x")).contains(&token[..16]));
     }
 }

@@ -34,10 +34,13 @@ pub fn hashed(password: &str) -> Result<String, String> {
     hash.map(|hash| hash.to_string()).map_err(|e| e.to_string())
 }
 
+/// Every token begins with this.
+pub(super) const TOKEN_PREFIX: &str = "stela_";
+
 /// A new token.
 #[must_use]
 pub fn new_token() -> String {
-    format!("stela_{}", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()))
+    format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()))
 }
 
 /// The hash by which a token is known. As tokens are random, they need no slow one.

@@ -32,6 +32,7 @@ pub use self::activity::Activity;
 use self::linger::Linger;
 use self::stream::Stream;
 use crate::guard::{Guard, Origin, Proven};
+use crate::logging::RateLimit;
 
 /// The most calls that are open on one connection.
 pub const CALLS: u32 = 4096;
@@ -99,7 +100,10 @@ impl Link {
         let refusal = admitted.as_ref().err().map(|refusal| refusal.text.as_str());
         if let Some(why) = refusal {
             let from = origin.tcp.remote_addr().map(|from| from.to_string()).unwrap_or_default();
-            tracing::warn!(from, why, "a link is refused");
+            static WARNINGS: RateLimit = RateLimit::new();
+            if let Some(suppressed) = WARNINGS.allow() {
+                tracing::warn!(from, why, suppressed, "a link is refused");
+            }
         }
         let answered = timeout(FIRST_REQUEST_TIMEOUT, answer_link(&mut wire, refusal)).await;
         let (Ok(caller), Ok(Ok(()))) = (admitted, answered) else { return };

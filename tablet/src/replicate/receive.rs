@@ -9,6 +9,7 @@ use futures::{Stream, StreamExt};
 use stela_common::clock::Millis;
 use stela_common::listen;
 use stela_common::log::{self, Kind};
+use stela_common::logging::RateLimit;
 use stela_proto::replication as pb;
 use stela_replica::message::Conn;
 use stela_shard::outbox::LeaderBox;
@@ -50,7 +51,12 @@ pub async fn serve_links(node: Arc<Node>, mut links: mpsc::UnboundedReceiver<lis
             let answers = queue.stream().map(LeaderBox::into_message);
             match Following::begin(node, Link::new(wire, answers), queue).await {
                 Ok(following) => following.keep().await,
-                Err(error) => tracing::info!(%error, "a leader's link is refused"),
+                Err(error) => {
+                    static MESSAGES: RateLimit = RateLimit::new();
+                    if let Some(suppressed) = MESSAGES.allow() {
+                        tracing::info!(%error, suppressed, "a leader's link is refused");
+                    }
+                }
             }
         };
         tokio::spawn(link.admitted(guard, follow));
