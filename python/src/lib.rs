@@ -13,7 +13,7 @@ use std::time::Duration;
 use pyo3::IntoPyObjectExt as _;
 use pyo3::exceptions::{PyException, PyRuntimeError};
 use pyo3::prelude::*;
-use pyo3::{create_exception, pymodule};
+use pyo3::{PyErrArguments, PyTypeInfo, create_exception, pymodule};
 use stela_client::secure::{Credentials, Security};
 use stela_client::{
     Client, Code, ColumnType, ConnectError, NewTable, Options, Refusal, Replace, Ttl, WriteError,
@@ -43,25 +43,32 @@ create_exception!(
     "A row does not fit the table. `number` is its place among those of the call, from 1, and `row` has its values."
 );
 
-fn numbered(error: PyErr, code: Code) -> PyErr {
-    Python::attach(|py| {
-        // An exception always takes attributes.
-        let _ = error.value(py).setattr("code", code as i32);
-        error
-    })
+/// An exception of type `E` with a `code`. Any thread can call this, because the object is created when it is raised.
+fn numbered<E: PyTypeInfo + 'static>(text: String, code: Code) -> PyErr {
+    struct Arguments(fn(String) -> PyErr, String, Code);
+    impl PyErrArguments for Arguments {
+        fn arguments(self, py: Python<'_>) -> Py<PyAny> {
+            let exception = self.0(self.1).into_value(py);
+            // An exception always takes attributes.
+            let _ = exception.setattr(py, "code", self.2 as i32);
+            exception.into_any()
+        }
+    }
+    PyErr::new::<E, _>(Arguments(PyErr::new::<E, String>, text, code))
 }
 
 fn refused(refusal: Refusal) -> PyErr {
-    numbered(Error::new_err(refusal.text), refusal.code)
+    numbered::<Error>(refusal.text, refusal.code)
 }
 
 fn not_written(error: WriteError) -> PyErr {
     let unknown = matches!(error, WriteError::Unknown(_));
     let Refusal { code, text } = error.refusal();
-    numbered(
-        if unknown { UnknownOutcomeError::new_err(text) } else { NotStoredError::new_err(text) },
-        code,
-    )
+    if unknown {
+        numbered::<UnknownOutcomeError>(text, code)
+    } else {
+        numbered::<NotStoredError>(text, code)
+    }
 }
 
 /// The error of a write. If a row does not fit, `row` returns it by its place, from 0.
@@ -78,7 +85,7 @@ fn not_fitting<'py>(
     // With several rows, the text begins with the number.
     let number = text.strip_prefix("row ").and_then(|rest| rest.split_once(':')?.0.parse().ok());
     let number: usize = number.unwrap_or(1);
-    let refused = numbered(RowError::new_err(text.clone()), *code);
+    let refused = numbered::<RowError>(text.clone(), *code);
     let object = refused.value(py);
     // An exception always takes attributes.
     let _ = object.setattr("number", number);
@@ -162,7 +169,7 @@ fn connect(
     let connect = async move {
         Client::connect_with(options, security)
             .await
-            .map_err(|e: ConnectError| numbered(Error::new_err(e.to_string()), Code::RpcFailed))
+            .map_err(|e: ConnectError| numbered::<Error>(e.to_string(), Code::RpcFailed))
     };
     run(py, blocking, connect, |py, client| {
         let life = Life { process: std::process::id(), is_closed: AtomicBool::new(false) };
@@ -318,5 +325,6 @@ fn _stela(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<Connection>()?;
     module.add_class::<Table>()?;
     module.add_class::<table::Rows>()?;
+    module.add_class::<run::Completions>()?;
     module.add_function(wrap_pyfunction!(connect, module)?)
 }

@@ -647,14 +647,12 @@ impl Table {
             if is_refused && table.schema().columns.len() > columns {
                 stored = put().await;
             }
-            match stored {
-                Ok(_) => Ok(given.len()),
-                Err(e) => Err(Python::attach(|py| {
-                    not_fitting(py, e, |at| given.get(at)?.object(py, &names.now(py)).ok())
-                })),
-            }
+            Ok((stored, given))
         };
-        run(py, blocking, put, object)
+        run(py, blocking, put, move |py, (stored, given)| match stored {
+            Ok(_) => object(py, given.len()),
+            Err(e) => Err(not_fitting(py, e, |at| given.get(at)?.object(py, &names.now(py)).ok())),
+        })
     }
 }
 
