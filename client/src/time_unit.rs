@@ -23,7 +23,7 @@ impl TableHandle {
         index: Option<&str>,
         keys: &[GivenKey],
     ) -> Result<TimeUnit, Refusal> {
-        const OPERATION: &str = "a bound that is an instant";
+        const OPERATION: &str = "converting a point in time";
         let at = self.find_index(index).await?;
         let table = self.routes.definition();
         let Some(index) = table.indexes.get(at as usize) else { return Ok(TimeUnit::default()) };

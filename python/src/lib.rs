@@ -2,8 +2,10 @@
 //! `stela/aio.py`, which call this; each method takes whether the caller blocks.
 
 mod run;
+mod selection;
 mod table;
 mod threads;
+mod time;
 mod value;
 
 use std::sync::Arc;
@@ -178,9 +180,9 @@ fn connect(
 }
 
 /// The definition of a table: columns with their types and whether they may be null, and indexes with their columns and
-/// the column of the time.
+/// the column and unit of the time.
 type Columns = Vec<(String, String, bool)>;
-type Indexes = Vec<(String, Vec<String>, Option<String>)>;
+type Indexes = Vec<(String, Vec<String>, Option<String>, Option<String>)>;
 
 #[pymethods]
 impl Connection {
@@ -214,9 +216,12 @@ impl Connection {
             let kind = column_type(&name, &kind)?;
             table = if not_null { table.required(&name, kind) } else { table.column(&name, kind) };
         }
-        for (name, columns, time) in &indexes {
+        for (name, columns, time, unit) in &indexes {
             let columns: Vec<&str> = columns.iter().map(String::as_str).collect();
             table = table.index(name, &columns, time.as_deref());
+            if let Some(unit) = time::parse_unit(unit.as_deref())? {
+                table = table.time_unit(unit);
+            }
         }
         table = table.ttl(Ttl::either(ttl.0, ttl.1));
         if let Some(replace) = replace {

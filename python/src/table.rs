@@ -1,21 +1,23 @@
 //! An open table.
 
-use std::future::IntoFuture as _;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 
 use futures::stream::{self, BoxStream};
-use futures::{StreamExt as _, TryStreamExt as _};
-use pyo3::exceptions::PyValueError;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyString};
 use stela_client::{
-    ColumnType, CountRows, GivenKey, QuestionText, Refusal, ScanRows, TableHandle, Ttl, WatchRows,
-    WatchToken, WriteError,
+    ColumnType, CountRows, QuestionText, Refusal, TableHandle, Ttl, WatchRows, WatchToken,
+    WriteError,
 };
 use tokio::sync::{Mutex, mpsc};
 
 use super::run::run;
+use super::selection::{Selection, Time, Which, restrict};
 use super::threads::threads;
+use super::time::{Instant, Rounding, parse_unit};
 use super::value::{Given, Kind, ReadRow, Value, key, within};
 use super::{Life, column_type, none, not_fitting, not_written, object, refused};
 
@@ -94,109 +96,14 @@ pub(crate) struct Table {
     table: Arc<TableHandle>,
     names: Arc<Names>,
     life: Arc<Life>,
-}
-
-/// The rows of a key that a request is about.
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-struct Which<'py> {
-    key: Bound<'py, PyAny>,
-    index: Option<String>,
-    /// Only rows that are not older than that, in ms.
-    start: Option<Bound<'py, PyAny>>,
-    /// Only rows that are older than that, in ms.
-    end: Option<Bound<'py, PyAny>>,
-    /// Only rows that are newer than that, in ms.
-    after: Option<Bound<'py, PyAny>>,
-    /// Only rows that are not newer than that, in ms.
-    until: Option<Bound<'py, PyAny>>,
-    /// What the values of a row must meet.
-    condition: Option<String>,
-}
-
-/// The same, as Rust has it.
-struct Place {
-    key: GivenKey,
-    index: Option<String>,
-    start: Option<u64>,
-    end: Option<u64>,
-    after: Option<u64>,
-    until: Option<u64>,
-    condition: Option<String>,
-}
-
-impl Which<'_> {
-    fn place(self) -> PyResult<Place> {
-        let (start, after) = (millis(self.start)?, millis(self.after)?);
-        let (end, until) = (millis(self.end)?, millis(self.until)?);
-        if start.is_some() && after.is_some() || end.is_some() && until.is_some() {
-            return Err(PyValueError::new_err("give start and end, or after and until"));
-        }
-        Ok(Place {
-            key: key(&self.key)?,
-            index: self.index,
-            start,
-            end,
-            after,
-            until,
-            condition: self.condition,
-        })
-    }
-}
-
-/// A time that a request names, in ms.
-fn millis(time: Option<Bound<'_, PyAny>>) -> PyResult<Option<u64>> {
-    match time.map(|time| Value::of(&time)).transpose()? {
-        None | Some(Value::Null) => Ok(None),
-        Some(Value::Int(ms)) => {
-            let ms = u64::try_from(ms);
-            Ok(Some(ms.map_err(|_| PyValueError::new_err("no row has a time before 1970"))?))
-        }
-        Some(_) => {
-            Err(PyValueError::new_err("a time is a datetime, or an integer in ms since 1970"))
-        }
-    }
-}
-
-macro_rules! within {
-    ($request:expr, $place:expr) => {{
-        let mut request = $request;
-        if let Some(index) = &$place.index {
-            request = request.index(index);
-        }
-        if let Some(start) = $place.start {
-            request = request.start(start);
-        }
-        if let Some(end) = $place.end {
-            request = request.end(end);
-        }
-        if let Some(after) = $place.after {
-            request = request.after(after);
-        }
-        if let Some(until) = $place.until {
-            request = request.until(until);
-        }
-        request
-    }};
-}
-
-impl Place {
-    fn scan(
-        self,
-        table: &TableHandle,
-        limit: Option<usize>,
-        oldest_first: bool,
-    ) -> ScanRows<'_, ReadRow> {
-        let scan = within!(table.scan(self.key), self).limit(limit.unwrap_or(usize::MAX));
-        let scan = self.condition.into_iter().fold(scan, ScanRows::filter);
-        if oldest_first { scan.oldest_first() } else { scan }
-    }
+    /// Whether the stored times were checked before an instant was written to a column without a declared unit.
+    is_unit_checked: Arc<AtomicBool>,
 }
 
 impl Table {
     pub(crate) fn new(py: Python<'_>, table: Arc<TableHandle>, life: Arc<Life>) -> Self {
         let names = Names::new(py, Arc::clone(&table));
-        Self { table, names, life }
+        Self { table, names, life, is_unit_checked: Arc::default() }
     }
 
     fn open(&self) -> PyResult<Arc<TableHandle>> {
@@ -274,23 +181,29 @@ impl Table {
         self.send(py, given, if_absent, once, blocking)
     }
 
-    /// Stores the rows of a table that has these columns.
+    /// Stores the rows of a table that has these columns. A column with a unit holds points in time.
     fn put_columns<'py>(
         &self,
         py: Python<'py>,
         names: Vec<String>,
-        columns: Vec<Bound<'py, PyList>>,
+        columns: Vec<(Bound<'py, PyList>, Option<String>)>,
         if_absent: bool,
         once: Option<String>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let rows = columns.first().map_or(0, |column| column.len());
+        let rows = columns.first().map_or(0, |(column, _)| column.len());
         let mut given: Vec<Vec<(String, Value)>> =
             (0..rows).map(|_| Vec::with_capacity(names.len())).collect();
-        for (name, column) in names.iter().zip(&columns) {
+        for (name, (column, unit)) in names.iter().zip(&columns) {
+            let unit = parse_unit(unit.as_deref())?;
             for (at, (row, value)) in given.iter_mut().zip(column.iter()).enumerate() {
                 let place = || format!("row {}: column {name}", at + 1);
-                let value = Value::of(&value).map_err(|e| within(py, &place(), &e))?;
+                let value = match (Value::of(&value).map_err(|e| within(py, &place(), &e))?, unit) {
+                    (Value::Int(count), Some(unit)) => {
+                        Value::Instant(Instant::of_count(count, unit))
+                    }
+                    (value, _) => value,
+                };
                 row.push((name.clone(), value));
             }
         }
@@ -304,10 +217,14 @@ impl Table {
         row: &Bound<'py, PyAny>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let expected = expected.map(|row| Given::of(&row)).transpose()?;
-        let (row, table) = (Given::of(row)?, self.open()?);
-        let put =
-            async move { table.put_if_newest(expected.as_ref(), &row).await.map_err(not_written) };
+        let mut expected = expected.map(|row| Given::of(&row)).transpose()?;
+        let (mut row, table, is_checked) =
+            (Given::of(row)?, self.open()?, self.is_unit_checked.clone());
+        let put = async move {
+            convert_instants(&table, expected.as_mut_slice(), &is_checked).await?;
+            convert_instants(&table, std::slice::from_mut(&mut row), &is_checked).await?;
+            table.put_if_newest(expected.as_ref(), &row).await.map_err(not_written)
+        };
         run(py, blocking, put, object)
     }
 
@@ -319,9 +236,10 @@ impl Table {
         at: Option<Bound<'py, PyAny>>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (place, table, names) = (which.place()?, self.open()?, self.names.clone());
-        let at = millis(at)?;
+        let (place, table, names) = (which.selection()?, self.open()?, self.names.clone());
+        let place = Selection { at: Time::of(at)?, ..place };
         let get = async move {
+            let place = place.resolve(&table).await.map_err(refused)?;
             let mut get = table.get::<ReadRow>(place.key);
             if let Some(index) = &place.index {
                 get = get.index(index);
@@ -332,7 +250,7 @@ impl Table {
             if let Some(until) = place.until {
                 get = get.until(until);
             }
-            if let Some(at) = at {
+            if let Some(at) = place.at {
                 get = get.at(at);
             }
             get.await.map_err(refused)
@@ -374,8 +292,11 @@ impl Table {
         as_columns: bool,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (place, table, names) = (which.place()?, self.open()?, self.names.clone());
-        let scan = async move { place.scan(&table, limit, oldest_first).await.map_err(refused) };
+        let (place, table, names) = (which.selection()?, self.open()?, self.names.clone());
+        let scan = async move {
+            let place = place.resolve(&table).await.map_err(refused)?;
+            place.scan(&table, limit, oldest_first).await.map_err(refused)
+        };
         run(py, blocking, scan, move |py, rows| {
             let fields = names.now(py);
             if as_columns { columns(py, &fields, &rows) } else { dicts(py, &fields, &rows) }
@@ -392,17 +313,20 @@ impl Table {
         words: Vec<(String, String)>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (place, table) = (which.place()?, self.open()?);
+        let (place, table) = (which.selection()?, self.open()?);
         let keys =
             keys.map(|keys| keys.iter().map(key).collect::<PyResult<Vec<_>>>()).transpose()?;
         let mut text = QuestionText::default();
         words.iter().try_for_each(|(word, value)| text.set(word, value)).map_err(refused)?;
         let ask = async move {
+            let unit =
+                place.unit(&table, keys.as_deref().unwrap_or_default()).await.map_err(refused)?;
+            let place = place.in_unit(unit);
             let question = match keys {
                 Some(keys) => table.aggregate_keys::<ReadRow>(keys),
                 None => table.aggregate_all(),
             };
-            within!(question, place).asking(text).with_columns().await.map_err(refused)
+            restrict!(question, place).asking(text).with_columns().await.map_err(refused)
         };
         run(py, blocking, ask, |py, (table, rows)| {
             let columns = table.columns.iter().map(|column| (&*column.name, column.kind));
@@ -419,9 +343,10 @@ impl Table {
         which: Which<'py>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (place, table) = (which.place()?, self.open()?);
+        let (place, table) = (which.selection()?, self.open()?);
         let count = async move {
-            let count = within!(table.count(place.key), place);
+            let place = place.resolve(&table).await.map_err(refused)?;
+            let count = restrict!(table.count(place.key), place);
             place.condition.into_iter().fold(count, CountRows::filter).await.map_err(refused)
         };
         run(py, blocking, count, object)
@@ -433,9 +358,10 @@ impl Table {
         which: Which<'py>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (place, table) = (which.place()?, self.open()?);
+        let (place, table) = (which.selection()?, self.open()?);
         let delete = async move {
-            within!(table.delete(place.key), place).await.map(drop).map_err(not_written)
+            let place = place.resolve(&table).await.map_err(not_sent)?;
+            restrict!(table.delete(place.key), place).await.map(drop).map_err(not_written)
         };
         run(py, blocking, delete, none)
     }
@@ -449,12 +375,16 @@ impl Table {
         oldest_first: bool,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let places = whiches.into_iter().map(Which::place).collect::<PyResult<Vec<_>>>()?;
+        let places = whiches.into_iter().map(Which::selection).collect::<PyResult<Vec<_>>>()?;
         let (table, names) = (self.open()?, self.names.clone());
         let scan = async move {
             let each = places
                 .into_iter()
-                .map(|place| place.scan(&table, limit, oldest_first).into_future());
+                .map(|place| {
+                    async { place.resolve(&table).await?.scan(&table, limit, oldest_first).await }
+                        .boxed()
+                })
+                .collect::<Vec<_>>();
             stream::iter(each).buffered(AT_ONCE).try_collect::<Vec<_>>().await.map_err(refused)
         };
         run(py, blocking, scan, move |py, keys| {
@@ -472,10 +402,13 @@ impl Table {
         limit: Option<usize>,
         oldest_first: bool,
     ) -> PyResult<Rows> {
-        let (place, table) = (which.place()?, self.open()?);
+        let (place, table) = (which.selection()?, self.open()?);
         let (rows, ready) = mpsc::channel(WAITING);
         threads(py)?.spawn(async move {
-            send(place.scan(&table, limit, oldest_first).stream(), rows).await;
+            match place.resolve(&table).await {
+                Ok(place) => send(place.scan(&table, limit, oldest_first).stream(), rows).await,
+                Err(refusal) => send(stream::iter([Err(refusal)]).boxed(), rows).await,
+            }
         });
         Ok(Rows { ready: Ready::new(ready), names: self.names.clone(), as_columns: false })
     }
@@ -498,14 +431,18 @@ impl Table {
         name: String,
         columns: Vec<String>,
         time: Option<String>,
+        time_unit: Option<&str>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let table = self.open()?;
+        let (table, time_unit) = (self.open()?, parse_unit(time_unit)?);
         let add = async move {
             let columns: Vec<&str> = columns.iter().map(String::as_str).collect();
-            table.add_index(&name, &columns, time.as_deref()).await.map_err(refused)
+            table
+                .add_index_in_unit(&name, &columns, time.as_deref(), time_unit)
+                .await
+                .map_err(refused)
         };
-        run(py, blocking, add, none)
+        run(py, blocking, add, object)
     }
 
     fn drop_index<'py>(
@@ -623,13 +560,15 @@ impl Table {
     fn send<'py>(
         &self,
         py: Python<'py>,
-        given: Vec<Given>,
+        mut given: Vec<Given>,
         if_absent: bool,
         once: Option<String>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let (table, names) = (self.open()?, self.names.clone());
+        let is_checked = self.is_unit_checked.clone();
         let put = async move {
+            convert_instants(&table, &mut given, &is_checked).await?;
             let put = async || {
                 let mut put = table.put_all(&given);
                 if if_absent {
@@ -654,6 +593,43 @@ impl Table {
             Err(e) => Err(not_fitting(py, e, |at| given.get(at)?.object(py, &names.now(py)).ok())),
         })
     }
+}
+
+/// The error of a write that failed before it was sent.
+fn not_sent(refusal: Refusal) -> PyErr {
+    not_written(WriteError::Refused(refusal))
+}
+
+/// Converts the instants in the time columns of rows to the units of these columns.
+async fn convert_instants(
+    table: &TableHandle,
+    rows: &mut [Given],
+    is_checked: &AtomicBool,
+) -> PyResult<()> {
+    let schema = table.schema();
+    let mut has_checked = false;
+    for (_, index) in schema.live_indexes() {
+        let index = schema.with_declared_unit(index.clone());
+        let Some((name, position)) =
+            index.ts.as_ref().and_then(|name| Some((name, schema.column(name)?)))
+        else {
+            continue;
+        };
+        let mut has_instant = false;
+        for value in rows.iter_mut().filter_map(|row| row.value_mut(name, position)) {
+            let Value::Instant(instant) = *value else { continue };
+            has_instant = true;
+            if let Some(unit) = index.time_unit {
+                *value = Value::Int(instant.in_unit(unit, Rounding::Down));
+            }
+        }
+        if has_instant && schema.has_unknown_unit(&index) && !is_checked.load(Ordering::Relaxed) {
+            table.time_unit(Some(&index.name), &[]).await.map_err(not_sent)?;
+            has_checked = true;
+        }
+    }
+    is_checked.fetch_or(has_checked, Ordering::Relaxed);
+    Ok(())
 }
 
 /// Gives rows to an iterator, until the program drops it.

@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use pyo3::exceptions::{PyTypeError, PyValueError};
+use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{
     PyBool, PyBytes, PyDate, PyDateTime, PyDict, PyFloat, PyInt, PyMapping, PyString, PyTzInfo,
@@ -14,6 +14,7 @@ use serde::ser::{Serialize, Serializer};
 use stela_client::{GivenKey, Key as _};
 
 use super::table::Fields;
+use super::time::Instant;
 
 /// The value of a column.
 #[derive(Clone, PartialEq, Debug)]
@@ -21,6 +22,8 @@ pub(crate) enum Value {
     Null,
     Bool(bool),
     Int(i64),
+    /// A time that is stored as an integer in the unit of its column.
+    Instant(Instant),
     Float(f64),
     Text(String),
     Bytes(Vec<u8>),
@@ -56,7 +59,7 @@ impl Value {
             return Ok(Self::Int(object.extract()?));
         }
         if let Ok(time) = object.cast::<PyDateTime>() {
-            return millis(time).map(Self::Int);
+            return Instant::of_datetime(time).map(Self::Instant);
         }
         if object.is_instance_of::<PyDate>() {
             return Ok(Self::Text(object.call_method0("isoformat")?.extract()?));
@@ -66,8 +69,7 @@ impl Value {
         }
         // Scalars of numpy.
         if object.get_type().name()? == "datetime64" {
-            let ms = object.call_method1("astype", ("datetime64[ms]",))?;
-            return Self::of(&ms.call_method1("astype", ("int64",))?);
+            return Instant::of_numpy(object).map(Self::Instant);
         }
         if let Ok(item) = object.call_method0("item")
             && !item.is_instance(&object.get_type())?
@@ -84,6 +86,7 @@ impl Value {
             Self::Null => Ok(None),
             Self::Bool(yes) => Ok(Some(yes.to_string())),
             Self::Int(number) => Ok(Some(number.to_string())),
+            Self::Instant(time) => Ok(Some(time.millis.to_string())),
             Self::Text(text) => Ok(Some(text)),
             Self::Float(_) | Self::Bytes(_) => {
                 Err(PyTypeError::new_err("a key is text, an integer, a bool, a time or a day"))
@@ -102,6 +105,7 @@ impl Value {
             Self::Text(text) if kind == Kind::Bytes => PyBytes::new(py, text.as_bytes()).into_any(),
             Self::Bool(yes) => PyBool::new(py, *yes).to_owned().into_any(),
             Self::Int(number) => number.into_pyobject(py)?.into_any(),
+            Self::Instant(instant) => time(py, instant.millis)?,
             Self::Float(number) => PyFloat::new(py, *number).into_any(),
             Self::Text(text) => PyString::new(py, text).into_any(),
             Self::Bytes(bytes) => PyBytes::new(py, bytes).into_any(),
@@ -122,18 +126,6 @@ pub(crate) enum Kind {
     Bytes,
     /// Anything else.
     Plain,
-}
-
-/// The time in ms since 1970.
-fn millis(time: &Bound<'_, PyDateTime>) -> PyResult<i64> {
-    if time.getattr("tzinfo")?.is_none() {
-        return Err(PyValueError::new_err(
-            "a datetime without a time zone could mean any moment: use datetime.now(timezone.utc), or .astimezone()",
-        ));
-    }
-    let seconds: f64 = time.call_method0("timestamp")?.extract()?;
-    #[allow(clippy::cast_possible_truncation)] // a datetime ends with the year 9999
-    Ok((seconds * 1000.0).round() as i64)
 }
 
 /// A `datetime` in UTC; an integer if no `datetime` is that far.
@@ -169,6 +161,16 @@ impl Given {
             return Err(PyTypeError::new_err(text));
         };
         values.map(|value| Value::of(&value?)).collect::<PyResult<_>>().map(Self::Listed)
+    }
+
+    /// The value of a column, which has this name and position.
+    pub(crate) fn value_mut(&mut self, name: &str, position: usize) -> Option<&mut Value> {
+        match self {
+            Self::Named(values) => {
+                values.iter_mut().find(|(field, _)| field == name).map(|(_, value)| value)
+            }
+            Self::Listed(values) => values.get_mut(position),
+        }
     }
 
     /// The row as a dict, with times as datetimes.
@@ -243,6 +245,7 @@ impl Serialize for Value {
             Self::Null => to.serialize_none(),
             Self::Bool(yes) => to.serialize_bool(*yes),
             Self::Int(number) => to.serialize_i64(*number),
+            Self::Instant(time) => to.serialize_i64(time.millis),
             Self::Float(number) => to.serialize_f64(*number),
             Self::Text(text) => to.serialize_str(text),
             Self::Bytes(bytes) => to.serialize_bytes(bytes),

@@ -6,12 +6,14 @@
 >>> notes.put({"author": "ada", "text": "hello"})
 >>> notes.get("ada")
 
-Times are ``datetime`` objects with a time zone, or integers in ms since 1970. Requests are repeated until they have a
-definite answer, at most for ``timeout`` seconds; a write is never applied twice. For ``asyncio``, see ``stela.aio``.
+Times are ``datetime`` objects with a time zone, or integers in ms since 1970 (for a ``bigint`` time column, in its
+unit). Requests are repeated until they have a definite answer, at most for ``timeout`` seconds; a write is never
+applied twice. For ``asyncio``, see ``stela.aio``.
 """
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import date, datetime
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
@@ -52,14 +54,31 @@ Key: TypeAlias = Value | tuple[Value, ...]
 Time: TypeAlias = datetime | int
 
 
-class Index(NamedTuple):
-    """An index of a new table: it finds rows by the values of its columns."""
-
+class _IndexTuple(NamedTuple):
     columns: str | Sequence[str]
     #: The column with the time of a row. ``None``: the time is given with the row, in its field ``time``.
     time: str | None = None
     #: The default is the names of the columns, joined by ``_``.
     name: str | None = None
+
+
+class Index(_IndexTuple):
+    """An index of a new table: it finds rows by the values of its columns."""
+
+    #: The unit of a ``bigint`` time column: ``s``, ``ms``, ``us`` or ``ns``. Datetimes, buckets and the ttl convert by
+    #: it. It is not an element of the tuple, which programs may unpack into three values.
+    time_unit: str | None = None
+
+    def __new__(
+        cls, columns: str | Sequence[str], time: str | None = None, name: str | None = None, time_unit: str | None = None
+    ) -> Index:
+        """Define an index."""
+        index = super().__new__(cls, columns, time, name)
+        index.time_unit = time_unit
+        return index
+
+    def _replace(self, **changes: Any) -> Index:  # type: ignore[misc, override]
+        return Index(**{**self._asdict(), "time_unit": self.time_unit, **changes})
 
 
 class NewRow(NamedTuple):
@@ -96,7 +115,7 @@ def _list(nameservers: str | Sequence[str]) -> list[str]:
 
 def _definition(
     columns: Mapping[str, str], indexes: Index | str | Iterable[Index | str | Sequence[str]]
-) -> tuple[list[tuple[str, str, bool]], list[tuple[str, list[str], str | None]]]:
+) -> tuple[list[tuple[str, str, bool]], list[tuple[str, list[str], str | None, str | None]]]:
     """Check the columns and indexes of a new table. A type that ends with ``!`` is one that may not be null."""
     fields = [(name, kind.rstrip("!"), kind.endswith("!")) for name, kind in columns.items()]
     return fields, [_index(index) for index in ([indexes] if isinstance(indexes, Index | str) else indexes)]
@@ -114,11 +133,17 @@ def _which(
     return {"key": key, "index": index, "start": start, "end": end, "after": after, "until": until, "condition": where}
 
 
-def _index(index: Index | str | Sequence[str]) -> tuple[str, list[str], str | None]:
-    """The name of an index, its columns, and the column of the time."""
+def _index(index: Index | str | Sequence[str]) -> tuple[str, list[str], str | None, str | None]:
+    """The name of an index, its columns, and the column and unit of the time."""
     named = index if isinstance(index, Index) else Index(index)
     keys = [named.columns] if isinstance(named.columns, str) else list(named.columns)
-    return named.name or "_".join(keys), keys, named.time
+    return named.name or "_".join(keys), keys, named.time, named.time_unit
+
+
+def _report_omitted(rows: int) -> int:
+    if rows:
+        warnings.warn(f"the new index omits {rows} rows whose time is null or before 1970", stacklevel=3)
+    return rows
 
 
 class Client:
@@ -380,9 +405,9 @@ class Table:
         """Add a column, which is null in the rows that are there. The types are those of a new table."""
         self._table.add_column(name, kind, True)
 
-    def add_index(self, index: Index | str | Sequence[str]) -> None:
-        """Add an index, and wait until it has all rows."""
-        self._table.add_index(*_index(index), True)
+    def add_index(self, index: Index | str | Sequence[str]) -> int:
+        """Add an index, and wait until it is filled. Returns how many rows it omits for lack of a time, and warns."""
+        return _report_omitted(self._table.add_index(*_index(index), True))
 
     def drop_index(self, name: str) -> None:
         """Delete an index. The rows stay in the others."""

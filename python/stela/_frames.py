@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from ._stela import NotStoredError, UnknownOutcomeError
 
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 #: How many rows are converted at a time. It never changes, since requests with an id have as many.
 ROWS = 20_000
+#: The values of a column, and their unit if they are points in time that must be converted to the unit of the table.
+Values: TypeAlias = tuple[list[Any], str | None]
 
 
 def is_frame(rows: Any) -> bool:
@@ -34,7 +36,7 @@ def _arrow() -> Any:
     return pyarrow
 
 
-def batches(rows: Any, kinds: dict[str, str]) -> Iterator[tuple[list[str], list[list[Any]]]]:
+def batches(rows: Any, kinds: dict[str, str]) -> Iterator[tuple[list[str], list[Values]]]:
     """Convert a table to lists, some rows at a time. Times without a zone are taken as UTC.
 
     ``kinds`` has the types of the fields of the table that they are stored in.
@@ -78,7 +80,7 @@ def _named_index(frame: Any) -> bool:
     return all(name is not None for name in frame.index.names)
 
 
-def _list(pa: Any, column: Any, kind: str | None) -> list[Any]:
+def _list(pa: Any, column: Any, kind: str | None) -> Values:
     if kind in _INTEGERS and pa.types.is_floating(column.type):
         # Pandas makes floats of integers if one is missing. Others are refused later, with their row.
         with suppress(pa.ArrowInvalid):
@@ -86,11 +88,12 @@ def _list(pa: Any, column: Any, kind: str | None) -> list[Any]:
     if pa.types.is_dictionary(column.type):
         column = column.dictionary_decode()
     if pa.types.is_timestamp(column.type):
+        if kind == "bigint":
+            return column.cast(pa.int64()).to_pylist(), column.type.unit
         column = column.cast(pa.timestamp("ms", tz=column.type.tz), safe=False).cast(pa.int64())
     elif pa.types.is_decimal(column.type):
         column = column.cast(pa.float64())
-    values: list[Any] = column.to_pylist()
-    return values
+    return column.to_pylist(), None
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from . import Index, Key, NewRow, Row, Time, _definition, _frames, _index, _list, _questions, _which
+from . import Index, Key, NewRow, Row, Time, _definition, _frames, _index, _list, _questions, _report_omitted, _which
 from ._questions import Aggregates, Columns
 from ._stela import connect as _connect
 
@@ -264,9 +264,9 @@ class Table:
         """Add a column, which is null in the rows that are there. The types are those of a new table."""
         await self._table.add_column(name, kind, False)
 
-    async def add_index(self, index: Index | str | Sequence[str]) -> None:
-        """Add an index, and wait until it has all rows."""
-        await self._table.add_index(*_index(index), False)
+    async def add_index(self, index: Index | str | Sequence[str]) -> int:
+        """Add an index, and wait until it is filled. Returns how many rows it omits for lack of a time, and warns."""
+        return _report_omitted(await self._table.add_index(*_index(index), False))
 
     async def drop_index(self, name: str) -> None:
         """Delete an index. The rows stay in the others."""

@@ -1,0 +1,152 @@
+//! The rows that a request selects: a key, an index, time bounds and a filter.
+
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use stela_client::{GivenKey, Refusal, ScanRows, TableHandle, TimeUnit};
+
+use super::time::{Instant, Rounding};
+use super::value::{ReadRow, Value, key};
+
+/// A selection as Python passes it.
+#[derive(FromPyObject)]
+#[pyo3(from_item_all)]
+pub(crate) struct Which<'py> {
+    key: Bound<'py, PyAny>,
+    index: Option<String>,
+    /// The inclusive lower bound.
+    start: Option<Bound<'py, PyAny>>,
+    /// The exclusive upper bound.
+    end: Option<Bound<'py, PyAny>>,
+    /// The exclusive lower bound.
+    after: Option<Bound<'py, PyAny>>,
+    /// The inclusive upper bound.
+    until: Option<Bound<'py, PyAny>>,
+    /// The filter.
+    condition: Option<String>,
+}
+
+/// A selection whose bounds have the type `T`: [`Time`] as the program gave them, or `u64` in the unit of the index.
+pub(crate) struct Selection<T> {
+    pub(crate) key: GivenKey,
+    pub(crate) index: Option<String>,
+    pub(crate) start: Option<T>,
+    pub(crate) end: Option<T>,
+    pub(crate) after: Option<T>,
+    pub(crate) until: Option<T>,
+    /// The exact time of the one row that `get` asks for.
+    pub(crate) at: Option<T>,
+    pub(crate) condition: Option<String>,
+}
+
+/// A time bound.
+#[derive(Clone, Copy)]
+pub(crate) enum Time {
+    /// An integer, which is already in the unit of the index.
+    Stored(u64),
+    Instant(Instant),
+}
+
+impl Time {
+    pub(crate) fn of(time: Option<Bound<'_, PyAny>>) -> PyResult<Option<Self>> {
+        match time.map(|time| Value::of(&time)).transpose()? {
+            None | Some(Value::Null) => Ok(None),
+            Some(Value::Int(time @ 0..)) => Ok(Some(Self::Stored(time.cast_unsigned()))),
+            Some(Value::Instant(time)) if time.millis >= 0 => Ok(Some(Self::Instant(time))),
+            Some(Value::Int(_) | Value::Instant(_)) => {
+                Err(PyValueError::new_err("no row has a time before 1970"))
+            }
+            Some(_) => {
+                Err(PyValueError::new_err("a time is a datetime, or an integer in ms since 1970"))
+            }
+        }
+    }
+}
+
+impl Which<'_> {
+    pub(crate) fn selection(self) -> PyResult<Selection<Time>> {
+        let (start, after) = (Time::of(self.start)?, Time::of(self.after)?);
+        let (end, until) = (Time::of(self.end)?, Time::of(self.until)?);
+        if start.is_some() && after.is_some() || end.is_some() && until.is_some() {
+            return Err(PyValueError::new_err("give start and end, or after and until"));
+        }
+        let (key, index, condition) = (key(&self.key)?, self.index, self.condition);
+        Ok(Selection { key, index, start, end, after, until, at: None, condition })
+    }
+}
+
+impl Selection<Time> {
+    /// Converts the bounds to the unit of the index.
+    pub(crate) async fn resolve(self, table: &TableHandle) -> Result<Selection<u64>, Refusal> {
+        let unit = self.unit(table, std::slice::from_ref(&self.key)).await?;
+        Ok(self.in_unit(unit))
+    }
+
+    /// The unit that the bounds need for these keys, or for the whole table if there are none.
+    pub(crate) async fn unit(
+        &self,
+        table: &TableHandle,
+        keys: &[GivenKey],
+    ) -> Result<TimeUnit, Refusal> {
+        let bounds = [self.start, self.end, self.after, self.until, self.at];
+        if bounds.iter().any(|bound| matches!(bound, Some(Time::Instant(_)))) {
+            return table.time_unit(self.index.as_deref(), keys).await;
+        }
+        Ok(TimeUnit::default())
+    }
+
+    pub(crate) fn in_unit(self, unit: TimeUnit) -> Selection<u64> {
+        let convert = |bound: Option<Time>, rounding| {
+            bound.map(|bound| match bound {
+                Time::Stored(time) => time,
+                Time::Instant(time) => u64::try_from(time.in_unit(unit, rounding)).unwrap_or(0),
+            })
+        };
+        Selection {
+            start: convert(self.start, Rounding::Up),
+            end: convert(self.end, Rounding::Up),
+            after: convert(self.after, Rounding::Down),
+            until: convert(self.until, Rounding::Down),
+            at: convert(self.at, Rounding::Down),
+            key: self.key,
+            index: self.index,
+            condition: self.condition,
+        }
+    }
+}
+
+/// Applies the index and the bounds of a selection to a request.
+macro_rules! restrict {
+    ($request:expr, $selection:expr) => {{
+        let mut request = $request;
+        if let Some(index) = &$selection.index {
+            request = request.index(index);
+        }
+        if let Some(start) = $selection.start {
+            request = request.start(start);
+        }
+        if let Some(end) = $selection.end {
+            request = request.end(end);
+        }
+        if let Some(after) = $selection.after {
+            request = request.after(after);
+        }
+        if let Some(until) = $selection.until {
+            request = request.until(until);
+        }
+        request
+    }};
+}
+pub(crate) use restrict;
+
+impl Selection<u64> {
+    pub(crate) fn scan(
+        self,
+        table: &TableHandle,
+        limit: Option<usize>,
+        oldest_first: bool,
+    ) -> ScanRows<'_, ReadRow> {
+        let scan = restrict!(table.scan(self.key), self).limit(limit.unwrap_or(usize::MAX));
+        let scan = self.condition.into_iter().fold(scan, ScanRows::filter);
+        if oldest_first { scan.oldest_first() } else { scan }
+    }
+}

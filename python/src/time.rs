@@ -1,0 +1,79 @@
+//! Points in time that a program gives as a `datetime`, and their conversion to the unit of a time column.
+
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use pyo3::types::PyDateTime;
+use stela_client::TimeUnit;
+
+/// A point in time, counted from 1970.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Instant {
+    nanos: i128,
+    /// The value for a column in ms. A `datetime` is rounded to the nearest ms, and other sources are rounded down.
+    pub(crate) millis: i64,
+}
+
+/// How to round an instant that lies between two times of a column.
+#[derive(Clone, Copy)]
+pub(crate) enum Rounding {
+    Down,
+    Up,
+}
+
+impl Instant {
+    #[allow(clippy::cast_possible_truncation)] // a datetime ends with the year 9999
+    pub(crate) fn of_datetime(time: &Bound<'_, PyDateTime>) -> PyResult<Self> {
+        if time.getattr("tzinfo")?.is_none() {
+            return Err(PyValueError::new_err(
+                "a datetime without a time zone could mean any moment: use datetime.now(timezone.utc), or .astimezone()",
+            ));
+        }
+        let seconds: f64 = time.call_method0("timestamp")?.extract()?;
+        // The subclass of pandas has its nanoseconds in `value`.
+        let exact = (!time.is_exact_instance_of::<PyDateTime>())
+            .then(|| time.getattr("value").ok()?.extract::<i64>().ok());
+        let nanos =
+            exact.flatten().map_or_else(|| (seconds * 1e6).round() as i128 * 1000, i128::from);
+        Ok(Self { nanos, millis: (seconds * 1000.0).round() as i64 })
+    }
+
+    /// Converts a `numpy.datetime64`.
+    pub(crate) fn of_numpy(time: &Bound<'_, PyAny>) -> PyResult<Self> {
+        let count =
+            |time: Bound<'_, PyAny>| time.call_method1("astype", ("int64",))?.extract::<i64>();
+        let in_millis = time.call_method1("astype", ("datetime64[ms]",))?;
+        let rest = time.sub(&in_millis)?.call_method1("astype", ("timedelta64[ns]",))?;
+        let millis = count(in_millis)?;
+        Ok(Self { nanos: i128::from(millis) * 1_000_000 + i128::from(count(rest)?), millis })
+    }
+
+    pub(crate) fn of_count(count: i64, unit: TimeUnit) -> Self {
+        let nanos = i128::from(count) * nanos_of(unit);
+        Self { nanos, millis: saturate(nanos.div_euclid(1_000_000)) }
+    }
+
+    pub(crate) fn in_unit(self, unit: TimeUnit, rounding: Rounding) -> i64 {
+        match (unit, rounding) {
+            (TimeUnit::Milliseconds, _) => self.millis,
+            (_, Rounding::Down) => saturate(self.nanos.div_euclid(nanos_of(unit))),
+            (_, Rounding::Up) => saturate(-(-self.nanos).div_euclid(nanos_of(unit))),
+        }
+    }
+}
+
+fn nanos_of(unit: TimeUnit) -> i128 {
+    match unit {
+        TimeUnit::Seconds => 1_000_000_000,
+        TimeUnit::Milliseconds => 1_000_000,
+        TimeUnit::Microseconds => 1_000,
+        TimeUnit::Nanoseconds => 1,
+    }
+}
+
+fn saturate(count: i128) -> i64 {
+    i64::try_from(count).unwrap_or(if count < 0 { i64::MIN } else { i64::MAX })
+}
+
+pub(crate) fn parse_unit(name: Option<&str>) -> PyResult<Option<TimeUnit>> {
+    name.map(str::parse::<TimeUnit>).transpose().map_err(PyValueError::new_err)
+}
