@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};
+use std::time::Duration;
 
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
@@ -13,6 +14,7 @@ use stela_client::{
     WriteError,
 };
 use tokio::sync::{Mutex, mpsc};
+use tokio::time::timeout;
 
 use super::run::run;
 use super::selection::{Selection, Time, Which, restrict};
@@ -26,6 +28,8 @@ const BATCH: usize = 1000;
 /// How many keys are read at a time.
 const AT_ONCE: usize = 16;
 const WAITING: usize = 2;
+/// After this time without a row, a watch reports that its token has moved past rows that its filter skipped.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The names and the kinds of the fields of a row.
 pub(crate) type Fields = Arc<Vec<(Py<PyString>, Kind)>>;
@@ -524,11 +528,22 @@ impl Table {
                 };
                 let _ = began.send(Ok(watch.token().to_string()));
                 let (mut batches, mut ended) = (watch.ready_chunks(BATCH), None);
-                while let Some(batch) = batches.next().await {
+                let mut reported = batches.get_ref().token().clone();
+                loop {
+                    let Ok(batch) = timeout(PROGRESS_INTERVAL, batches.next()).await else {
+                        // Progress is skipped while the program does not read, so that the watch keeps up with the log.
+                        let token = batches.get_ref().token();
+                        if *token != reported && rows.capacity() == WAITING {
+                            let _ = rows.try_send(vec![Ok((None, Some(token.to_string())))]);
+                            reported = token.clone();
+                        }
+                        continue;
+                    };
+                    let Some(batch) = batch else { break };
                     let mut ready = Vec::with_capacity(batch.len());
                     for new in batch {
                         match new {
-                            Ok(new) => ready.push(Ok((new.row, Some(new.token.to_string())))),
+                            Ok(new) => ready.push(Ok((Some(new.row), Some(new.token.to_string())))),
                             // It is the last one, or passes, as when a partition has a leader again.
                             Err(e) => ended = Some(e),
                         }
@@ -636,14 +651,14 @@ async fn convert_instants(
 async fn send(found: BoxStream<'_, Result<ReadRow, Refusal>>, rows: mpsc::Sender<Batch>) {
     let mut batches = found.ready_chunks(BATCH);
     while let Some(batch) = batches.next().await {
-        if rows.send(batch.into_iter().map(|row| Ok((row?, None))).collect()).await.is_err() {
+        if rows.send(batch.into_iter().map(|row| Ok((Some(row?), None))).collect()).await.is_err() {
             return;
         }
     }
 }
 
-/// Rows, each with the token of a watch behind it.
-type Batch = Vec<Result<(ReadRow, Option<String>), Refusal>>;
+/// Rows, each with the token of a watch after it. A token without a row reports the progress of a quiet watch.
+type Batch = Vec<Result<(Option<ReadRow>, Option<String>), Refusal>>;
 
 /// Batches of rows. The next one is taken in two steps, so that none is lost if the program stops waiting in between.
 struct Ready {
@@ -692,13 +707,18 @@ impl Rows {
         let batch = self.ready.next().take().unwrap_or_default();
         let fields = self.names.now(py);
         if self.as_columns {
-            let rows = batch.into_iter().map(|row| Ok(row?.0)).collect::<Result<Vec<_>, _>>();
+            let rows = batch
+                .into_iter()
+                .filter_map(|row| row.map(|(row, _)| row).transpose())
+                .collect::<Result<Vec<_>, _>>();
             return columns(py, &fields, &rows.map_err(refused)?);
         }
         let list = PyList::empty(py);
         for row in batch {
             match row {
-                Ok((row, token)) => list.append((dict(py, &fields, &row)?, token))?,
+                Ok((row, token)) => {
+                    list.append((row.map(|row| dict(py, &fields, &row)).transpose()?, token))?
+                }
                 // Rows before an error are not lost: the error takes the place of a row.
                 Err(e) => list.append((py.None(), refused(e).into_value(py)))?,
             }

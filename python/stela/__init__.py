@@ -70,14 +70,18 @@ class Index(_IndexTuple):
     time_unit: str | None = None
 
     def __new__(
-        cls, columns: str | Sequence[str], time: str | None = None, name: str | None = None, time_unit: str | None = None
+        cls,
+        columns: str | Sequence[str],
+        time: str | None = None,
+        name: str | None = None,
+        time_unit: str | None = None,
     ) -> Index:
         """Define an index."""
         index = super().__new__(cls, columns, time, name)
         index.time_unit = time_unit
         return index
 
-    def _replace(self, **changes: Any) -> Index:  # type: ignore[misc, override]
+    def _replace(self, **changes: Any) -> Index:
         return Index(**{**self._asdict(), "time_unit": self.time_unit, **changes})
 
 
@@ -484,15 +488,14 @@ class Watch(Iterator[NewRow]):
 
     def __next__(self) -> NewRow:
         """Wait for the next row."""
-        while not self._ready:
-            if not self._rows.wait(True):
-                raise StopIteration
-            self._ready = self._rows.take()[::-1]
-        return self._take()
-
-    def _take(self) -> NewRow:
-        row, token = self._ready.pop()
-        if isinstance(token, Exception):
-            raise token
-        self.token = token
-        return NewRow(row, token)
+        while True:
+            while not self._ready:
+                if not self._rows.wait(True):
+                    raise StopIteration
+                self._ready = self._rows.take()[::-1]
+            row, token = self._ready.pop()
+            if isinstance(token, Exception):
+                raise token
+            self.token = token
+            if row is not None:
+                return NewRow(row, token)

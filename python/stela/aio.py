@@ -311,12 +311,14 @@ class Watch(AsyncIterator[NewRow]):
 
     async def __anext__(self) -> NewRow:
         """Wait for the next row."""
-        while not self._ready:
-            if not await self._rows.wait(False):
-                raise StopAsyncIteration
-            self._ready = self._rows.take()[::-1]
-        row, token = self._ready.pop()
-        if isinstance(token, Exception):
-            raise token
-        self.token = token
-        return NewRow(row, token)
+        while True:
+            while not self._ready:
+                if not await self._rows.wait(False):
+                    raise StopAsyncIteration
+                self._ready = self._rows.take()[::-1]
+            row, token = self._ready.pop()
+            if isinstance(token, Exception):
+                raise token
+            self.token = token
+            if row is not None:
+                return NewRow(row, token)

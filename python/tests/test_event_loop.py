@@ -49,3 +49,18 @@ def test_a_closed_loop_leaves_no_socket_open(client: stela.Client) -> None:
         asyncio.run(query())
     gc.collect()
     assert len(os.listdir("/proc/self/fd")) < before + 25
+
+
+def test_the_token_of_a_quiet_watch_advances(readings: stela.Table) -> None:
+    async def watch_quietly() -> None:
+        table = stela.aio.Table(readings._table)
+        watch = await table.watch(where="celsius > 90")
+        first, waiting = watch.token, asyncio.ensure_future(anext(watch))
+        await table.put({"sensor": "oven", "at": 1, "celsius": 20.0})
+        while watch.token == first:
+            await asyncio.sleep(0.05)
+        resumed = await table.watch(where="celsius > 90", after=watch.token)
+        await table.put({"sensor": "oven", "at": 2, "celsius": 95.0})
+        assert (await waiting).row["celsius"] == (await anext(resumed)).row["celsius"] == 95.0
+
+    asyncio.run(asyncio.wait_for(watch_quietly(), 60))
