@@ -108,3 +108,14 @@ def test_teardown_leaves_what_belongs_to_others(repository: Repository) -> None:
     assert (repository.tables(), served(other)) == (["notes"], 1)
     other.teardown()
     assert "feast_other" not in client.databases()
+
+
+def test_an_unpromoted_version_is_filled_while_the_old_one_is_served(repository: Repository) -> None:
+    write(repository.applied(versions=True), event(1))
+    wider = repository.view(features={"trips": Int64, "tips": Int64})
+    repository.store(versions=True).apply([DRIVER, wider], no_promote=True)
+    store = repository.store(versions=True)
+    assert served(store, "stats@v1", "tips") is None
+    pandas.DataFrame([event(2, tips=7)]).to_parquet(repository.path / "source.parquet")
+    store.materialize(NOW - HOUR, NOW + HOUR, ["stats"], version="v1")
+    assert (served(store), served(store, "stats@v1", "tips")) == (1, 7)

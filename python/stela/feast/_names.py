@@ -24,6 +24,11 @@ def table(config: RepoConfig, view: FeatureView) -> str:
     return VIEW + _escaped(view.name) + versioned.removeprefix(view.name).replace("_", "@")
 
 
+def is_versioned(name: str) -> bool:
+    """Whether a table is that of a later version of a view."""
+    return "@" in name
+
+
 def is_of(name: str, view: FeatureView) -> bool:
     """Whether a table is that of any version of a view."""
     return name.partition("@")[0] == VIEW + _escaped(view.name)

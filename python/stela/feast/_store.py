@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from datetime import datetime
 from functools import partial
 from typing import Any, Literal, TypeAlias
@@ -49,10 +50,12 @@ class StelaOnlineStore(OnlineStore):
         self, config: RepoConfig, table: FeatureView, data: list[Written], progress: Progress
     ) -> None:
         """Store events, in any order. After an error, the call can be repeated."""
-        if table.name.startswith(PRECOMPUTED):
+        name, is_precomputed = _names.table(config, table), table.name.startswith(PRECOMPUTED)
+        if is_precomputed or _names.is_versioned(name):
             with ignoring(NO_TABLE):
                 return _write(config, table, data, progress)
-            project(config).ensure(_names.table(config, table), minutes=0, events=1)
+            minutes, events = (0, 1) if is_precomputed else config.online_store.limits(table)
+            project(config).ensure(name, minutes, events)
         _write(config, table, data, progress)
 
     async def online_write_batch_async(
@@ -70,8 +73,11 @@ class StelaOnlineStore(OnlineStore):
     ) -> list[Read]:
         """Read the newest event of each entity."""
         keys = [_rows.key(config, entity) for entity in entity_keys]
-        rows = project(config).use(_names.table(config, table), lambda opened: opened.get_all(keys))
-        return [_read(row, requested_features) for row in rows]
+        name = _names.table(config, table)
+        with _version_may_be_empty(name):
+            rows = project(config).use(name, lambda opened: opened.get_all(keys))
+            return [_read(row, requested_features) for row in rows]
+        return [(None, None)] * len(keys)
 
     async def online_read_async(
         self,
@@ -82,9 +88,11 @@ class StelaOnlineStore(OnlineStore):
     ) -> list[Read]:
         """The same, to be awaited."""
         keys = [_rows.key(config, entity) for entity in entity_keys]
-        tables = await project_async(config)
-        rows = await tables.use_async(_names.table(config, table), lambda opened: opened.get_all(keys))
-        return [_read(row, requested_features) for row in rows]
+        name, tables = _names.table(config, table), await project_async(config)
+        with _version_may_be_empty(name):
+            rows = await tables.use_async(name, lambda opened: opened.get_all(keys))
+            return [_read(row, requested_features) for row in rows]
+        return [(None, None)] * len(keys)
 
     def update(
         self,
@@ -108,6 +116,11 @@ class StelaOnlineStore(OnlineStore):
         """Drop the tables of all views of the project: ``tables`` lacks stream views and on-demand views."""
         project(config).drop(lambda name: name.startswith(_names.VIEW))
         project(config).drop_database()
+
+
+def _version_may_be_empty(name: str) -> AbstractContextManager[None]:
+    """Feast does not pass the number of an unpromoted version to ``update``, so its first write creates its table."""
+    return ignoring(NO_TABLE) if _names.is_versioned(name) else ignoring()
 
 
 def _read(row: dict[str, Any] | None, features: list[str] | None) -> Read:
