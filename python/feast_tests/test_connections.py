@@ -75,9 +75,10 @@ def test_logins_and_tls(closed: tuple[Repository, str], monkeypatch: pytest.Monk
     monkeypatch.setenv("OWNER", "owner's password")
     owner = repository.applied(tls_ca="ca.pem", user="owner", password="${OWNER}")
     write(owner, event(1))
-    assert "owner's password" not in repr(owner.config.online_store)
+    assert "owner's password" not in repr(owner.config.online_store) + repr(owner) + str(owner.config)
     assert served(repository.store(tls_ca="ca.pem", tls_cert="serving.pem", tls_key="serving-key.pem")) == 1
     reader = repository.store(tls_ca="ca.pem", token=token)
+    assert token not in repr(reader)
     assert (served(reader), trips(reader)) == (1, [1])
     with pytest.raises(stela.Error, match="writer"):
         until(lambda: write(reader, event(2)))  # the tablet may not know yet that the cluster is closed

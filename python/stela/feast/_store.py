@@ -14,7 +14,7 @@ from feast.protos.feast.types.EntityKey_pb2 import EntityKey
 from feast.protos.feast.types.Value_pb2 import Value
 
 from .. import Table
-from . import _names, _rows
+from . import _names, _rows, _secrets
 from ._project import NO_TABLE, ignoring, project, project_async
 from ._rows import Stored
 from ._settings import Settings
@@ -34,6 +34,9 @@ class StelaOnlineStoreConfig(Settings):
     """The section ``online_store`` of ``feature_store.yaml``."""
 
     type: Literal["stela.feast.StelaOnlineStore"] = "stela.feast.StelaOnlineStore"
+
+
+_secrets.mask_in_repr("stela.feast.StelaOnlineStore")
 
 
 class StelaOnlineStore(OnlineStore):
