@@ -14,7 +14,7 @@ import java.util.concurrent.ConcurrentLinkedQueue;
 /** Passes requests on to the nameserver, with planned faults. */
 final class Relay implements AutoCloseable {
     /** With the first three, the request is applied. */
-    enum Fault { LOSE_ANSWER, STALL_IN_ANSWER, BAD_GATEWAY, BUSY, DISK_FULL, NONE }
+    enum Fault { LOSE_ANSWER, STALL_IN_ANSWER, BAD_GATEWAY, BUSY, DISK_FULL, SEND_TWICE, NONE }
 
     final String address;
     private final Queue<Fault> faults = new ConcurrentLinkedQueue<>();
@@ -50,6 +50,10 @@ final class Relay implements AutoCloseable {
             case BAD_GATEWAY -> answer(exchange, 502, "<h1>Bad Gateway</h1>");
             case BUSY -> answer(exchange, 503, "{\"code\":174,\"msg\":\"busy\",\"stored\":0}");
             case DISK_FULL -> answer(exchange, 507, "{\"code\":175,\"msg\":\"disk is full\",\"stored\":0}");
+            case SEND_TWICE -> {
+                HttpResponse<String> second = forward(exchange, body);
+                answer(exchange, second.statusCode(), second.body());
+            }
             case NONE -> answer(exchange, real.statusCode(), real.body());
         }
     }

@@ -44,7 +44,7 @@ final class RetriesTest {
         }
     }
 
-    public void writesWithoutAnIdAreRepeatedOnlyAfterARefusal() throws IOException {
+    public void conditionalWritesAreRetriedOnlyAfterARejection() throws IOException {
         try (Relay relay = new Relay(cluster)) {
             var table = at(relay.address, Check.DEADLINE);
             relay.plan(Relay.Fault.BUSY, Relay.Fault.LOSE_ANSWER);
@@ -52,6 +52,16 @@ final class RetriesTest {
             Check.equal(1L, direct.key("swap").count());
             relay.plan(Relay.Fault.BAD_GATEWAY);
             Check.fails(UnknownOutcomeException.class, "502", () -> table.key("swap").delete());
+        }
+    }
+
+    public void aProxyMayRetryEveryWrite() throws IOException {
+        try (Relay relay = new Relay(cluster); Client client = Client.connect(relay.address)) {
+            relay.plan(Relay.Fault.SEND_TWICE, Relay.Fault.SEND_TWICE, Relay.Fault.SEND_TWICE);
+            var table = client.createTable(Reading.table("proxied"));
+            Check.equal(true, table.putIfNewest(null, Reading.of("swap", 1)));
+            Check.equal(1L, table.key("swap").count());
+            client.dropTable("proxied");
         }
     }
 

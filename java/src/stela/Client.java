@@ -44,7 +44,7 @@ public final class Client implements AutoCloseable {
 
     /** Creates a table and opens it. */
     public <R extends Record> Table<R> createTable(NewTable<R> table) {
-        servers.call(new Request("POST", tablesPath(table.database), table.json, null, table.json.has("exist_ok")));
+        servers.call(Request.write("POST", tablesPath(table.database), table.json, table.json.has("exist_ok")));
         return open(table.database, table.name, table.rows);
     }
 

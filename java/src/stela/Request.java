@@ -1,9 +1,10 @@
 package stela;
 
 import com.fasterxml.jackson.databind.JsonNode;
+import java.util.UUID;
 
 /**
- * A call over HTTP. The body and the id may be null.
+ * A call over HTTP. The body may be null. Every write has an id, which is sent as {@code Idempotency-Key}.
  *
  * @param repeatable whether it may be sent again although an earlier attempt may have been applied
  */
@@ -12,9 +13,16 @@ record Request(String method, String target, JsonNode body, String id, boolean r
         return new Request("GET", target, null, null, true);
     }
 
-    /** A write that could have another effect or answer the second time. */
+    static Request write(String method, String target, JsonNode body, boolean repeatable) {
+        return new Request(method, target, body, UUID.randomUUID().toString(), repeatable);
+    }
+
+    /**
+     * A write that the client does not retry after an unknown outcome, because servers before format level 4 ignore its
+     * id. The id protects it from the retries of a proxy.
+     */
     static Request atMostOnce(String method, String target, JsonNode body) {
-        return new Request(method, target, body, null, false);
+        return write(method, target, body, false);
     }
 
     boolean writes() {

@@ -109,8 +109,10 @@ final class Servers {
         if (!request.writes()) {
             return new StelaException(last.code, text, last.getCause());
         }
+        // The id is of use only to a caller that can pass it to putAll.
+        String id = request.method().equals("POST") && request.target().endsWith("/rows") ? request.id() : null;
         return mayBeApplied
-                ? new UnknownOutcomeException(text, request.id(), last.getCause())
+                ? new UnknownOutcomeException(text, id, last.getCause())
                 : new NotStoredException(last.code, text, last.getCause());
     }
 }

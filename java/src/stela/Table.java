@@ -58,7 +58,7 @@ public final class Table<R extends Record> {
     /** Stores those rows that do not exist yet with the same key, time and content. */
     public void putAllIfAbsent(Collection<R> rows) {
         String target = path + "/rows?" + Query.EMPTY.with("if_absent", true).text();
-        client.servers.call(new Request("POST", target, encodeNew(rows), null, true));
+        client.servers.call(Request.write("POST", target, encodeNew(rows), true));
     }
 
     /**
