@@ -10,6 +10,9 @@ import java.nio.charset.StandardCharsets;
 import java.util.List;
 import java.util.Queue;
 import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
+import java.util.concurrent.atomic.AtomicInteger;
 
 /** Passes requests on to the nameserver, with planned faults. */
 final class Relay implements AutoCloseable {
@@ -20,12 +23,18 @@ final class Relay implements AutoCloseable {
     private final Queue<Fault> faults = new ConcurrentLinkedQueue<>();
     private final HttpClient http = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
     private final HttpServer server;
+    private final ExecutorService threads = Executors.newCachedThreadPool();
+    final AtomicInteger reads = new AtomicInteger();
+    final AtomicInteger probes = new AtomicInteger();
+    /** A count is held until this many readiness probes have arrived. */
+    volatile int probesBeforeRead;
     private final String target;
 
     Relay(Cluster cluster) throws IOException {
         target = "http://" + cluster.nameserver;
         server = HttpServer.create(new InetSocketAddress(cluster.host, 0), 0);
         server.createContext("/", this::handle);
+        server.setExecutor(threads);
         server.start();
         address = cluster.host + ":" + server.getAddress().getPort();
     }
@@ -37,6 +46,17 @@ final class Relay implements AutoCloseable {
 
     private void handle(HttpExchange exchange) throws IOException {
         byte[] body = exchange.getRequestBody().readAllBytes();
+        String path = exchange.getRequestURI().getPath();
+        if (path.equals("/readyz")) {
+            probes.incrementAndGet();
+        } else if (path.endsWith("/count")) {
+            reads.incrementAndGet();
+            try {
+                Check.eventually("the client has probed", () -> probes.get() >= probesBeforeRead);
+            } catch (Exception e) {
+                throw new IOException(e);
+            }
+        }
         Fault fault = exchange.getRequestMethod().equals("GET") || faults.isEmpty() ? Fault.NONE : faults.remove();
         HttpResponse<String> real = fault == Fault.BUSY || fault == Fault.DISK_FULL ? null : forward(exchange, body);
         // No connection outlives the relay.
@@ -78,5 +98,6 @@ final class Relay implements AutoCloseable {
     @Override
     public void close() {
         server.stop(0);
+        threads.shutdownNow();
     }
 }

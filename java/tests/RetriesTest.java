@@ -65,6 +65,17 @@ final class RetriesTest {
         }
     }
 
+    public void aSlowQueryIsNotRestartedAtAnotherServer() throws IOException {
+        try (Relay one = new Relay(cluster); Relay other = new Relay(cluster);
+                Client client = Client.builder(one.address + "," + other.address).timeout(Check.DEADLINE).connect()) {
+            // The second probe follows the end of the first attempt timeout.
+            one.probesBeforeRead = 2;
+            other.probesBeforeRead = 2;
+            Check.equal(0L, client.table("retries", Reading.class).key("slow").count());
+            Check.equal(1, one.reads.get() + other.reads.get());
+        }
+    }
+
     public void withoutAServerNothingIsStored() throws Exception {
         Relay relay = new Relay(cluster);
         Table<Reading> table = withShortTimeout(relay.address);

@@ -13,6 +13,7 @@ import java.net.http.HttpResponse;
 import java.time.Duration;
 import java.util.Set;
 import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Future;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
 import javax.net.ssl.SSLContext;
@@ -54,7 +55,11 @@ final class Http {
         }
     }
 
-    JsonNode send(URI server, Request request, byte[] bytes, long timeoutNanos) throws Failure {
+    /**
+     * Waits for the response for {@code timeoutNanos}. A read waits longer, until the {@link System#nanoTime} in
+     * {@code deadline}, for as long as its server shows that it is ready.
+     */
+    JsonNode send(URI server, Request request, byte[] bytes, long timeoutNanos, long deadline) throws Failure {
         Body body = new Body(bytes);
         var builder = HttpRequest.newBuilder(URI.create(server + request.target()))
                 .method(request.method(), body)
@@ -68,7 +73,9 @@ final class Http {
         var response = client.sendAsync(builder.build(), HttpResponse.BodyHandlers.ofByteArray());
         try {
             // The timeout of HttpRequest would end with the headers of the answer.
-            return answer(server, response.get(timeoutNanos, TimeUnit.NANOSECONDS));
+            return answer(server, request.writes()
+                    ? response.get(timeoutNanos, TimeUnit.NANOSECONDS)
+                    : awaitWhileReady(server, response, timeoutNanos, deadline));
         } catch (ExecutionException e) {
             throw broken(server, body, e.getCause());
         } catch (TimeoutException e) {
@@ -80,6 +87,40 @@ final class Http {
             if (!response.isDone()) {
                 response.cancel(true);
             }
+        }
+    }
+
+    /** Probes the server halfway through each period. A slow query is not restarted while the probes succeed. */
+    private <T> T awaitWhileReady(URI server, Future<T> response, long periodNanos, long deadline)
+            throws ExecutionException, InterruptedException, TimeoutException {
+        while (deadline - System.nanoTime() > periodNanos) {
+            if (isDoneWithin(response, periodNanos / 2)) {
+                return response.get();
+            }
+            var probe = client.sendAsync(
+                    HttpRequest.newBuilder(server.resolve("/readyz")).build(), HttpResponse.BodyHandlers.discarding());
+            try {
+                if (isDoneWithin(response, periodNanos / 2)) {
+                    return response.get();
+                }
+                if (!probe.isDone() || probe.isCompletedExceptionally() || probe.join().statusCode() != 200) {
+                    throw new TimeoutException();
+                }
+            } finally {
+                if (!probe.isDone()) {
+                    probe.cancel(true);
+                }
+            }
+        }
+        return response.get(deadline - System.nanoTime(), TimeUnit.NANOSECONDS);
+    }
+
+    private static boolean isDoneWithin(Future<?> future, long nanos) throws ExecutionException, InterruptedException {
+        try {
+            future.get(nanos, TimeUnit.NANOSECONDS);
+            return true;
+        } catch (TimeoutException e) {
+            return false;
         }
     }
 

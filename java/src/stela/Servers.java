@@ -51,7 +51,8 @@ final class Servers {
         for (int attempt = 1; ; attempt++) {
             URI server = addresses.get(at);
             try {
-                JsonNode answer = http.send(server, request, body, Math.min(patience, deadline - System.nanoTime()));
+                long attemptNanos = Math.min(patience, deadline - System.nanoTime());
+                JsonNode answer = http.send(server, request, body, attemptNanos, deadline);
                 hasAnswered = true;
                 return answer;
             } catch (Failure failure) {
