@@ -1,6 +1,9 @@
 import java.io.IOException;
+import java.lang.ref.Reference;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.List;
+import java.util.Set;
 import stela.Client;
 import stela.NotStoredException;
 import stela.StelaException;
@@ -74,6 +77,22 @@ final class RetriesTest {
             Check.equal(0L, client.table("retries", Reading.class).key("slow").count());
             Check.equal(1, one.reads.get() + other.reads.get());
         }
+    }
+
+    public void closingAClientEndsItsThreads() throws Exception {
+        Set<Thread> before = Thread.getAllStackTraces().keySet();
+        List<Client> clients = new ArrayList<>();
+        for (int i = 0; i < 5; i++) {
+            Client client = Client.connect(cluster.nameserver);
+            client.table("retries", Reading.class).getAsync("none").join();
+            client.close();
+            clients.add(client);
+        }
+        Check.eventually("the threads have ended", () -> Thread.getAllStackTraces().keySet().stream()
+                .filter(thread -> !before.contains(thread))
+                .noneMatch(thread -> thread.getName().matches("stela.*|.*SelectorManager")));
+        // Garbage collection would end the threads of clients that are unreachable.
+        Reference.reachabilityFence(clients);
     }
 
     public void withoutAServerNothingIsStored() throws Exception {

@@ -92,7 +92,12 @@ public final class ClientBuilder {
         List<URI> addresses = Arrays.stream(servers.split(",", -1)).map(this::address).distinct().toList();
         Servers cluster = new Servers(addresses, new Http(tls, authorization), timeout, attemptTimeout);
         Client client = new Client(cluster, new Background(timeout));
-        client.databases();
+        try {
+            client.databases();
+        } catch (RuntimeException e) {
+            client.close();
+            throw e;
+        }
         return client;
     }
 

@@ -13,6 +13,8 @@ import java.net.http.HttpResponse;
 import java.time.Duration;
 import java.util.Set;
 import java.util.concurrent.ExecutionException;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
@@ -30,12 +32,35 @@ final class Http {
 
     private final HttpClient client;
     private final String authorization;
+    private final ExecutorService workers = Executors.newCachedThreadPool(work -> {
+        Thread thread = new Thread(work, "stela-http");
+        thread.setDaemon(true);
+        return thread;
+    });
+    private volatile Thread selector;
 
     /** Both may be null. */
     Http(SSLContext tls, String authorization) {
         var builder = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).connectTimeout(CONNECT_TIMEOUT);
+        builder.executor(this::execute);
         client = (tls == null ? builder : builder.sslContext(tls)).build();
         this.authorization = authorization;
+    }
+
+    /** Notes the JDK's selector thread when it hands over a task, because Java 17 has no other way to reach it. */
+    private void execute(Runnable task) {
+        if (selector == null && Thread.currentThread().getName().endsWith("-SelectorManager")) {
+            selector = Thread.currentThread();
+        }
+        workers.execute(task);
+    }
+
+    /** Ends the threads and closes the connections. The selector thread does so when it is interrupted. */
+    void close() {
+        if (selector != null) {
+            selector.interrupt();
+        }
+        workers.shutdown();
     }
 
     /** Encodes the body. Sizes are checked here, since a server may hang up on too much before it is heard. */

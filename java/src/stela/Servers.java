@@ -29,7 +29,8 @@ final class Servers {
     /** The server at which requests begin. */
     private final AtomicInteger preferred = new AtomicInteger();
     private volatile boolean hasAnswered;
-    private volatile boolean closed;
+    private boolean closed;
+    private int activeCalls;
 
     Servers(List<URI> addresses, Http http, Duration timeout, Duration attemptTimeout) {
         this.addresses = addresses;
@@ -39,9 +40,24 @@ final class Servers {
     }
 
     JsonNode call(Request request) {
-        if (closed) {
-            throw new IllegalStateException("the client is closed");
+        synchronized (this) {
+            if (closed) {
+                throw new IllegalStateException("the client is closed");
+            }
+            activeCalls++;
         }
+        try {
+            return callWithRetries(request);
+        } finally {
+            synchronized (this) {
+                if (--activeCalls == 0 && closed) {
+                    http.close();
+                }
+            }
+        }
+    }
+
+    private JsonNode callWithRetries(Request request) {
         byte[] body = Http.body(request);
         long deadline = System.nanoTime() + timeout;
         long patience = request.repeatable() && addresses.size() > 1 ? attemptTimeout : timeout;
@@ -76,8 +92,12 @@ final class Servers {
         }
     }
 
-    void close() {
+    /** Rejects new calls. The connections are closed when the active calls have ended. */
+    synchronized void close() {
         closed = true;
+        if (activeCalls == 0) {
+            http.close();
+        }
     }
 
     /** A wrong list or authority is reported at once, but a cluster that has answered before is waited for. */
