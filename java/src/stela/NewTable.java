@@ -6,6 +6,7 @@ import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.time.Duration;
 import java.util.List;
 import java.util.Objects;
+import java.util.concurrent.TimeUnit;
 
 /** Builds the definition for {@link Client#createTable}. */
 public final class NewTable<R extends Record> {
@@ -54,6 +55,21 @@ public final class NewTable<R extends Record> {
     public NewTable<R> index(String indexName, List<String> keyColumns, String timeColumn) {
         ArrayNode names = indexes.addObject().put("name", indexName).put("time", timeColumn).putArray("columns");
         keyColumns.forEach(names::add);
+        return this;
+    }
+
+    /** Declares the unit of the {@code long} time column of the last index. Instants, buckets and the ttl follow it. */
+    public NewTable<R> timeUnit(TimeUnit unit) {
+        if (indexes.isEmpty()) {
+            throw new IllegalArgumentException("a time unit belongs to an index: call index before timeUnit");
+        }
+        ((ObjectNode) indexes.get(indexes.size() - 1)).put("time_unit", switch (unit) {
+            case SECONDS -> "s";
+            case MILLISECONDS -> "ms";
+            case MICROSECONDS -> "us";
+            case NANOSECONDS -> "ns";
+            default -> throw new IllegalArgumentException("a time unit is seconds or finer, not " + unit);
+        });
         return this;
     }
 

@@ -1,6 +1,9 @@
 package stela;
 
 import com.fasterxml.jackson.databind.JsonNode;
+import java.math.BigDecimal;
+import java.math.RoundingMode;
+import java.time.Instant;
 import java.util.ArrayList;
 import java.util.LinkedHashMap;
 import java.util.List;
@@ -12,12 +15,16 @@ import java.util.TreeMap;
 record Schema(String table, Map<String, Type> columns, List<Index> indexes) {
     static final String TIME = "time";
 
-    /** The index of a table without columns has none, either. */
-    record Index(String name, List<String> columns, boolean hasTimeColumn) {}
+    /** The index of a table without columns has none, either. The time column and its declared unit may be null. */
+    record Index(String name, List<String> columns, String timeColumn, String timeUnit) {
+        boolean hasTimeColumn() {
+            return timeColumn != null;
+        }
+    }
 
     static Schema withoutColumns(String table) {
         Map<String, Type> fields = new TreeMap<>(Map.of("key", Type.BYTES, "value", Type.BYTES));
-        return new Schema(table, fields, List.of(new Index("key", List.of(), false)));
+        return new Schema(table, fields, List.of(new Index("key", List.of(), null, null)));
     }
 
     static Schema parse(JsonNode table) {
@@ -34,7 +41,8 @@ record Schema(String table, Map<String, Type> columns, List<Index> indexes) {
         for (JsonNode index : table.path("column_key")) {
             List<String> names = new ArrayList<>();
             index.path("col_name").forEach(name -> names.add(name.asText()));
-            indexes.add(new Index(index.path("index_name").asText(), names, index.has("ts_name")));
+            indexes.add(new Index(index.path("index_name").asText(), names,
+                    index.path("ts_name").textValue(), index.path("time_unit").textValue()));
         }
         return new Schema(table.path("name").asText(), columns, indexes);
     }
@@ -47,6 +55,22 @@ record Schema(String table, Map<String, Type> columns, List<Index> indexes) {
     /** The index with a name; null stands for the first one. */
     Optional<Index> index(String name) {
         return indexes.stream().filter(index -> name == null || index.name.equals(name)).findFirst();
+    }
+
+    /** Formats an instant as an inclusive start or an exclusive end in the unit of an index. */
+    String bound(Index index, Instant time) {
+        long millis = Type.millis(time);
+        if (index.timeUnit == null) {
+            // The suffix makes the server check that the stored times can be in ms.
+            boolean isBigint = index.hasTimeColumn() && columns.get(index.timeColumn) == Type.BIGINT;
+            return millis + (isBigint ? "ms" : "");
+        }
+        if (index.timeUnit.equals("ms")) {
+            return Long.toString(millis);
+        }
+        BigDecimal seconds = BigDecimal.valueOf(time.getEpochSecond()).add(BigDecimal.valueOf(time.getNano(), 9));
+        BigDecimal count = seconds.movePointRight(Map.of("s", 0, "us", 6, "ns", 9).get(index.timeUnit));
+        return count.setScale(0, RoundingMode.CEILING).min(BigDecimal.valueOf(Long.MAX_VALUE)).toPlainString();
     }
 
     /** Refuses records that are not rows of this table. */

@@ -23,8 +23,9 @@ public final class Selection<R extends Record> {
     /** Null stands for all keys. */
     private final List<?> keys;
     private String index;
-    private Long start;
-    private Long end;
+    /** Each bound is null, an {@link Instant} or a {@link Long}. */
+    private Object start;
+    private Object end;
     private Query conditions = Query.EMPTY;
     private boolean oldestFirst;
     private boolean newest;
@@ -42,7 +43,7 @@ public final class Selection<R extends Record> {
 
     /** Only rows from this time on. */
     public Selection<R> start(Instant time) {
-        return start(Type.millis(time));
+        return changed(copy -> copy.start = inRange(time));
     }
 
     /** The same in ms since 1970, or in the unit of a time column of type {@code bigint}. */
@@ -52,7 +53,7 @@ public final class Selection<R extends Record> {
 
     /** Only rows that are older than this time. */
     public Selection<R> end(Instant time) {
-        return end(Type.millis(time));
+        return changed(copy -> copy.end = inRange(time));
     }
 
     /** The same in ms since 1970, or in the unit of a time column of type {@code bigint}. */
@@ -181,7 +182,7 @@ public final class Selection<R extends Record> {
 
     private Query query(boolean aggregates) {
         Query query = keys == null ? Query.EMPTY.with("index", index) : table.keyQuery(index, keys, aggregates);
-        return query.with("start", start).with("end", end).and(conditions);
+        return query.with("start", table.bound(index, start)).with("end", table.bound(index, end)).and(conditions);
     }
 
     /** Such a selection is never sent: to a server, a request without keys means the whole table. */
@@ -195,6 +196,11 @@ public final class Selection<R extends Record> {
 
     private void requireWholeRange(String call) {
         require(limit == UNLIMITED && !newest, call + " is about all rows of a range: leave out limit and newest");
+    }
+
+    private static Instant inRange(Instant time) {
+        Type.millis(time); // throws if the time does not fit
+        return time;
     }
 
     private static void require(boolean holds, String otherwise) {

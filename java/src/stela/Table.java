@@ -3,6 +3,7 @@ package stela;
 import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.JsonNodeFactory;
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.time.Instant;
 import java.util.ArrayList;
 import java.util.Collection;
 import java.util.Collections;
@@ -132,17 +133,31 @@ public final class Table<R extends Record> {
     }
 
     Query keyQuery(String indexName, List<?> keys, boolean aggregates) {
+        Schema known = schemaWith(indexName);
+        return KeyQuery.of(known, known.index(indexName).orElseThrow(), keys, aggregates);
+    }
+
+    /** Converts a bound that is an {@link Instant} to the unit of the index. Other bounds are in that unit already. */
+    Object bound(String indexName, Object time) {
+        if (!(time instanceof Instant instant)) {
+            return time;
+        }
+        Schema known = schemaWith(indexName);
+        return known.bound(known.index(indexName).orElseThrow(), instant);
+    }
+
+    /** The schema, which is read again if it lacks the index. */
+    private Schema schemaWith(String indexName) {
         Schema known = schema;
         if (known.index(indexName).isEmpty()) {
             known = client.schema(database, known.table());
             schema = known;
         }
-        Optional<Schema.Index> index = known.index(indexName);
-        if (index.isEmpty()) {
+        if (known.index(indexName).isEmpty()) {
             String names = known.indexes().stream().map(Schema.Index::name).collect(Collectors.joining(", "));
             throw new IllegalArgumentException("there is no index '" + indexName + "': the table has " + names);
         }
-        return KeyQuery.of(known, index.get(), keys, aggregates);
+        return known;
     }
 
     /** Rows without a time get it here, so that it is the same in every attempt. */
