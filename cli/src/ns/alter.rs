@@ -58,7 +58,7 @@ async fn definition(session: &Session, name: &str, missing: String) -> Result<Ta
     let tables = view::visible(session, name).await;
     let tables =
         tables.map_err(|e| Answer::refused("failed to get table info. error msg: ", &e))?;
-    let found = tables.into_iter().map(|(table, _)| table).next_back();
+    let found = tables.into_iter().map(|(table, _)| table).find(|table| table.db == session.db());
     found.ok_or_else(|| Answer::failed(missing))
 }
 

@@ -1,6 +1,9 @@
 //! Databases: `showdb`, `use`, `createdb`, `dropdb`.
 
+use stela_types::code::{Code, Refusal};
+
 use super::Session;
+use crate::complain;
 use crate::print::{Answer, Cell, Table};
 use crate::shell::Ask;
 
@@ -28,17 +31,33 @@ pub(super) async fn showdb(session: &Session) -> Answer {
     }
 }
 
+async fn look_up(session: &Session, name: &str) -> Result<(), Refusal> {
+    if is_internal(name) { Ok(()) } else { session.client.admin().use_db(name).await.map(drop) }
+}
+
+/// Selects the database of `--database`. It is selected even if the lookup fails, so that a command on a table fails
+/// instead of reaching a table of the same name elsewhere. Commands that need no database still work.
+pub(super) async fn select(session: &Session, name: &str) {
+    name.clone_into(&mut session.db.lock());
+    match look_up(session, name).await {
+        Ok(()) => {}
+        Err(e) if e.code == Code::DatabaseNotFound => {
+            complain(&format!("there is no database {name}: showdb lists them"))
+        }
+        Err(e) => complain(&format!("cannot use database {name}: {}", e.text)),
+    }
+}
+
 pub(super) async fn use_db(session: &mut Session, args: &[&str]) -> Answer {
     let Some(name) = args.first() else {
         session.db.lock().clear();
         return Answer::done("Use default database");
     };
-    let there = if is_internal(name) {
-        Ok(())
-    } else {
-        session.client.admin().use_db(name).await.map(drop)
-    };
-    if let Err(e) = there {
+    if let Err(e) = look_up(session, name).await {
+        // A script continues after an error, and its next commands must not reach the tables of the previous database.
+        if session.is_scripted {
+            (*name).clone_into(&mut session.db.lock());
+        }
         return Answer::refused("Use database failed. error msg: ", &e);
     }
     *session.db.lock() = (*name).to_owned();

@@ -51,6 +51,7 @@ impl Commands {
             db: Arc::default(),
             layout: Layout::Current,
             json: false,
+            is_scripted: false,
             preview: PreviewLimits { default: 100, most: 1000 },
             tables: Mutex::default(),
         };

@@ -59,6 +59,8 @@ struct Session {
     layout: Layout,
     /// Whether answers are JSON.
     json: bool,
+    /// Whether commands come from a pipe or a file, and continue after an error without anybody seeing it.
+    is_scripted: bool,
     preview: PreviewLimits,
     /// The tables whose rows were read or written, by database and name.
     tables: Mutex<HashMap<(String, String), Arc<TableHandle>>>,
@@ -135,16 +137,13 @@ pub(crate) fn main(flags: &Flags, usage: u8) -> ExitCode {
     };
     let (db, layout, json) = (Arc::default(), options.layout, options.style.json);
     let tables = Mutex::default();
-    let mut session = Session { client, leader, by_list, db, layout, json, preview, tables };
+    let is_scripted = !std::io::stdin().is_terminal();
+    let mut session =
+        Session { client, leader, by_list, db, layout, json, is_scripted, preview, tables };
     let database = flags.text("database");
     let at_a_prompt = options.command.is_none() && std::io::stdin().is_terminal();
     if !at_a_prompt && !database.is_empty() {
-        // If the database does not exist, none is selected, and standard output says nothing: scripts expect that.
-        if runtime.block_on(database::use_db(&mut session, &[database])).failed {
-            complain(&format!(
-                "there is no database {database}: the command works on tables without one"
-            ));
-        }
+        runtime.block_on(database::select(&session, database));
     }
     shell::run(&mut session, &options, &runtime)
 }

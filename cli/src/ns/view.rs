@@ -118,10 +118,10 @@ pub(super) async fn visible(
         let reply = match session.client.admin().show_table(db, name, false).await {
             Ok(reply) => reply,
             Err(e) if e.code == Code::TableNotFound => continue,
-            // It is no error to have no database selected, or an internal one of OpenMLDB: there are no tables to show.
+            // A database that does not exist, such as an internal one of OpenMLDB, has no tables to list.
             Err(e)
                 if e.code == Code::DatabaseNotFound
-                    && (db.is_empty() || database::is_internal(db)) =>
+                    && (db.is_empty() || name.is_empty() || database::is_internal(db)) =>
             {
                 continue;
             }

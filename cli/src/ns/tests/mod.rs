@@ -47,6 +47,7 @@ async fn bench(layout: Layout) -> Bench {
         db: Arc::default(),
         layout,
         json: false,
+        is_scripted: false,
         preview: PreviewLimits { default: 100, most: 1000 },
         tables: Mutex::default(),
     };
