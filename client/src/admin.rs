@@ -229,6 +229,19 @@ impl Admin {
             .await
     }
 
+    /// Like [`show_dropped`](Self::show_dropped), for a user who has a role in one database.
+    ///
+    /// # Errors
+    /// The same as [`show_table`](Self::show_table).
+    pub async fn show_dropped_in(&self, db: &str) -> Result<pb::ShowTableReply, Refusal> {
+        self.show_tables(pb::ShowTableRequest {
+            db: db.into(),
+            dropped: true,
+            ..Default::default()
+        })
+        .await
+    }
+
     /// Returns the table with that number, which is being restored.
     ///
     /// # Errors

@@ -18,6 +18,7 @@ use stela_backup::{rehearse, restore};
 use stela_client::Admin;
 
 use stela_meta::control::backups::Schedule;
+use stela_types::code::Code;
 
 use super::{Cluster, agree, block_on, refused};
 use crate::import::time::zones::{Wall, local_wall};
@@ -309,9 +310,20 @@ fn period(text: &str) -> Result<u64, String> {
 }
 
 /// A setting of the cluster, if it has a value.
-async fn setting(admin: &Admin, key: &str) -> Option<String> {
-    let rows = admin.conf_get(key).await.ok()?.rows;
-    rows.into_iter().next().map(|row| row.value)
+async fn setting(admin: &Admin, key: &str) -> Result<Option<String>> {
+    match admin.conf_get(key).await {
+        Ok(reply) => Ok(reply.rows.into_iter().next().map(|row| row.value)),
+        Err(e)
+            if matches!(
+                e.code,
+                Code::NotAllowed | Code::RpcFailed | Code::NotLeader | Code::Busy
+            ) =>
+        {
+            Err(refused("cannot read the schedule")(e))
+        }
+        // The setting has never been set.
+        Err(_) => Ok(None),
+    }
 }
 
 /// Sets the schedule, if there is a new one, and shows it.
@@ -324,16 +336,20 @@ async fn schedule(new: Option<String>, cluster: &Cluster) -> Result<ExitCode> {
             .await
             .map_err(refused("the schedule is not set"))?;
     }
-    let schedule = setting(&admin, "backup_schedule").await;
+    let schedule = setting(&admin, "backup_schedule").await?;
     let Some(now) = schedule.and_then(|text| serde_json::from_str::<Schedule>(&text).ok()) else {
         return cluster.answer(&Answer::done("no backups are scheduled"));
     };
-    let ops = admin.show_op_status("", "", None).await.map(|shown| shown.ops).unwrap_or_default();
+    let ops = admin
+        .show_op_status("", "", None)
+        .await
+        .map_err(refused("cannot list the operations"))?
+        .ops;
     let newest = ops.into_iter().filter(|op| op.r#type == "kBackupOP").max_by_key(|op| op.id);
     let newest = newest
         .map(|op| if op.why.is_empty() { op.status } else { format!("{}: {}", op.status, op.why) });
     let mut table = Table::new(&["place", "every", "keep", "log", "last", "newest_op"]);
-    let last = setting(&admin, "backup_last").await.and_then(|last| last.parse().ok());
+    let last = setting(&admin, "backup_last").await?.and_then(|last| last.parse().ok());
     table.push(vec![
         Cell::text(now.to),
         Cell::age(now.every_s * 1000),
@@ -610,7 +626,9 @@ mod tests {
         assert_eq!(moment("1766200000123").unwrap(), 1_766_200_000_123);
         assert_eq!(moment("2025-12-20T03:06:40Z").unwrap(), 1_766_200_000_000);
         assert_eq!(moment("2025-12-20T04:06:40.5+01:00").unwrap(), 1_766_200_000_500);
-        let local = Local.with_ymd_and_hms(2025, 12, 20, 3, 6, 0).unwrap().timestamp_millis();
+        use chrono::TimeZone as _;
+        let local =
+            chrono::Local.with_ymd_and_hms(2025, 12, 20, 3, 6, 0).unwrap().timestamp_millis();
         for text in ["2025-12-20 03:06", "2025-12-20T03:06", "2025-12-20 03:06:00"] {
             assert_eq!(moment(text).unwrap().cast_signed(), local, "{text}");
         }

@@ -101,6 +101,8 @@ async fn table<'a>(client: &Client, name: &'a str) -> Result<(&'a str, &'a str)>
         match client.table(db, table).await {
             Ok(_) => found.push((db, table)),
             Err(e) if matches!(e.code, Code::TableNotFound | Code::DatabaseNotFound) => {}
+            // A denial hides only a less likely reading than the table that was found.
+            Err(e) if e.code == Code::NotAllowed && !found.is_empty() => {}
             Err(e) => bail!("{name}: {}", e.text),
         }
     }

@@ -1,6 +1,7 @@
 //! Tables as a whole: `drop`, `showschema`, `info`.
 
 use stela_proto::nameserver as pb;
+use stela_types::code::Code;
 
 use super::{Session, view};
 use crate::print::{Answer, Cell, Table};
@@ -32,7 +33,12 @@ pub(super) async fn undrop(session: &Session, args: &[&str]) -> Answer {
 }
 
 pub(super) async fn showdropped(session: &Session) -> Answer {
-    let reply = match session.client.admin().show_dropped().await {
+    let admin = session.client.admin();
+    let reply = match admin.show_dropped().await {
+        Err(e) if e.code == Code::NotAllowed => admin.show_dropped_in(&session.db()).await,
+        reply => reply,
+    };
+    let reply = match reply {
         Ok(reply) => reply,
         Err(e) => return Answer::refused("failed to show dropped tables. error msg: ", &e),
     };

@@ -118,6 +118,8 @@ pub(super) async fn visible(
         let reply = match session.client.admin().show_table(db, name, false).await {
             Ok(reply) => reply,
             Err(e) if e.code == Code::TableNotFound => continue,
+            // A role in the selected database is enough.
+            Err(e) if e.code == Code::NotAllowed && db != session.db() => continue,
             // A database that does not exist, such as an internal one of OpenMLDB, has no tables to list.
             Err(e)
                 if e.code == Code::DatabaseNotFound

@@ -11,6 +11,7 @@ mod identity;
 mod import;
 mod omissions;
 mod process;
+mod roles;
 mod servers;
 mod settings;
 mod time_units;

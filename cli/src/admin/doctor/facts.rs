@@ -85,7 +85,14 @@ pub(super) struct Facts {
 
 impl Facts {
     /// Asks all servers. `given`: the nameservers of the command; `before`: what was known some seconds ago.
-    pub(super) async fn ask(client: &Client, given: &[String], before: Option<&Self>) -> Self {
+    ///
+    /// # Errors
+    /// The user may not read the state of the cluster, which says nothing about its health.
+    pub(super) async fn ask(
+        client: &Client,
+        given: &[String],
+        before: Option<&Self>,
+    ) -> anyhow::Result<Self> {
         let admin = client.admin();
         let mut facts = Self::default();
         let (members, tablets, tables, ops, levels, cluster) = tokio::join!(
@@ -96,6 +103,11 @@ impl Facts {
             admin.show_level(),
             admin.cluster(),
         );
+        if let Err(e) = &tablets
+            && e.code == stela_client::Code::NotAllowed
+        {
+            anyhow::bail!("cannot examine the cluster: {}", e.text);
+        }
         let mut missing = Vec::new();
         macro_rules! take {
             ($reply:ident.$rows:ident, $what:literal) => {
@@ -137,7 +149,7 @@ impl Facts {
         } else {
             facts.look_again().await;
         }
-        facts
+        Ok(facts)
     }
 
     /// What a server counts since its start may be over: those with slow disks are asked again.

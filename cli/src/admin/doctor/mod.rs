@@ -60,7 +60,7 @@ pub(crate) fn run(mut args: Args) -> Result<ExitCode> {
             return watch::run(&args.cluster, args.wait).await;
         }
         let client = args.cluster.connect().await?;
-        let facts = Facts::ask(&client, &args.cluster.nameservers, None).await;
+        let facts = Facts::ask(&client, &args.cluster.nameservers, None).await?;
         let found = findings(&facts);
         if let Some(path) = &args.bundle {
             bundle::write(path, &facts, &found)?;

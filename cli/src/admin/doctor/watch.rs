@@ -30,7 +30,7 @@ pub(super) async fn run(cluster: &Cluster, wait: Option<u64>) -> Result<ExitCode
     let Some(client) = connect(cluster, is_over).await? else { return Ok(ExitCode::FAILURE) };
     let (mut before, mut known): (Option<Facts>, Option<Known>) = (None, None);
     loop {
-        let facts = Facts::ask(&client, &cluster.nameservers, before.as_ref()).await;
+        let facts = Facts::ask(&client, &cluster.nameservers, before.as_ref()).await?;
         let found = findings(&facts);
         let is_well = !is_wrong(&found);
         let now: Known = found.iter().map(|f| ((f.row, f.server.clone()), f.clone())).collect();
