@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use stela_proto::nameserver::SetTtl;
 use stela_proto::nameserver::alter_table_request::Change;
+use stela_types::code::{Code, Refusal};
 use stela_types::schema::{Column, ColumnType, Index, Table, Ttl, TtlKind};
 use stela_types::wire;
 
@@ -23,6 +24,16 @@ pub(super) async fn setttl(session: &Session, args: &[&str]) -> Answer {
         Ok(read) => read,
         Err(text) => return Answer::failed(text),
     };
+    // A missing table is reported by the change itself.
+    if let Ok(opened) = session.client.table(&session.db(), table).await {
+        let changed =
+            opened.schema().live_indexes().filter(|(_, it)| index.is_empty() || it.name == index);
+        for (_, changed) in changed {
+            if let Some(e) = unit_error(opened.check_ttl(&Index { ttl, ..changed.clone() }).await) {
+                return Answer::refused("Set ttl failed! ", &e);
+            }
+        }
+    }
     let change = Change::Ttl(SetTtl { ttl: Some(wire::ttl(&ttl)), index: index.into() });
     match session.client.admin().alter_table(session.table(table), change).await {
         Ok(_) => Answer::done(
@@ -30,6 +41,12 @@ pub(super) async fn setttl(session: &Session, args: &[&str]) -> Answer {
         ),
         Err(e) => Answer::refused("Set ttl failed! ", &e),
     }
+}
+
+/// The error of a check of stored times, if it found another unit than ms. A definition can be changed while its rows
+/// cannot be read.
+fn unit_error(checked: Result<(), Refusal>) -> Option<Refusal> {
+    checked.err().filter(|e| e.code == Code::InvalidParameter)
 }
 
 /// Parses the table, the time to live, and the index (empty: all indexes).
@@ -114,11 +131,38 @@ pub(super) async fn addindex(session: &Session, args: &[&str]) -> Answer {
     }
     let ts = rest.get(1).map(|ts| (*ts).to_owned());
     let ttl = known.indexes.first().map(|i| i.ttl).unwrap_or_default();
-    let index = Index { columns, ts, ttl, ..Index::new(name, &[]) };
+    let time_unit = match rest
+        .iter()
+        .find_map(|word| word.strip_prefix("time_unit="))
+        .map(str::parse)
+        .transpose()
+    {
+        Ok(unit) => unit,
+        Err(text) => return Answer::failed(format!("failed to addindex. error msg: {text}")),
+    };
+    let index =
+        known.with_declared_unit(Index { columns, ts, ttl, time_unit, ..Index::new(name, &[]) });
+    let mut omitted = Ok(0);
+    if let Ok(opened) = session.client.table(&session.db(), table).await {
+        if let Some(e) = unit_error(opened.check_ttl(&index).await) {
+            return Answer::refused("failed to addindex. error msg: ", &e);
+        }
+        omitted = opened.count_rows_without_time(&index).await;
+    }
     let change = Change::AddIndex((&index).into());
-    match admin.alter_table(session.table(table), change).await {
-        Ok(_) => filled(session, table).await,
-        Err(e) => Answer::refused("failed to addindex. error msg: ", &e),
+    if let Err(e) = admin.alter_table(session.table(table), change).await {
+        return Answer::refused("failed to addindex. error msg: ", &e);
+    }
+    let answer = filled(session, table).await;
+    match omitted {
+        Ok(0) => answer,
+        Ok(rows) => {
+            answer.because(format!("the index omits {rows} rows whose time is null or before 1970"))
+        }
+        Err(e) => answer.because(format!(
+            "the index omits rows without a time, which could not be counted: {}",
+            e.text
+        )),
     }
 }
 

@@ -57,3 +57,25 @@ fn an_added_index_reports_omitted_rows_and_serves_a_client_that_only_reads() {
     );
     assert_eq!(runtime.block_on(async { reader.count("a").index("by_payment").await }), Ok(1));
 }
+
+#[test]
+fn ns_client_finds_the_empty_key_and_reports_what_an_index_omits() {
+    let cluster = Cluster::start(1);
+    let columns = r#"[{"name": "k", "type": "string"}, {"name": "at", "type": "bigint"}, {"name": "seen", "type": "bigint"}]"#;
+    let indexes = r#"[{"columns": ["k"], "time": "at"}]"#;
+    cluster.http(
+        "POST",
+        "/tables",
+        &format!(r#"{{"name": "t", "partitions": 2, "columns": {columns}, "indexes": {indexes}}}"#),
+    );
+    cluster.http("POST", "/tables/t/rows", r#"[["", 1930000000, null], ["a", 1930000001, 7]]"#);
+    assert!(cluster.command("get t '' 0").out.contains("1930000000"));
+    assert!(cluster.command("addindex t by_seen k seen").err.contains("omits 1 rows"));
+    cluster.command("addindex t by_number at at");
+    assert_ne!(
+        cluster.try_stela(&["ns-client", "--strict_exit", "--cmd=count t soon by_number"]).status,
+        0
+    );
+    let ttl = cluster.try_stela(&["ns-client", "--strict_exit", "--cmd=setttl t absolute 60"]);
+    assert!(ttl.status != 0 && format!("{ttl:?}").contains("time_unit"), "{ttl:?}");
+}

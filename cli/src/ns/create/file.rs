@@ -127,6 +127,7 @@ fn index(message: &Message) -> Result<Index, String> {
             ("index_name", Value::Word(word)) => made.name.clone_from(word),
             ("col_name", Value::Word(word)) => made.columns.push(word.clone()),
             ("ts_name", Value::Word(word)) => made.ts = Some(word.clone()),
+            ("time_unit", Value::Word(word)) => made.time_unit = Some(word.parse()?),
             ("ttl", Value::Message(message)) => made.ttl = ttl(message)?,
             ("flag" | "type", _) => {}
             _ => return Err(malformed()),

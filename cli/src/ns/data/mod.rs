@@ -122,8 +122,12 @@ async fn key_of(
     index: u32,
     word: &str,
 ) -> Result<Bytes, Refusal> {
-    let null = Bytes::copy_from_slice(word.as_bytes());
+    let null = table.spell_key(index, word)?;
     let definition = table.schema().indexes.get(index as usize);
+    if let Some(definition) = definition.filter(|index| word.is_empty() && index.columns.len() == 1)
+    {
+        return Ok(table.schema().key_of(definition, &[Some(word)]).0);
+    }
     let Some(text) = definition.and_then(|index| index.with_dashes(&null)) else { return Ok(null) };
     let rows = session.client.count(table, index, &null, None, ReadFrom::Leader).await?;
     Ok(if rows > 0 { null } else { text })

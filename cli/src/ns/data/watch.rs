@@ -106,7 +106,8 @@ pub(super) async fn watch(session: &Session, asked: Asked<'_>, conditions: Vec<&
         if let Some(text) = index.and_then(|index| index.with_dashes(key.as_bytes())) {
             watch = watch.key(text);
         }
-        watch = watch.key(key.as_bytes());
+        // The empty key is stored with an escape, which a key given as text gets.
+        watch = if key.is_empty() { watch.key(key) } else { watch.key(key.as_bytes()) };
     }
     if let Some(index) = asked.index {
         watch = watch.index(index);
