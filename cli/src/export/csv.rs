@@ -20,6 +20,11 @@ pub(super) struct Csv<W: Write> {
 /// Null in a key.
 const NONE: &[u8] = br"\N";
 
+/// Adds `.0` to a float that is an integer. Programs that infer types from the first rows would otherwise round the column.
+fn with_point(number: String) -> String {
+    if number.bytes().all(|b| b.is_ascii_digit() || b == b'-') { number + ".0" } else { number }
+}
+
 /// A text as a spreadsheet shows it: it would calculate one that begins like a formula. Numbers may have a sign.
 fn shown(text: Vec<u8>) -> Vec<u8> {
     let is_formula = text.first().is_some_and(|first| b"=+-@\t\r".contains(first));
@@ -89,6 +94,9 @@ impl<W: Write> Rows for Csv<W> {
             Field::Value(Value::Null) => None,
             Field::Value(Value::Varchar(text)) => Some(self.text(text.into())),
             Field::Value(Value::Timestamp(ms)) => Some(exact(ms).into_bytes()),
+            Field::Value(value @ (Value::Float(_) | Value::Double(_))) => {
+                Some(with_point(value.text()).into_bytes())
+            }
             Field::Value(value) => Some(value.text().into_bytes()),
             Field::Bytes(bytes) => Some(self.text(bytes.to_vec())),
         });
@@ -135,5 +143,12 @@ mod tests {
         ] {
             assert_eq!(shown(text.into()), written.as_bytes(), "{text}");
         }
+    }
+
+    #[test]
+    fn floats_never_look_like_integers() {
+        let written =
+            [0.0, -3.0, 2.5, 1e17, f64::NAN].map(|number| with_point(Value::Double(number).text()));
+        assert_eq!(written, ["0.0", "-3.0", "2.5", "100000000000000000.0", "NaN"]);
     }
 }
