@@ -4,6 +4,12 @@ use anyhow::{Result, anyhow, ensure};
 
 use super::record::Record;
 
+/// The words of a name in lower case: `Adj Close`, `adj-close` and `Adj_Close` have the same ones.
+fn words(name: &str) -> impl Iterator<Item = String> {
+    let is_separator = |c: char| c.is_whitespace() || "_-./()[]:,".contains(c);
+    name.split(is_separator).filter(|word| !word.is_empty()).map(str::to_lowercase)
+}
+
 /// The number of columns, and their names if there are any.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Columns {
@@ -55,8 +61,8 @@ impl Columns {
         self.names.get(at).cloned().unwrap_or_else(|| format!("{}", at + 1))
     }
 
-    /// The column with this name, or else the one whose name differs in upper and lower case only. `None` if there is
-    /// none, or more than one.
+    /// The column with this name, or else the one whose name differs only in case, or else only in what separates its
+    /// words. `None` if there is none, or more than one.
     pub(super) fn by_name(&self, name: &str) -> Option<usize> {
         let one = |same: &dyn Fn(&str) -> bool| {
             let mut found = (0..).zip(&self.names).filter(|(_, n)| same(n)).map(|(at, _)| at);
@@ -64,7 +70,11 @@ impl Columns {
         };
         // A header that is a comment begins with a sign that is no part of the name.
         let bare = name.trim_start_matches('#');
-        one(&|n| n == name).or_else(|| one(&|n| n.eq_ignore_ascii_case(bare))).flatten()
+        let similar = || one(&|n| words(bare).next().is_some() && words(n).eq(words(bare)));
+        one(&|n| n == name)
+            .or_else(|| one(&|n| n.eq_ignore_ascii_case(bare)))
+            .or_else(similar)
+            .flatten()
     }
 
     /// The column that a flag refers to, by its name or by its number from 1.
@@ -124,5 +134,14 @@ mod tests {
         }
         assert!(columns.find("key", "b").unwrap_err().to_string().contains("two columns"));
         assert_eq!(columns.find("key", "3").unwrap(), 2);
+    }
+
+    #[test]
+    fn separators_of_words_matter_only_between_equal_candidates() {
+        let names = ["Wind Speed", "temp (C)", "a b", "a_b", "x-y", "x y"].map(String::from);
+        let columns = Columns::new(names.into(), 6);
+        let found =
+            ["wind_speed", "temp_c", "a_b", "x_y", "windspeed"].map(|name| columns.by_name(name));
+        assert_eq!(found, [Some(0), Some(1), Some(3), None, None]);
     }
 }
