@@ -8,7 +8,7 @@ use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use stela_common::fs;
 
-use super::pipe;
+use super::{lines, pipe};
 
 /// The bytes of a text that are looked at before its first row is read.
 const HEAD: u64 = 1 << 20;
@@ -70,7 +70,7 @@ impl Input {
             }
         };
         let name = path.map_or_else(|| "standard input".into(), |path| path.display().to_string());
-        let (head, rest) = pipe::begin(decoded(raw, text, &name)?, HEAD as usize)
+        let (head, rest) = pipe::begin(decoded(raw, text, &name)?, |head| missing(head).is_none())
             .with_context(|| format!("cannot read {name}"))?;
         Ok(Self::Stream { head, rest: Some(Box::new(rest)) })
     }
@@ -87,14 +87,17 @@ impl Input {
             Self::File(path) => {
                 let mut head = Vec::new();
                 let name = path.display().to_string();
-                let from = decoded(Box::new(fs::open_read(path)?), text, &name)?;
-                from.take(HEAD)
-                    .read_to_end(&mut head)
-                    .with_context(|| format!("cannot read {name}"))?;
+                let mut from = decoded(Box::new(fs::open_read(path)?), text, &name)?;
+                while let Some(wanted) = missing(&head) {
+                    let read = (&mut from).take(wanted).read_to_end(&mut head);
+                    if read.with_context(|| format!("cannot read {name}"))? == 0 {
+                        break;
+                    }
+                }
                 head
             }
         };
-        if head.len() as u64 == HEAD
+        if missing(&head).is_none()
             && let Some(end) = head.iter().rposition(|c| matches!(c, b'\n' | b'\r'))
         {
             head.truncate(end + 1);
@@ -132,6 +135,18 @@ impl Input {
         (&mut file).take(4).read_to_end(&mut magic)?;
         Ok((magic == b"PAR1").then_some(file))
     }
+}
+
+/// The number of bytes that the head of a text still lacks, if any. A long first line is read to its end, because the format
+/// is recognized from it.
+fn missing(head: &[u8]) -> Option<u64> {
+    let length = head.len() as u64;
+    if length < HEAD {
+        return Some(HEAD - length);
+    }
+    (head.len() < lines::LONGEST
+        && memchr::memchr2(b'\n', b'\r', head.trim_ascii_start()).is_none())
+    .then_some(HEAD)
 }
 
 /// The text of a file: decompressed, and converted to UTF-8.

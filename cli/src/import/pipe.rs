@@ -30,8 +30,11 @@ impl Read for Pipe {
     }
 }
 
-/// Returns the first bytes of an input, about `most`, and the rest.
-pub(super) fn begin(mut from: Box<dyn Read + Send>, most: usize) -> io::Result<(Vec<u8>, Pipe)> {
+/// Returns the first bytes of an input, until they are enough, and the rest.
+pub(super) fn begin(
+    mut from: Box<dyn Read + Send>,
+    is_enough: impl Fn(&[u8]) -> bool,
+) -> io::Result<(Vec<u8>, Pipe)> {
     let (send, parts) = sync_channel(WAITING);
     let read = move || {
         loop {
@@ -53,7 +56,7 @@ pub(super) fn begin(mut from: Box<dyn Read + Send>, most: usize) -> io::Result<(
     };
     thread::Builder::new().name("stela-pipe".into()).spawn(read)?;
     let (mut head, mut deadline) = (Vec::new(), None);
-    while head.len() < most {
+    while !is_enough(&head) {
         let left = deadline.map(|at: Instant| at.saturating_duration_since(Instant::now()));
         let part = match left {
             Some(left) => parts.recv_timeout(left),
@@ -76,7 +79,8 @@ mod tests {
     fn all_bytes_arrive_in_order() {
         let bytes: Vec<u8> = (0..1_000_000u32).flat_map(u32::to_le_bytes).collect();
         for most in [0, 100, 1 << 20, usize::MAX] {
-            let (mut head, mut rest) = begin(Box::new(Cursor::new(bytes.clone())), most).unwrap();
+            let (mut head, mut rest) =
+                begin(Box::new(Cursor::new(bytes.clone())), |head| head.len() >= most).unwrap();
             assert!(head.len() >= most.min(bytes.len()));
             rest.read_to_end(&mut head).unwrap();
             assert!(head == bytes);
@@ -87,7 +91,7 @@ mod tests {
     fn a_slow_pipe_is_not_waited_for() {
         let (reader, mut writer) = io::pipe().unwrap();
         io::Write::write_all(&mut writer, b"a,b\n1,2\n").unwrap();
-        let (head, mut rest) = begin(Box::new(reader), 1 << 20).unwrap();
+        let (head, mut rest) = begin(Box::new(reader), |_| false).unwrap();
         assert_eq!(head, b"a,b\n1,2\n");
         io::Write::write_all(&mut writer, b"3,4\n").unwrap();
         drop(writer);

@@ -239,3 +239,12 @@ fn a_row_with_a_gap_is_neither_shifted_nor_a_title() {
     let text = "saved,2025-05-09\na,2025-05-01\na,2025-05-02,2\na,2025-05-03,3\na,2025-05-04,4\n";
     assert_eq!(rows(text, &named)[0], "2 a|2025-05-01");
 }
+
+#[test]
+fn the_first_line_of_json_may_be_long() {
+    let long = "x".repeat(3 << 20);
+    let text = format!(
+        "{{\"key\":\"a\",\"time\":1,\"value\":\"{long}\"}}\n{{\"key\":\"b\",\"time\":2,\"value\":\"y\"}}\n"
+    );
+    assert!(rows(text, &flags()) == [format!("1 a|1|{long}"), "2 b|2|y".into()]);
+}
