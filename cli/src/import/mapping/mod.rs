@@ -304,7 +304,10 @@ impl Mapping {
         for (at, moment) in self.moments.iter_mut().enumerate() {
             let name =
                 moment.fields.iter().map(|at| columns.name(*at)).collect::<Vec<_>>().join(", ");
-            let zone = zone.filter(|_| !moment.is_day);
+            let of_header =
+                super::time::zones::in_header(&name).filter(|_| zone.is_none() && !moment.is_day);
+            notes.extend(of_header.map(|zone| format!("times of column {name} without an offset are in {}, as its header says; --time-zone overrides that", zone.name())));
+            let zone = zone.or(of_header).filter(|_| !moment.is_day);
             let (learned, doubtful) = (moment.column.reading(), moment.column.doubtful());
             let given = given.map(|given| given.clone().in_zone(zone));
             let is_meant = at == own || alone || moment.is_number;

@@ -36,11 +36,50 @@ pub(crate) fn parse(name: &str) -> Result<Tz, String> {
     if let Some(zone) = known.get(&key) {
         return Ok(*zone);
     }
-    let zone = zones::find(name).ok_or(
-"it is not known: give a place as in Europe/Vienna or America/New_York, an offset as in -04:00, or UTC",
-)?;
+    let zone = zones::find(name)
+        .ok_or("it is not known: give a place as in Europe/Vienna or America/New_York, an offset as in -04:00, or UTC")?;
     let name = zone.iana_name().unwrap_or(name).to_owned();
     Ok(*known.entry(key).or_insert(Tz(Box::leak(Box::new((name, zone))))))
+}
+
+/// The offset or the IANA zone that the name of a column mentions, as in `Date Time, GMT-04:00` or `time (Europe/Oslo)`.
+pub(crate) fn in_header(name: &str) -> Option<Tz> {
+    let name = name.replace('\u{2212}', "-");
+    let offset = name.match_indices(['+', '-']).find_map(|(at, sign)| {
+        let before = name[..at].trim_end().to_ascii_uppercase();
+        let digits = name[at + 1..]
+            .trim_start()
+            .split(|c: char| !c.is_ascii_digit() && !":.".contains(c))
+            .next()?;
+        let digits = [(".5", ":30"), (".75", ":45"), (".0", ":00")]
+            .iter()
+            .fold(digits.to_owned(), |digits, (from, to)| digits.replace(from, to));
+        let is_named = before.ends_with("GMT") || before.ends_with("UTC");
+        let (hours, minutes) = match digits.split_once(':') {
+            Some(parts) if is_named || !before.ends_with(|c: char| c.is_ascii_digit()) => parts,
+            None if (is_named && digits.len() > 2)
+                || (digits.len() == 4 && before.ends_with(['(', '['])) =>
+            {
+                digits.split_at(digits.len() - 2)
+            }
+            None if is_named && !digits.is_empty() => (&digits[..], "00"),
+            _ => return None,
+        };
+        parse(&format!("{sign}{hours:0>2}:{minutes}")).ok()
+    });
+    let words = name.split([' ', ',', '(', ')', '[', ']']);
+    words.filter(|word| word.contains('/')).find_map(|word| parse(word).ok()).or(offset)
+}
+
+/// The abbreviation of a zone other than UTC that the name of a column mentions, as in `Time (EST)`.
+pub(crate) fn abbreviation_in_header(name: &str) -> Option<&str> {
+    let is_zone = |word: &&str| {
+        (3..=4).contains(&word.len())
+            && word.bytes().all(|b| b.is_ascii_uppercase())
+            && word.ends_with('T')
+            && offsets(word, 2020, None).iter().any(|offset| *offset != 0)
+    };
+    name.split(|c: char| !c.is_ascii_alphabetic()).find(is_zone)
 }
 
 fn civil(local: i64) -> Option<NaiveDateTime> {
@@ -163,5 +202,39 @@ mod tests {
         }
         let shanghai = parse("Asia/Shanghai").ok();
         assert_eq!(read("CST", shanghai), Some(Wall::Once(noon - 8 * HOUR)));
+    }
+
+    #[test]
+    fn a_header_may_name_its_zone() {
+        let names = [
+            "Date Time, GMT-04:00",
+            "t (UTC+5:30)",
+            "t UTC + 0100",
+            "at [+02:00]",
+            "t (Asia/Tokyo)",
+            "Date/Time",
+            "day-1",
+            "00:00-12:00",
+        ];
+        let expected = [
+            Some("-04:00"),
+            Some("+05:30"),
+            Some("+01:00"),
+            Some("+02:00"),
+            Some("Asia/Tokyo"),
+            None,
+            None,
+            None,
+        ];
+        assert_eq!(names.map(|name| in_header(name).map(Tz::name)), expected);
+        let names = ["t (Etc/GMT+4)", "t (UTC+5.5)", "t [+0200]"];
+        assert_eq!(
+            names.map(|name| in_header(name).map(Tz::name)),
+            ["Etc/GMT+4", "+05:30", "+02:00"].map(Some)
+        );
+        assert_eq!(
+            ["Time (EST)", "START", "at GMT"].map(abbreviation_in_header),
+            [Some("EST"), None, None]
+        );
     }
 }
