@@ -207,7 +207,8 @@ impl Watched<'_> {
 }
 
 fn unclear(table: &Table, row: &[Field]) -> Option<String> {
-    let mut times = table.live_indexes().filter_map(|(_, index)| index.ts.as_ref());
+    let undeclared = table.live_indexes().filter(|(_, index)| index.time_unit.is_none());
+    let mut times = undeclared.filter_map(|(_, index)| index.ts.as_ref());
     let is_unclear = |name: &&String| match table.column(name).and_then(|at| row.get(at)) {
         Some(Field::Value(Value::BigInt(ms))) => exact(*ms) != ms.to_string(),
         _ => false,

@@ -128,7 +128,10 @@ pub(super) fn schema(table: &Table, columns: &Columns, wanted: &Wanted) -> Resul
             _ => {
                 let is_number = column.kind == ColumnType::BigInt;
                 let moment = moment(fields, column.kind == ColumnType::Date);
-                moments.push(Moment { is_number, ..moment });
+                let unit = live()
+                    .filter(|index| index.ts.as_ref() == Some(&column.name))
+                    .find_map(|index| index.time_unit);
+                moments.push(Moment { is_number, unit: unit.unwrap_or_default(), ..moment });
                 ColumnSource::Moment(moments.len() - 1)
             }
         }

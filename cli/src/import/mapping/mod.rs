@@ -12,7 +12,7 @@ use bytes::Bytes;
 use chrono::DateTime;
 use stela_client::{Row, TableHandle};
 use stela_types::row::Value;
-use stela_types::schema::{Column, Index, Table, limits};
+use stela_types::schema::{Column, Index, Table, TimeUnit, limits};
 
 use super::columns::Columns;
 use super::record::{Field, Kind, Record};
@@ -99,6 +99,10 @@ struct Moment {
     is_day: bool,
     /// It is a number in the table.
     is_number: bool,
+    /// The unit that an index declares for that number.
+    unit: TimeUnit,
+    /// Whether flags say how it is read.
+    is_given: bool,
     /// What the survey has learned.
     column: time::Column,
     reading: Reading,
@@ -107,6 +111,24 @@ struct Moment {
 }
 
 impl Moment {
+    /// Converts a time that was read from `text` to the unit of its column. An integer that is already in that unit keeps all
+    /// its digits.
+    fn in_unit(&self, ms: i64, text: &str) -> i64 {
+        /// No unit can be recognized in smaller integers.
+        const LEAST_RECOGNIZED: i64 = 1_000_000_000;
+        let (converted, tolerance) = match self.unit {
+            TimeUnit::Milliseconds => return ms,
+            TimeUnit::Seconds => (ms.div_euclid(1000), 1),
+            TimeUnit::Microseconds => (ms.saturating_mul(1000), 1000),
+            TimeUnit::Nanoseconds => (ms.saturating_mul(1_000_000), 1_000_000),
+        };
+        let is_in_unit = |n: &i64| {
+            n.abs_diff(converted) < tolerance
+                || (!self.is_given && *n == ms && *n < LEAST_RECOGNIZED)
+        };
+        text.trim().parse().ok().filter(is_in_unit).unwrap_or(converted)
+    }
+
     fn text<'a>(&self, record: &'a Record) -> Result<Cow<'a, str>, String> {
         match self.fields[..] {
             [at] => Ok(match text(record.field(at), at)? {
@@ -306,7 +328,12 @@ impl Mapping {
                 moment.fields.iter().map(|at| columns.name(*at)).collect::<Vec<_>>().join(", ");
             let of_header =
                 super::time::zones::in_header(&name).filter(|_| zone.is_none() && !moment.is_day);
-            notes.extend(of_header.map(|zone| format!("times of column {name} without an offset are in {}, as its header says; --time-zone overrides that", zone.name())));
+            notes.extend(of_header.map(|zone| {
+                format!(
+                    "times of column {name} without an offset are in {}, as its header says; --time-zone overrides that",
+                    zone.name()
+                )
+            }));
             let zone = zone.or(of_header).filter(|_| !moment.is_day);
             let (learned, doubtful) = (moment.column.reading(), moment.column.doubtful());
             let given = given.map(|given| given.clone().in_zone(zone));
@@ -314,7 +341,7 @@ impl Mapping {
             if let Some(given) = &given
                 && (is_meant || learned.is_err() || doubtful.is_some())
             {
-                moment.reading = given.clone();
+                (moment.reading, moment.is_given) = (given.clone(), true);
                 continue;
             }
             let learned = learned.map_err(|e| format!("column {name}: {e}"))?;
@@ -500,7 +527,7 @@ impl Mapping {
                     None => Ok(Value::Null),
                     Some(ms) => {
                         let text = self.moments[*at].text(record)?;
-                        value::moment(column, ms, &text)
+                        value::moment(column, self.moments[*at].in_unit(ms, &text), &text)
                     }
                 }
             }

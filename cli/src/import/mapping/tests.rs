@@ -251,3 +251,22 @@ fn the_time_flags_are_for_the_time_of_the_row() {
         assert_eq!(mapping.content(&rows[0]), Ok(Content::Values { values, time: None }));
     }
 }
+
+#[test]
+fn times_are_stored_in_the_declared_unit() {
+    for (unit, text, stored) in [
+        (TimeUnit::Seconds, "2031-03-04 12:00:00", 1_930_392_000),
+        (TimeUnit::Seconds, "1930392000", 1_930_392_000),
+        (TimeUnit::Seconds, "1930392000250", 1_930_392_000),
+        (TimeUnit::Nanoseconds, "1930392000123456789", 1_930_392_000_123_456_789),
+        (TimeUnit::Microseconds, "2031-03-04T12:00:00.1234Z", 1_930_392_000_123_400),
+        (TimeUnit::Microseconds, "1930392000", 1_930_392_000_000_000),
+    ] {
+        let mut table =
+            table(&[("k", ColumnType::Varchar), ("at", ColumnType::BigInt)], &["k"], Some("at"));
+        table.indexes[0].time_unit = Some(unit);
+        let rows = read(&table, &format!("k,at\na,{text}\n"), Wanted::default(), false).unwrap();
+        let Ok(Content::Values { values, .. }) = &rows[0] else { panic!("{text} is not a row") };
+        assert_eq!(values[1], Value::BigInt(stored), "{text} in {unit}");
+    }
+}
