@@ -1,4 +1,6 @@
-//! Reads the rows of a Parquet file, whose schema says what its values are. Nested columns are text.
+//! Reads the rows of a Parquet file, whose schema says what its values are. Nested columns are JSON.
+
+mod nested;
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -173,9 +175,13 @@ fn write(field: &Field, time: Option<Time>, record: &mut Record) -> io::Result<K
         // Their own texts have fewer digits.
         (Field::Float(value), _) => return write!(record, "{value}").map(|()| Kind::Number),
         (Field::Double(value), _) => return write!(record, "{value}").map(|()| Kind::Number),
-        (other @ (Field::Bool(_) | Field::Group(_) | Field::ListInternal(_)), _) => {
-            write!(record, "{other}")?;
-        }
+        (
+            other @ (Field::Bool(_)
+            | Field::Group(_)
+            | Field::ListInternal(_)
+            | Field::MapInternal(_)),
+            _,
+        ) => nested::write_json(other, record)?,
         (other, _) => return write!(record, "{other}").map(|()| Kind::Number),
     }
     Ok(Kind::Exact)
