@@ -1,5 +1,6 @@
 //! Reads the rows of a Parquet file, whose schema says what its values are. Nested columns are JSON.
 
+mod limits;
 mod nested;
 
 use std::fs::File;
@@ -9,7 +10,7 @@ use parquet::basic::{ConvertedType as Converted, LogicalType, TimeUnit, Type as 
 use parquet::file::reader::{FileReader as _, SerializedFileReader};
 use parquet::record::Field;
 use parquet::record::reader::RowIter;
-use parquet::schema::types::{ColumnDescriptor, Type};
+use parquet::schema::types::{ColumnDescriptor, Type, TypePtr};
 
 use super::record::{Kind, Record};
 
@@ -102,17 +103,29 @@ fn is_readable(column: &ColumnDescriptor) -> bool {
 impl Parquet {
     /// Opens a file. `wanted`: the names of the columns that are read, or all that can be.
     pub(super) fn open(file: File, wanted: Option<&[String]>) -> io::Result<Self> {
-        let file = SerializedFileReader::new(file).map_err(io::Error::other)?;
+        let file = SerializedFileReader::new(limits::PageGuard(file)).map_err(io::Error::other)?;
         let schema = file.metadata().file_metadata().schema_descr_ptr();
+        if schema.num_columns() > limits::MAX_COLUMNS {
+            let text = format!(
+                "it has {} columns, and the limit is {}: write a file with the columns of the table",
+                schema.num_columns(),
+                limits::MAX_COLUMNS
+            );
+            return Err(io::Error::other(text));
+        }
         let root = schema.root_schema();
-        let column = |(at, column): (usize, &parquet::schema::types::TypePtr)| {
-            let leaves =
-                (0..schema.num_columns()).filter(|leaf| schema.get_column_root_idx(*leaf) == at);
-            let odd = leaves.map(|leaf| schema.column(leaf)).find(|leaf| !is_readable(leaf));
-            let odd = odd.map(|leaf| format!("{}", leaf.converted_type()));
-            Column { name: column.name().to_owned(), time: Time::of(column), odd }
+        let column = |column: &TypePtr| Column {
+            name: column.name().to_owned(),
+            time: Time::of(column),
+            odd: None,
         };
-        let columns: Vec<Column> = root.get_fields().iter().enumerate().map(column).collect();
+        let mut columns: Vec<Column> = root.get_fields().iter().map(column).collect();
+        for (at, leaf) in schema.columns().iter().enumerate().filter(|(_, leaf)| !is_readable(leaf))
+        {
+            columns[schema.get_column_root_idx(at)]
+                .odd
+                .get_or_insert_with(|| leaf.converted_type().to_string());
+        }
         let is_read = |column: &Column| match wanted {
             Some(wanted) => wanted.contains(&column.name),
             None => column.odd.is_none(),
@@ -124,12 +137,21 @@ impl Parquet {
                 column.name
             )));
         }
+        // Without wanted columns, the file is opened for its names.
+        let is_checked =
+            |leaf: &usize| wanted.is_some() && is_read(&columns[schema.get_column_root_idx(*leaf)]);
+        let leaves: Vec<usize> = (0..schema.num_columns()).filter(is_checked).collect();
+        let batch_rows = limits::batch_rows(&file, &leaves).map_err(io::Error::other)?;
         let fields = root.get_fields().iter().zip(&columns).filter(|(_, column)| is_read(column));
         let fields = fields.map(|(field, _)| field.clone()).collect();
         let part = Type::group_type_builder(root.name()).with_fields(fields).build();
         let rows =
             RowIter::from_file_into(Box::new(file)).project(Some(part.map_err(io::Error::other)?));
-        Ok(Self { rows: rows.map_err(io::Error::other)?, columns, number: 1 })
+        Ok(Self {
+            rows: rows.map_err(io::Error::other)?.with_batch_size(batch_rows),
+            columns,
+            number: 1,
+        })
     }
 
     pub(super) fn columns(&self) -> Vec<String> {
