@@ -60,6 +60,7 @@ mod scale;
 mod secure;
 mod sizes;
 mod slow_follower;
+mod slow_link;
 mod stage;
 mod stall;
 mod starts;
@@ -68,6 +69,7 @@ mod swizzle_clog;
 mod toggle_failover;
 mod tool;
 mod transcript;
+mod unread;
 mod upgrade;
 
 use std::fmt;
@@ -124,6 +126,8 @@ pub enum Drill {
     DiskFaults,
     /// the disk of one tablet is slow: writes must not wait for it for long
     SlowFollower,
+    /// a row of 8 MB crosses links of 10 Mbit/s
+    SlowLink,
     /// corrupted bytes on the disk of one server (alias D13)
     #[value(alias = "D13")]
     DiskCorruption,
@@ -226,6 +230,8 @@ pub enum Drill {
     ClosedMixed,
     /// connections, floods and calls of those who do not belong
     Hostile,
+    /// a reader requests large responses on 500 connections and reads none of them
+    Unread,
     /// every alert that is shipped, each fired by its trouble; needs prometheus
     Alerts,
     /// every trouble that the manual lists, and the commands that end it, as stela doctor prints them
@@ -357,6 +363,8 @@ impl Drill {
             Self::OpenmldbSpeed => openmldb_speed::run(plan).await?,
             Self::OpenmldbTroubles => openmldb_troubles::run(plan).await?,
             Self::FarApart => far_apart::run(plan).await?,
+            Self::SlowLink => slow_link::run(plan).await?,
+            Self::Unread => unread::run(plan).await?,
             Self::Installs => installs::run(plan).await?,
             Self::Applications => applications::run(plan).await?,
             Self::Everything => everything::run(plan).await?,

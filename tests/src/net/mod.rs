@@ -43,6 +43,8 @@ pub enum Flow {
     Pass,
     /// They arrive with this delay.
     Late(Duration),
+    /// Each connection carries this many bytes per second.
+    Slow(u32),
     /// They arrive when the link heals.
     Hold,
     /// The connection is reset.

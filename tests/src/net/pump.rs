@@ -3,7 +3,7 @@
 //! Invariant: bytes arrive in order, each at most once; what a link holds back is neither read nor lost.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -96,6 +96,9 @@ async fn one(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut way: Way) {
             let Some((at, piece)) = next else { break };
             if let Flow::Late(by) = way.now() {
                 tokio::time::sleep_until((at + by).into()).await;
+            }
+            if let Flow::Slow(rate) = way.now() {
+                tokio::time::sleep(Duration::from_secs(piece.len() as u64) / rate).await;
             }
             if way.passes().await.is_err() || to.write_all(&piece).await.is_err() {
                 return reset(to.as_ref());
