@@ -20,6 +20,8 @@ use crate::message::{Conn, Timing};
 #[derive(Clone, Debug, Default)]
 pub struct Permits {
     asked: BTreeMap<Conn, Millis>,
+    /// When each follower last reported that a large message is still arriving.
+    receiving: BTreeMap<Conn, Millis>,
     /// The last tick.
     ticked: Millis,
     /// Since when ticks have been regular.
@@ -31,6 +33,17 @@ impl Permits {
     pub fn granted(&mut self, conn: Conn, asked_at: Millis) {
         let known = self.asked.entry(conn).or_default();
         *known = asked_at.max(*known);
+    }
+
+    /// The follower is receiving a large message, and grants no permit until its end. This report is not a permit.
+    pub fn note_receiving(&mut self, conn: Conn, now: Millis) {
+        self.receiving.insert(conn, now);
+    }
+
+    /// When the follower on that connection last reported such progress.
+    #[must_use]
+    pub fn receiving(&self, conn: Conn) -> Option<Millis> {
+        self.receiving.get(&conn).copied()
     }
 
     /// Time has passed: called regularly. A longer gap is a pause of this process.
@@ -56,6 +69,7 @@ impl Permits {
     /// The connection is closed.
     pub fn dropped(&mut self, conn: Conn) {
         self.asked.remove(&conn);
+        self.receiving.remove(&conn);
     }
 
     /// When the latest permit of that connection was requested.

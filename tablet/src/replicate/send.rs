@@ -255,6 +255,11 @@ impl Leading<'_> {
 
 /// Handles a follower's message.
 fn take(node: &Node, conn: Conn, message: pb::ToLeader) -> Result<(), Status> {
+    // An empty message reports that a large one is still arriving.
+    if message == pb::ToLeader::default() {
+        node.act_on_all(|section| section.shard.permits.note_receiving(conn, Millis::now()));
+        return Ok(());
+    }
     let said = wire::from_follower(&message);
     let said = said.ok_or_else(|| Status::invalid_argument("malformed history"))?;
     for (at, said) in node.by_shard(said.into_iter()).into_iter().enumerate() {

@@ -10,7 +10,8 @@
 //! * at once when it is untrusted, or when its connection is closed (H39). The last other member is removed only when
 //!   two attempts to reconnect have failed: a leader without followers is a single copy, and the meta group would
 //!   rather elect the other member while it believes that to be healthy (R20b);
-//! * when it has been behind, not joined, or silent for `replica_lag`;
+//! * when it has been behind, not joined, or silent for `replica_lag`. If that would leave the leader alone, members stay
+//!   while they are receiving a large message: an election would only send the same message over the same slow links;
 //! * when its disk has kept every write waiting for a while, and a majority of the replicas remains that does not
 //!   ([`pace`](crate::pace)).
 //!
@@ -180,6 +181,9 @@ impl Leader {
         let stays =
             |m: &Member, broken_for| m.tablet == me || !self.should_go(m, broken_for, base, at);
         let others_stay = view.in_sync.iter().any(|m| m.tablet != me && stays(m, Duration::ZERO));
+        let stays = |m: &Member, broken_for| {
+            stays(m, broken_for) || (!others_stay && self.is_receiving(m, base, at))
+        };
         let broken_for = if others_stay { Duration::ZERO } else { base.me.timing.read_lease / 3 };
         // Nearly always all members stay.
         if view.in_sync.iter().all(|m| stays(m, broken_for)) {
@@ -212,6 +216,13 @@ impl Leader {
             || broken
             || behind
             || self.is_silent(follower, lag, at)
+    }
+
+    /// Whether a trusted member has recently reported progress on a large message.
+    fn is_receiving(&self, member: &Member, base: &Base, at: At<'_>) -> bool {
+        let follower = self.follower(member.tablet).filter(|f| !f.untrusted && !member.untrusted);
+        let reported = follower.and_then(|f| at.env.permits.receiving(f.link?.conn));
+        reported.is_some_and(|reported| at.now.since(reported) < base.me.timing.replica_lag)
     }
 
     /// Whether no permit was granted that was requested in that time. (A hung follower stalls reads until it is

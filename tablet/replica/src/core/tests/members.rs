@@ -75,6 +75,21 @@ fn a_member_that_is_silent_is_removed_after_the_lag_and_comes_back_when_it_is_he
     assert_eq!(proposed(&b.pass_heard(50, &[2, 3])), [vec![1, 2, 3]]);
 }
 
+#[test]
+fn members_that_receive_a_large_message_stay_unless_another_one_keeps_up() {
+    let receive = |b: &mut Bench, heard: &[u32]| {
+        b.permits.note_receiving(conn(3), b.now);
+        proposed(&b.pass_heard(250, heard))
+    };
+    let mut last = leader(&[1, 3]);
+    last.write();
+    assert!((0..40).all(|_| receive(&mut last, &[]).is_empty()));
+    assert_eq!(proposed(&last.pass_heard(1000, &[])), [vec![1]], "the transfer has stalled");
+
+    let mut spare = leader(&[1, 2, 3]);
+    assert_eq!((0..4).flat_map(|_| receive(&mut spare, &[2])).collect::<Vec<_>>(), [vec![1, 2]]);
+}
+
 /// Thousands of partitions that nobody uses must cost nearly nothing.
 #[test]
 fn a_leader_at_rest_needs_ticks_only_while_a_follower_may_be_silent() {
