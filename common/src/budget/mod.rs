@@ -9,6 +9,7 @@
 //! * While work waits, connections that hold bytes and transfer nothing are closed. Work that only waits is never cut off:
 //!   after 20 s it gets an error response.
 
+mod allocator;
 mod request;
 mod response;
 #[cfg(test)]
@@ -104,6 +105,7 @@ impl Budget {
     /// The account of a user, for the requests on one connection.
     #[must_use]
     pub fn account(self: &Arc<Self>, user: &str, connection: Option<Arc<Activity>>) -> Account {
+        allocator::relax_if_calm();
         let mut users = self.users.lock();
         let user = users.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
             if users.len() == users.capacity() {
@@ -253,6 +255,7 @@ struct Waiting<'a>(&'a Budget);
 
 impl<'a> Waiting<'a> {
     fn begin(budget: &'a Budget) -> Self {
+        allocator::note_wait();
         budget.waiting.fetch_add(1, SeqCst);
         Self(budget)
     }

@@ -1,0 +1,47 @@
+//! Makes the C allocator return large buffers to the system while the budget is exhausted.
+//!
+//! glibc keeps freed buffers of up to 32 MiB in the arena of each thread, which is fast, but under a flood of large responses
+//! doubles the memory that the budget allows.
+#![allow(unsafe_code)]
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use crate::clock::Millis;
+
+/// After this time without a wait for the budget, the allocator keeps buffers again.
+const CALM_MS: u64 = 60_000;
+const SMALL_THRESHOLD_BYTES: i32 = 128 << 10;
+/// The value that glibc's own adjustment ends at.
+const LARGE_THRESHOLD_BYTES: i32 = 32 << 20;
+
+/// When work last waited for the budget, or 0 while the allocator keeps buffers.
+static LAST_WAIT_MS: AtomicU64 = AtomicU64::new(0);
+
+pub(super) fn note_wait() {
+    if LAST_WAIT_MS.swap(Millis::now().0.max(1), Relaxed) == 0 {
+        set_threshold(SMALL_THRESHOLD_BYTES);
+    }
+}
+
+pub(super) fn relax_if_calm() {
+    let last = LAST_WAIT_MS.load(Relaxed);
+    if last != 0
+        && Millis::now().0 > last + CALM_MS
+        && LAST_WAIT_MS.compare_exchange(last, 0, Relaxed, Relaxed).is_ok()
+    {
+        set_threshold(LARGE_THRESHOLD_BYTES);
+    }
+}
+
+/// Buffers of at least this size get a mapping of their own, which ends when they are freed.
+#[cfg(target_env = "gnu")]
+fn set_threshold(bytes: i32) {
+    for (parameter, value) in [(libc::M_MMAP_THRESHOLD, bytes), (libc::M_TRIM_THRESHOLD, 2 * bytes)]
+    {
+        // SAFETY: the call takes no pointer, and changes a setting under the allocator's lock.
+        unsafe { libc::mallopt(parameter, value) };
+    }
+}
+
+#[cfg(not(target_env = "gnu"))]
+fn set_threshold(_: i32) {}
