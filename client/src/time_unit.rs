@@ -3,8 +3,8 @@
 //! If the index declares no unit, its times are taken for ms, unless a stored row clearly has another unit.
 
 use bytes::Bytes;
-use stela_types::code::Refusal;
-use stela_types::schema::{Index, TimeUnit};
+use stela_types::code::{Code, Refusal};
+use stela_types::schema::{Index, Table, TimeUnit};
 
 use super::read::ReadFrom;
 use super::{GivenKey, TableHandle};
@@ -23,20 +23,21 @@ impl TableHandle {
         index: Option<&str>,
         keys: &[GivenKey],
     ) -> Result<TimeUnit, Refusal> {
-        const OPERATION: &str = "converting a point in time";
         let at = self.find_index(index).await?;
         let table = self.routes.definition();
         let Some(index) = table.indexes.get(at as usize) else { return Ok(TimeUnit::default()) };
         if table.has_unknown_unit(index) {
-            if keys.is_empty() {
-                self.check_stored_millis(index, OPERATION).await?;
+            if keys.is_empty()
+                && let Some(time) = self.sample_time(index).await?
+            {
+                check_for_instant(&table, index, time)?;
             }
             for key in keys {
                 let (key, _) = key.checked(&table, at)?.stored(&table, at);
                 if let Some((newest, _)) =
                     self.client.get(self, at, &key, 0, ReadFrom::Leader).await?
                 {
-                    table.check_millis(index, newest, OPERATION)?;
+                    check_for_instant(&table, index, newest)?;
                 }
             }
         }
@@ -48,14 +49,17 @@ impl TableHandle {
     /// # Errors
     /// The index limits the age of rows and declares no unit, and the stored times are clearly not ms.
     pub async fn check_ttl(&self, index: &Index) -> Result<(), Refusal> {
-        if index.retention().limits_age() && self.routes.definition().has_unknown_unit(index) {
-            self.check_stored_millis(index, "a ttl").await?;
+        if index.retention().limits_age()
+            && self.routes.definition().has_unknown_unit(index)
+            && let Some(time) = self.sample_time(index).await?
+        {
+            self.routes.definition().check_millis(index, time, "a ttl")?;
         }
         Ok(())
     }
 
-    /// Checks the time of the first stored row that has one in this index.
-    async fn check_stored_millis(&self, index: &Index, operation: &str) -> Result<(), Refusal> {
+    /// The time of the first stored row that has one in this index.
+    async fn sample_time(&self, index: &Index) -> Result<Option<u64>, Refusal> {
         let table = self.routes.definition();
         for pid in 0..table.partition_num {
             let page = self
@@ -64,9 +68,22 @@ impl TableHandle {
                 .await?;
             let time = |value: &Bytes| table.time(index, &self.decode(value).ok()?);
             if let Some(time) = page.rows.iter().find_map(|(_, _, value)| time(value)) {
-                return table.check_millis(index, time, operation);
+                return Ok(Some(time));
             }
         }
-        Ok(())
+        Ok(None)
     }
+}
+
+/// Rejects a comparison of a point in time with a stored time that is not in ms. That includes the seconds of 1971 to 2001,
+/// which as ms would all lie in the first days of 1970.
+fn check_for_instant(table: &Table, index: &Index, time: u64) -> Result<(), Refusal> {
+    if (31_536_000..1_000_000_000).contains(&time) {
+        let text = format!(
+            "the time {time} of index {} may be in seconds or in ms: give the bound as an integer, or add an index that declares its time_unit",
+            index.name
+        );
+        return Err(Refusal::new(Code::InvalidParameter, text));
+    }
+    table.check_millis(index, time, "converting a point in time")
 }

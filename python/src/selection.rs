@@ -55,9 +55,9 @@ impl Time {
             Some(Value::Int(_) | Value::Instant(_)) => {
                 Err(PyValueError::new_err("no row has a time before 1970"))
             }
-            Some(_) => {
-                Err(PyValueError::new_err("a time is a datetime, or an integer in ms since 1970"))
-            }
+            Some(_) => Err(PyValueError::new_err(
+                "a time is a datetime, or an integer in the unit of the index (by default ms since 1970)",
+            )),
         }
     }
 }

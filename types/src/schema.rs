@@ -197,6 +197,23 @@ impl Index {
         Retention { ttl: self.ttl, unit: self.time_unit.unwrap_or_default() }
     }
 
+    /// Rejects a time that is clearly in another unit than the declared one.
+    ///
+    /// # Errors
+    /// The message names both units.
+    pub fn check_unit(&self, time: u64) -> Result<(), Refusal> {
+        let Some((unit, other)) =
+            self.time_unit.and_then(|unit| Some((unit, unit.mistaken_for(time)?)))
+        else {
+            return Ok(());
+        };
+        let text = format!(
+            "{time} seems to be in {other}, and the times of index {} are in {unit}",
+            self.name
+        );
+        Err(Refusal::new(Code::InvalidParameter, text))
+    }
+
     /// The format level that is needed to create this index.
     #[must_use]
     pub fn level(&self) -> Level {
@@ -375,12 +392,33 @@ impl Table {
         Index { time_unit: index.time_unit.or(declared), ..index }
     }
 
+    /// Gives every index the unit that any index declares for its time column.
+    pub fn share_time_units(&mut self) {
+        self.indexes =
+            self.indexes.iter().map(|index| self.with_declared_unit(index.clone())).collect();
+    }
+
     /// Whether the times of an index are integers whose unit has not been declared.
     #[must_use]
     pub fn has_unknown_unit(&self, index: &Index) -> bool {
         let column = index.ts.as_ref().and_then(|ts| self.column(ts));
         index.time_unit.is_none()
             && column.is_some_and(|at| self.columns[at].kind == ColumnType::BigInt)
+    }
+
+    /// Rejects a row whose time in an index is clearly in another unit than the declared one, or than a ttl assumes.
+    ///
+    /// # Errors
+    /// The message names the column and the remedy.
+    pub fn check_time_units(&self, values: &[Value]) -> Result<(), Refusal> {
+        for (_, index) in self.live_indexes() {
+            let Some(time) = self.time(index, values) else { continue };
+            index.check_unit(time)?;
+            if index.retention().limits_age() {
+                self.check_millis(index, time, "the ttl")?;
+            }
+        }
+        Ok(())
     }
 
     /// Rejects an operation that takes the times of an index for ms, if the index declares no unit and `time` is clearly in
@@ -392,7 +430,7 @@ impl Table {
         let unit = time_unit::of_row(time).filter(|_| self.has_unknown_unit(index));
         let Some((unit, column)) = unit.zip(index.ts.as_ref()) else { return Ok(()) };
         let text = format!(
-            "{operation} needs the unit of column {column}, whose value {time} seems to be in {unit}, not in ms: use an index that declares its time_unit"
+            "{operation} needs the unit of column {column}, whose value {time} seems to be in {unit}, not in ms: add an index that declares its time_unit"
         );
         Err(Refusal::new(Code::InvalidParameter, text))
     }
@@ -526,6 +564,16 @@ impl Table {
                 }
                 Some(_) => {}
             }
+        }
+        let same_column = self.live_indexes().filter(|(_, other)| other.ts == index.ts);
+        if let Some(unit) = index.time_unit
+            && let Some(other) =
+                same_column.filter_map(|(_, other)| other.time_unit).find(|other| *other != unit)
+        {
+            return Err(format!(
+                "the time column of index {} is declared in both {unit} and {other}: a column has one time_unit",
+                index.name
+            ));
         }
         let time_kind = index.ts.as_ref().and_then(|ts| columns.get(ts.as_str()));
         if index.time_unit.is_some() && time_kind != Some(&ColumnType::BigInt) {

@@ -62,6 +62,19 @@ impl TimeUnit {
         self.ceil(Duration::from_millis(*millis.start()))..=self.last_of(*millis.end())
     }
 
+    /// The other unit that a time seems to be in: one in which it lies between the years 2001 and 2286, while it does not in
+    /// this unit. The values that mean "no end" fit every unit.
+    #[must_use]
+    pub fn mistaken_for(self, time: u64) -> Option<Self> {
+        let fits =
+            |unit: &Self| (1_000_000_000_000..10_000_000_000_000).contains(&unit.to_millis(time));
+        let units = [Self::Seconds, Self::Milliseconds, Self::Microseconds, Self::Nanoseconds];
+        units
+            .into_iter()
+            .find(fits)
+            .filter(|unit| *unit != self && !LAST.iter().any(|last| last.contains(&time)))
+    }
+
     /// The greatest time in this unit that is not later than the end of a millisecond.
     fn last_of(self, millis: u64) -> u64 {
         match (self, millis) {

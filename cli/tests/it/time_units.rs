@@ -59,3 +59,20 @@ fn without_a_unit_only_calls_that_need_one_are_rejected() {
     let by_integer = format!("/tables/t/rows?k=a&start={}&count=true", now / 1000 - 60);
     assert_eq!(cluster.http("GET", &by_integer, "")["rows"][0]["count"], 1);
 }
+
+#[test]
+fn a_unit_is_declared_later_once_and_checks_integers() {
+    let cluster = Cluster::start(1);
+    create(&cluster, "t", None, 0);
+    cluster.http("POST", "/tables/t/rows", r#"[["a", 800000000], ["a", 800000100]]"#);
+    let delete =
+        |end: &str| cluster.try_http("DELETE", &format!("/tables/t/rows?k=a&end={end}"), "").0;
+    assert_eq!(delete("800000050000ms"), 400);
+    let declare = |name: &str, unit: &str| {
+        let index = json!({"name": name, "columns": ["ts"], "time": "ts", "time_unit": unit});
+        cluster.try_http("PATCH", "/tables/t", &json!({"add_indexes": [index]}).to_string()).0
+    };
+    assert_eq!((declare("seconds", "s"), declare("nanos", "ns")), (200, 400));
+    assert_eq!((delete("1800000000000"), delete("800000050000ms")), (400, 200));
+    assert_eq!(cluster.http("GET", "/tables/t/count?k=a", "")["count"], 1);
+}

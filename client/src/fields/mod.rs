@@ -165,10 +165,9 @@ fn columns(table: &Table, fields: Vec<(String, Field)>) -> Result<Fields, Mismat
         let time = u64::try_from(time).map_err(|_| before_1970(name))?;
         if is_in_ms(table, index) {
             check_time(time).map_err(|e| wrong(&e))?;
-        } else if index.retention().limits_age() {
-            table.check_millis(index, time, "the ttl").map_err(|e| Mismatch(e.text))?;
         }
     }
+    table.check_time_units(&values).map_err(|e| Mismatch(e.text))?;
     Ok(Fields::Columns(values))
 }
 
@@ -202,6 +201,7 @@ pub(super) fn check_time(time: u64) -> Result<(), Mismatch> {
 /// Refuses a bound of a range that is in another unit than the times of the index, by the rule for rows. A deletion of
 /// "the last hour" in seconds would delete everything since 1970.
 pub(super) fn check_bound(table: &Table, index: &Index, time: u64) -> Result<(), Mismatch> {
+    index.check_unit(time).map_err(|e| Mismatch(e.text))?;
     if time_unit::of_bound(time).is_none() || !is_in_ms(table, index) {
         Ok(())
     } else {

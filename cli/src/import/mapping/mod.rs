@@ -103,6 +103,8 @@ struct Moment {
     unit: TimeUnit,
     /// Whether flags say how it is read.
     is_given: bool,
+    /// Whether the column is finer than ms, and the file has typed timestamps, which are read in ms.
+    is_truncated: bool,
     /// What the survey has learned.
     column: time::Column,
     reading: Reading,
@@ -118,7 +120,7 @@ impl Moment {
         const LEAST_RECOGNIZED: i64 = 1_000_000_000;
         let (converted, tolerance) = match self.unit {
             TimeUnit::Milliseconds => return ms,
-            TimeUnit::Seconds => (ms.div_euclid(1000), 1),
+            TimeUnit::Seconds => (ms.div_euclid(1000), 1_u64),
             TimeUnit::Microseconds => (ms.saturating_mul(1000), 1000),
             TimeUnit::Nanoseconds => (ms.saturating_mul(1_000_000), 1_000_000),
         };
@@ -126,7 +128,17 @@ impl Moment {
             n.abs_diff(converted) < tolerance
                 || (!self.is_given && *n == ms && *n < LEAST_RECOGNIZED)
         };
-        text.trim().parse().ok().filter(is_in_unit).unwrap_or(converted)
+        // The digits of a time of day beyond the ms.
+        let fraction = text
+            .split_once(':')
+            .and_then(|(_, rest)| rest.split_once(['.', ',']))
+            .map_or("", |(_, digits)| digits);
+        let digits =
+            fraction.bytes().take_while(u8::is_ascii_digit).skip(3).chain(std::iter::repeat(b'0'));
+        let finer = digits
+            .take(tolerance.ilog10() as usize)
+            .fold(0, |all, digit| all * 10 + i64::from(digit - b'0'));
+        text.trim().parse().ok().filter(is_in_unit).unwrap_or(converted.saturating_add(finer))
     }
 
     fn text<'a>(&self, record: &'a Record) -> Result<Cow<'a, str>, String> {
@@ -282,6 +294,9 @@ impl Mapping {
             }
         }
         for moment in &mut self.moments {
+            moment.is_truncated |=
+                matches!(moment.unit, TimeUnit::Microseconds | TimeUnit::Nanoseconds)
+                    && moment.typed(record).is_some();
             if moment.typed(record).is_none()
                 && let Ok(text) = moment.text(record)
                 && !text.trim().is_empty()
@@ -334,6 +349,15 @@ impl Mapping {
                     zone.name()
                 )
             }));
+            if zone.or(of_header).is_none()
+                && !moment.is_day
+                && let Some(short) = super::time::zones::abbreviation_in_header(&name)
+            {
+                notes.push(format!("column {name} mentions {short}, but times without an offset are read as UTC: give --time-zone"));
+            }
+            if moment.is_truncated {
+                notes.push(format!("the timestamps of column {name} are imported with a precision of ms: convert them to integers to keep all digits"));
+            }
             let zone = zone.or(of_header).filter(|_| !moment.is_day);
             let (learned, doubtful) = (moment.column.reading(), moment.column.doubtful());
             let given = given.map(|given| given.clone().in_zone(zone));
@@ -435,6 +459,7 @@ impl Mapping {
                     let column = index.ts.as_deref().unwrap_or("time");
                     return Err(format!("the time is empty, or before 1970 (column {column})"));
                 }
+                schema.check_time_units(&values).map_err(|e| e.text)?;
                 let time = time.unwrap_or(0);
                 let first = schema.indexes.get(table.first_index() as usize);
                 let of_first = first.and_then(|index| schema.time(index, &values));

@@ -32,6 +32,9 @@ pub(crate) async fn put(session: &Session, args: &[&str]) -> Answer {
         Ok(row) => row,
         Err(answer) => return answer,
     };
+    if let Err(e) = table.schema().check_time_units(&values) {
+        return Answer::failed("Encode data error").because(e.text);
+    }
     let expired = table.schema().expired(&values, row.time, wall_ms());
     let (time, key) =
         (row.time, row.dimensions.first().map(|(_, key)| key.clone()).unwrap_or_default());

@@ -66,6 +66,7 @@ impl Step<'_> {
         if table.hidden.is_none() {
             table.indexes.iter_mut().for_each(|index| index.escaped = self.escapes(index));
         }
+        table.share_time_units();
         // A new table has no rows that an index would lack. In one that is being restored, those of an index that was added
         // are still known by their content, and not by their place.
         let has_rows = table.hidden.is_some() && self.state.level >= Level(3);

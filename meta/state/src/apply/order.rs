@@ -479,6 +479,7 @@ impl Step<'_> {
                 // At a position that no index had before, so that a server without the new definition does not take its
                 // rows for those of another index.
                 table.indexes.push(index);
+                table.share_time_units();
             }
             Alter::DeleteIndex(name) => {
                 let Some(at) = table.index(name) else {
