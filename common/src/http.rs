@@ -69,7 +69,7 @@ fn pages_of_others(pages: &[HeaderValue]) -> CorsLayer {
 /// The body is too long, does not arrive in time, or is not the expected JSON.
 pub async fn read<T: DeserializeOwned>(request: Request) -> Result<T, Rejected> {
     let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
-    match budget::collect(request.into_body(), LONGEST, &account, 1).await {
+    match budget::collect(request.into_body(), LONGEST, &account, 1, |_| 0).await {
         Ok(bytes) => parse(&bytes).map_err(|refusal| (StatusCode::BAD_REQUEST, refusal)),
         Err(BodyError::TooLong) => {
             let text = format!("the body is longer than {LONGEST} bytes");

@@ -50,16 +50,18 @@ pub(crate) async fn read<T>(
     with: impl AsyncFnOnce(Bytes) -> Result<T>,
 ) -> Result<T> {
     let Sent { body, account } = sent.into();
-    let bytes = budget::collect(body, LONGEST, &account, COPIES).await.map_err(|error| {
-        Failure::before(match error {
-            BodyError::TooLong => Refusal::new(
-                Code::TooLarge,
-                format!("the body is longer than {} MiB: send it in parts", LONGEST >> 20),
-            ),
-            BodyError::Failed(refusal) => refusal,
-        })
-    })?;
-    let _values = account.charge(count(&bytes).1.min(VALUES) * VALUE_BYTES);
+    let values = |bytes: &[u8]| count(bytes).1.min(VALUES) * VALUE_BYTES;
+    let bytes =
+        budget::collect(body, LONGEST, &account, COPIES, values).await.map_err(|error| {
+            Failure::before(match error {
+                BodyError::TooLong => Refusal::new(
+                    Code::TooLarge,
+                    format!("the body is longer than {} MiB: send it in parts", LONGEST >> 20),
+                ),
+                BodyError::Failed(refusal) => refusal,
+            })
+        })?;
+
     with(bytes.clone()).await
 }
 

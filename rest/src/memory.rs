@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::HttpBody as _;
 use axum::extract::FromRequestParts;
@@ -15,6 +16,7 @@ use super::reply::Result;
 
 /// The reservation for a page of rows, whose size is not known until it has arrived.
 pub(crate) const PAGE_BYTES: usize = 4 << 20;
+const SLOW_READ: Duration = Duration::from_millis(500);
 
 /// The account of the caller.
 pub(crate) struct Memory(pub(crate) Account);
@@ -32,6 +34,22 @@ impl Memory {
     pub(crate) async fn page(&self, read: impl Future<Output = Result>) -> Result {
         let charge = self.0.reserve(PAGE_BYTES).await?;
         Ok(hand_over(read.await?, charge))
+    }
+
+    /// Like [`page`](Self::page), for a read that may wait for an unreachable tablet. A slow read releases its reservation until
+    /// the cheap `probe` of the same partitions succeeds, so that it does not delay reads of healthy partitions.
+    pub(crate) async fn page_when_reachable<F: Future<Output = Result>>(
+        &self,
+        read: impl Fn() -> F,
+        probe: impl Future<Output = Result<()>>,
+    ) -> Result {
+        let charge = self.0.reserve(PAGE_BYTES).await?;
+        if let Ok(response) = tokio::time::timeout(SLOW_READ, read()).await {
+            return Ok(hand_over(response?, charge));
+        }
+        drop(charge);
+        probe.await?;
+        self.page(read()).await
     }
 
     /// Runs an aggregate query, which starts with a small reservation, so that a cheap one never waits for expensive ones. A

@@ -280,7 +280,18 @@ async fn read_from(
     if asked.keys.is_empty() {
         return memory.page(all(gateway, table, &asked)).await;
     }
-    memory.page(of_keys(table, &asked)).await
+    let probe = async {
+        for key in &asked.keys {
+            asked
+                .index
+                .iter()
+                .fold(table.count(key), |count, index| count.index(index))
+                .end(1)
+                .await?;
+        }
+        Ok(())
+    };
+    memory.page_when_reachable(|| of_keys(table, &asked), probe).await
 }
 
 /// A page of the rows of some keys.

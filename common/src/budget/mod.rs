@@ -3,8 +3,8 @@
 //! Each user has an [`Account`]. Work waits until its account has room, and then [charges](Charge) what it really buffers.
 //!
 //! **Invariants**
-//! * A user has room only while it holds less than what is left for the others. One user therefore gets at most half of
-//!   the budget, a second greedy user a quarter, and a user who holds nothing always has room.
+//! * A user has room only while it holds less than what is left for the others. One user therefore gets about half of the
+//!   budget, and a second greedy user a quarter. A single request that needs more runs alone, and counts as half.
 //! * Large reservations leave an eighth of the budget to small requests, and the two kinds wait in separate queues.
 //! * While work waits, connections that hold bytes and transfer nothing are closed. Work that only waits is never cut off:
 //!   after 20 s it gets an error response.
@@ -46,6 +46,8 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub struct Budget {
     limit: AtomicUsize,
     used: AtomicUsize,
+    /// The sum of what users hold beyond half of the limit.
+    excess: AtomicUsize,
     /// The number of queues whose first entry waits for room.
     waiting: AtomicUsize,
     released: Notify,
@@ -61,6 +63,7 @@ impl Default for Budget {
         Self {
             limit: AtomicUsize::new(DEFAULT_BYTES),
             used: AtomicUsize::new(0),
+            excess: AtomicUsize::new(0),
             waiting: AtomicUsize::new(0),
             released: Notify::new(),
             rejected: AtomicU64::new(0),
@@ -186,7 +189,11 @@ impl Account {
     pub fn has_room(&self, bytes: usize) -> bool {
         let (budget, limit) = (&self.user.budget, self.user.budget.limit());
         let available = if bytes <= SMALL_BYTES { limit } else { limit - limit / 8 };
-        self.user.used.load(SeqCst) + budget.used() + 2 * bytes.min(limit / 4) < available
+        let (own, all) =
+            (self.user.used.load(SeqCst), budget.used().saturating_sub(budget.excess.load(SeqCst)));
+        // A large request of one user may depend on that of another, such as the session of the HTTP API.
+        let is_first = own <= SMALL_BYTES && all < limit / 8 * 5;
+        is_first || own + all + 2 * bytes.min(limit / 4) < available
     }
 
     /// Whether a reservation of this size excludes a second one by the same user, so that waiting for more is pointless.
@@ -296,7 +303,12 @@ impl Charge {
         }
         // Atomic additions wrap, so this also subtracts.
         let (change, user) = (bytes.wrapping_sub(before), &self.account.user);
-        user.used.fetch_add(change, SeqCst);
+        let held = user.used.fetch_add(change, SeqCst);
+        let [old, new] = [held, held.wrapping_add(change)]
+            .map(|held| held.saturating_sub(user.budget.limit() / 2));
+        if old != new {
+            user.budget.excess.fetch_add(new.wrapping_sub(old), SeqCst);
+        }
         user.budget.used.fetch_add(change, SeqCst);
         if let Some(connection) = self.account.connection.as_ref().filter(|_| self.is_in_transfer) {
             connection.in_transfer.fetch_add(change, Relaxed);

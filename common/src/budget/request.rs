@@ -34,7 +34,7 @@ pub enum BodyError {
 }
 
 /// Reads a body of at most `limit` bytes. Until the result is dropped, the account holds `copies` times its length, for the
-/// body and what the caller makes of it.
+/// body and what the caller makes of it, and the bytes that `extra` computes for the complete body.
 ///
 /// # Errors
 /// See [`BodyError`]. A body whose declared length is over the limit is rejected without reading it.
@@ -43,6 +43,7 @@ pub async fn collect(
     limit: usize,
     account: &Account,
     copies: usize,
+    extra: impl FnOnce(&[u8]) -> usize,
 ) -> Result<Bytes, BodyError> {
     let failed = |text: String| BodyError::Failed(Refusal::new(Code::Malformed, text));
     let declared = usize::try_from(body.size_hint().lower()).ok().filter(|length| *length <= limit);
@@ -69,8 +70,11 @@ pub async fn collect(
         if length > limit {
             return Err(BodyError::TooLong);
         }
-        if length * copies > charge.bytes() {
-            // The length was not declared. A body that outgrows a small reservation gets one for the limit.
+        // The length was not declared. The reservation doubles while there is room, and otherwise waits for the limit.
+        let doubled = (2 * length).min(limit) * copies;
+        if length * copies > charge.bytes() && account.has_room(doubled) {
+            charge.resize(doubled);
+        } else if length * copies > charge.bytes() {
             let wanted = if length * copies <= SMALL_BYTES { SMALL_BYTES } else { limit * copies };
             charge.resize(0);
             charge = account.reserve(wanted).await.map_err(BodyError::Failed)?.in_transfer(true);
@@ -80,8 +84,14 @@ pub async fn collect(
         deadline = (deadline + earned).min(Instant::now() + BODY_TIMEOUT);
         all.extend_from_slice(&data);
     }
-    charge.resize(all.len() * copies);
-    Ok(charge.in_transfer(false).attach(all.into()))
+    let (mut charge, total) = (charge.in_transfer(false), all.len() * copies + extra(&all));
+    if total > charge.bytes() && !account.has_room(total - charge.bytes()) {
+        // Nothing is held during the wait, so bodies never wait for each other.
+        charge.resize(0);
+        charge = account.reserve(total).await.map_err(BodyError::Failed)?;
+    }
+    charge.resize(total);
+    Ok(charge.attach(all.into()))
 }
 
 /// Finds the starts of the messages in a gRPC stream.

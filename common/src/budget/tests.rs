@@ -37,6 +37,9 @@ async fn greedy_users_leave_room_for_others_and_for_their_own_small_requests() {
 async fn waiting_closes_a_stalled_connection_but_not_one_that_waits_or_reads() {
     let budget = budget();
     let [stalled, waiting, reading] = [(); 3].map(|()| budget.connected());
+    [&stalled, &waiting, &reading]
+        .iter()
+        .for_each(|connection| connection.awaits_write.store(true, SeqCst));
     let account = |connection: &Arc<Activity>| budget.account("ada", Some(connection.clone()));
     let _unread = account(&stalled).charge(20 * MIB).in_transfer(true);
     let _working = account(&waiting).charge(5 * MIB);
@@ -79,8 +82,21 @@ async fn a_slow_body_is_read_as_long_as_it_makes_progress() {
             (sent < 20).then(|| (Ok::<_, std::io::Error>(vec![0; bytes]), sent + 1))
         }))
     };
-    let read = collect(body(50_000), MIB, &account, 2).await.unwrap();
+    let read = collect(body(50_000), MIB, &account, 2, |_| 0).await.unwrap();
     assert_eq!((read.len(), budget.used()), (1_000_000, 2_000_000));
-    assert!(matches!(collect(body(1), MIB, &account, 2).await, Err(BodyError::Failed(_))));
-    assert!(matches!(collect(body(60_000), MIB, &account, 2).await, Err(BodyError::TooLong)));
+    assert!(matches!(collect(body(1), MIB, &account, 2, |_| 0).await, Err(BodyError::Failed(_))));
+    assert!(matches!(
+        collect(body(60_000), MIB, &account, 2, |_| 0).await,
+        Err(BodyError::TooLong)
+    ));
+}
+
+#[test]
+fn a_request_larger_than_the_budget_leaves_room_for_others() {
+    let budget = budget();
+    let oversized = budget.account("ada", None).charge(200 * MIB);
+    assert!(!oversized.account().has_room(0));
+    assert!(budget.account("bob", None).has_room(30 * MIB));
+    drop(oversized);
+    assert_eq!((budget.used(), budget.excess.load(SeqCst)), (0, 0));
 }

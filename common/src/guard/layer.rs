@@ -218,7 +218,7 @@ async fn greet(guard: &Guard, asked: &Asked, request: Request, next: Next) -> Re
 }
 
 async fn received(body: Body, longest: usize, account: &Account) -> Result<Bytes, Rejected> {
-    budget::collect(body, longest, account, 1).await.map_err(|error| match error {
+    budget::collect(body, longest, account, 1, |_| 0).await.map_err(|error| match error {
         BodyError::TooLong => {
             let text = format!("the message is longer than {longest} bytes");
             (StatusCode::PAYLOAD_TOO_LARGE, Refusal::new(Code::TooLarge, text))

@@ -20,6 +20,9 @@ pub struct Activity {
     sent: AtomicU64,
     /// The bytes that had been transferred when progress was last observed, and the time of that.
     last_progress: Mutex<Option<(u64, Instant)>>,
+    /// Whether the last read and the last write had to wait for the client. Otherwise a delay is the server's own.
+    pub(super) awaits_read: AtomicBool,
+    pub(crate) awaits_write: AtomicBool,
     is_admitted: AtomicBool,
     lingers: AtomicBool,
     closed: AtomicBool,
@@ -43,7 +46,12 @@ impl Activity {
     pub(crate) fn stalled_for(&self, now: Instant) -> Duration {
         let transferred = self.received_bytes() + self.sent.load(Ordering::Relaxed);
         let mut last = self.last_progress.lock();
-        if self.in_transfer.load(Ordering::Relaxed) == 0 || self.closed.load(Ordering::Relaxed) {
+        let awaits_client =
+            self.awaits_read.load(Ordering::Relaxed) || self.awaits_write.load(Ordering::Relaxed);
+        if !awaits_client
+            || self.in_transfer.load(Ordering::Relaxed) == 0
+            || self.closed.load(Ordering::Relaxed)
+        {
             *last = None;
             return Duration::ZERO;
         }

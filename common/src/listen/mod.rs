@@ -295,6 +295,7 @@ impl AsyncRead for Connection {
         }
         let before = buf.filled().len();
         let read = this.stream.poll_read(cx, buf);
+        this.activity.awaits_read.store(read.is_pending(), std::sync::atomic::Ordering::Relaxed);
         this.activity.add_received(buf.filled().len() - before);
         let Some(opening) = &mut this.opening else { return read };
         if let Some(wire) = this.stream.take_link() {
@@ -359,7 +360,11 @@ impl AsyncWrite for Connection {
         if this.activity.is_closed(cx) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
-        let written = ready!(this.stream.poll_write(cx, bufs))?;
+        let written = this.stream.poll_write(cx, bufs);
+        this.activity
+            .awaits_write
+            .store(written.is_pending(), std::sync::atomic::Ordering::Relaxed);
+        let written = ready!(written)?;
         this.activity.add_sent(written);
         Poll::Ready(Ok(written))
     }
