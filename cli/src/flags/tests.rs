@@ -238,3 +238,30 @@ fn every_flag_is_documented_with_its_default() {
     }
     assert!(documented("nothing").is_empty());
 }
+
+/// The names are those of the flag files that OpenMLDB 0.8.0 to 0.9.3 ship, including the ones that are commented out.
+#[test]
+fn every_flag_of_a_stock_flag_file_is_known() {
+    let stock = "auto_failover binlog_coffee_time binlog_delete_interval binlog_enable_crc \
+        binlog_match_logoffset_interval binlog_name_length binlog_notify_on_put binlog_single_file_max_size \
+        binlog_sync_batch_size binlog_sync_to_disk_interval binlog_sync_wait_time bvar_dump_interval \
+        bvar_max_dump_multi_dimension_metric_number check_binlog_sync_progress_delta db_root_path \
+        disk_gc_interval enable_distsql enable_status_service endpoint gc_interval gc_pool_size \
+        gc_safe_offset get_table_status_interval get_task_status_interval hdd_root_path io_pool_size \
+        key_entry_max_height load_table_batch load_table_queue_size load_table_thread_num log_level \
+        log_overdue_days make_snapshot_check_interval make_snapshot_threshold_offset make_snapshot_time \
+        max_memory_mb max_op_num max_traverse_cnt max_traverse_key_cnt name_server_op_execute_timeout \
+        name_server_task_concurrency name_server_task_max_concurrency name_server_task_pool_size \
+        name_server_task_wait_time openmldb_log_dir partition_num port recycle_bin_enabled \
+        recycle_bin_hdd_root_path recycle_bin_root_path recycle_bin_ssd_root_path replica_num \
+        request_max_retry request_sleep_time request_timeout_ms retry_send_file_wait_time_ms role \
+        scan_max_bytes_size send_file_max_try skiplist_max_height snapshot_compression snapshot_pool_size \
+        ssd_root_path stream_bandwidth_limit stream_block_size stream_close_wait_time_ms \
+        system_table_replica_num tablet_heartbeat_timeout tablet_offline_check_interval \
+        task_pool_size thread_pool_size use_name zk_cert zk_cluster zk_keep_alive_check_interval \
+        zk_root_path zk_session_timeout";
+    for name in stock.split(' ') {
+        let is_own = super::table::FLAGS.iter().any(|flag| flag.name == name);
+        assert!(is_own || super::foreign::find(name).is_some(), "--{name}");
+    }
+}
