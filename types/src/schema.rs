@@ -110,6 +110,12 @@ pub struct Ttl {
 }
 
 impl Ttl {
+    /// The format level that is needed to set this ttl. Earlier levels keep at most 1,000 rows per key.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        if self.lat > 1000 { Level(4) } else { Level::FIRST }
+    }
+
     /// Rows expire after so many minutes, or as so many of their key are newer. 0 is no limit.
     #[must_use]
     pub fn either(minutes: u64, rows: u64) -> Self {
@@ -217,7 +223,7 @@ impl Index {
     /// The format level that is needed to create this index.
     #[must_use]
     pub fn level(&self) -> Level {
-        if self.time_unit.is_some() { Level(4) } else { Level::FIRST }
+        if self.time_unit.is_some() { Level(4) } else { self.ttl.level() }
     }
 }
 
@@ -537,9 +543,9 @@ impl Table {
             if self.index(&index.name) != Some(at) {
                 return Err(format!("duplicate index_name {}", index.name));
             }
-            if index.ttl.abs > 30 * 365 * 24 * 60 || index.ttl.lat > 1000 {
+            if index.ttl.abs > 30 * 365 * 24 * 60 || index.ttl.lat > u32::MAX.into() {
                 return Err(format!(
-                    "ttl of index {} is too large: at most 30 years and 1000 records",
+                    "ttl of index {} is too large: at most 30 years and 4294967295 records",
                     index.name
                 ));
             }

@@ -79,3 +79,13 @@ fn ns_client_finds_the_empty_key_and_reports_what_an_index_omits() {
     let ttl = cluster.try_stela(&["ns-client", "--strict_exit", "--cmd=setttl t absolute 60"]);
     assert!(ttl.status != 0 && format!("{ttl:?}").contains("time_unit"), "{ttl:?}");
 }
+
+#[test]
+fn a_ttl_keeps_more_than_a_thousand_rows() {
+    let cluster = Cluster::start(1);
+    cluster.command("create t latest:1500 1 1");
+    let rows: Vec<String> =
+        (1..=1600).map(|time| format!(r#"{{"key": "k", "time": {time}, "value": "v"}}"#)).collect();
+    cluster.http("POST", "/tables/t/rows", &rows.join("\n"));
+    assert_eq!(cluster.http("GET", "/tables/t/count?key=k", "")["count"], 1500);
+}

@@ -241,6 +241,7 @@ impl Order {
             Self::Forget { .. } | Self::Undrop { .. } => Level(2),
             Self::Adopt { table, .. } => Level(2).max(table.level()),
             Self::Alter { change: Alter::AddIndex(index), .. } => index.level(),
+            Self::Alter { change: Alter::Ttl { ttl, .. }, .. } => ttl.level(),
             _ => Level::FIRST,
         }
     }

@@ -531,7 +531,7 @@ fn a_definition_changes() {
     assert_eq!(w.state.tables[&tid].indexes[0].ttl, ttl);
     w.refused(alter(Alter::Ttl { ttl, index: "none".into() }), Code::IndexNotFound);
     let long = Ttl { kind: TtlKind::Latest, abs: 0, lat: 2_000 };
-    w.refused(alter(Alter::Ttl { ttl: long, index: String::new() }), Code::InvalidParameter);
+    w.refused(alter(Alter::Ttl { ttl: long, index: String::new() }), Code::LevelTooLow);
     w.refused(alter(Alter::AddColumn(column("x", ColumnType::Int))), Code::ColumnExists);
     w.done(alter(Alter::AddColumn(column("mcc", ColumnType::Varchar))));
     assert_eq!(w.state.tables[&tid].added_columns, 1);
