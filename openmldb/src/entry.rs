@@ -32,6 +32,15 @@ pub struct Entry {
     pub time_column: Option<String>,
 }
 
+impl Entry {
+    /// Tells this entry from another one with the same log index, whichever replica or file it comes from.
+    #[must_use]
+    pub fn fingerprint(&self) -> u64 {
+        crate::record::Record::parse(&prost::Message::encode_to_vec(self))
+            .map_or(0, |record| record.fingerprint())
+    }
+}
+
 /// The method of a delete.
 pub const DELETE: u32 = 2;
 

@@ -16,6 +16,13 @@ use crate::text::Message;
 /// The longest text file that is read. Tables with thousands of columns and partitions have less.
 const LONGEST: u64 = 4 << 20;
 
+/// What tells two entries with the same log index apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct EntryId {
+    pub(crate) term: u64,
+    pub(crate) fingerprint: u64,
+}
+
 /// A binlog or a snapshot.
 #[derive(Clone, Debug)]
 pub(crate) struct LogFile {
@@ -80,6 +87,33 @@ impl LogFile {
             let last = records.filter_map(entry).last();
             if last.is_some() || from == 0 {
                 return last;
+            }
+            tail *= 8;
+        }
+    }
+
+    /// The entry with this log index. The search starts at the end of the file.
+    fn entry_at(&self, index: u64) -> Option<EntryId> {
+        let identify = |found| {
+            let RecordOrDamage::Record(bytes) = found else { return None };
+            let record = Record::parse(&bytes)?;
+            Some((
+                record.log_index,
+                EntryId { term: record.term, fingerprint: record.fingerprint() },
+            ))
+        };
+        let mut tail = 16 * BLOCK as u64;
+        loop {
+            let from = self.len.saturating_sub(tail);
+            let mut entries = Records::open(&self.path, self.form, from, self.len)
+                .ok()?
+                .filter_map(identify)
+                .peekable();
+            if from == 0 || entries.peek().is_some_and(|(first, _)| *first <= index) {
+                return entries
+                    .find(|(at, _)| *at >= index)
+                    .filter(|(at, _)| *at == index)
+                    .map(|(_, id)| id);
             }
             tail *= 8;
         }
@@ -161,6 +195,14 @@ impl Files {
             Some((term, last)) if last > covered.1 => (term, last),
             _ => covered,
         }
+    }
+
+    /// The entry with this log index, if a binlog or the snapshot still has it.
+    pub(crate) fn entry_at(&self, index: u64) -> Option<EntryId> {
+        let begins_before = |file: &&LogFile| file.first().is_some_and(|(_, first)| first <= index);
+        let binlog = self.binlogs.iter().rev().find(begins_before);
+        let snapshot = self.snapshot.as_ref().filter(|_| index <= self.offset());
+        binlog.into_iter().chain(snapshot).find_map(|file| file.entry_at(index))
     }
 
     /// What is odd about the end of the binlog. A tablet leaves it like this when it is killed or has just started, and so does

@@ -117,7 +117,7 @@ fn definitions<'a>(copies: &'a [Told], parts: &BTreeMap<u32, Part>) -> Vec<Said<
     let mut said: Vec<Said<'a>> = Vec::new();
     for (path, pid, meta) in copies {
         let (Some(meta), Some(part)) = (meta, parts.get(pid)) else { continue };
-        let end = part.copies.iter().map(|copy| (copy.term, copy.last)).max();
+        let end = part.latest.map(|at| (part.copies[at].term, part.copies[at].last));
         let is_furthest =
             part.copies.iter().any(|copy| copy.dir == *path && Some((copy.term, copy.last)) == end);
         let same = |m: &Meta| m.doubts == meta.doubts && difference(m, meta).is_none();

@@ -16,6 +16,7 @@ mod find;
 #[cfg(any(test, feature = "fuzz"))]
 mod fuzz;
 mod gather;
+mod history;
 mod log;
 mod meta;
 mod pack;

@@ -3,6 +3,7 @@
 //! [`entry::Entry`](crate::entry::Entry) is the whole message.
 
 use crate::entry::DELETE;
+use aws_lc_rs::digest::{Context, SHA256};
 
 /// A put or delete, as slices of its record.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -26,6 +27,19 @@ pub(crate) struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
+    /// Tells this entry from another one with the same log index. The keys of a put are left out, because a snapshot drops
+    /// some of them.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        let mut hash = Context::new(&SHA256);
+        for number in
+            [self.term, self.time.unwrap_or(0), self.after.unwrap_or(0), self.delete.into()]
+        {
+            hash.update(&number.to_le_bytes());
+        }
+        hash.update(if self.delete { self.first.unwrap_or(self.key) } else { self.value });
+        hash.finish().as_ref().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
+    }
+
     /// `None`: it is not an entry.
     pub(crate) fn parse(mut rest: &'a [u8]) -> Option<Self> {
         let mut record = Self::default();

@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use crate::files::{self, Files};
 use crate::find::{self, FoundPartitions};
 use crate::gather;
+use crate::history;
+pub use crate::history::PassedOver;
 use crate::log::Log;
 use crate::meta::Meta;
 use crate::problem::{Lost, Problem};
@@ -87,8 +89,12 @@ pub struct Part {
     pub pid: u32,
     /// Its copies; none: its rows are missing.
     pub copies: Vec<Copy>,
-    /// The copy to read: the one with the latest entry, of those that are not damaged at first sight.
+    /// The copy to read: the one with the latest history, of those that are not damaged at first sight.
     pub best: Option<usize>,
+    /// The copy with the latest history, even if it is damaged.
+    pub latest: Option<usize>,
+    /// The copies that differ from the best one.
+    pub passed_over: Vec<PassedOver>,
 }
 
 impl Part {
@@ -125,6 +131,14 @@ pub struct Copy {
     pub problems: Vec<Problem>,
     /// A sign that later entries may be missing, which a tablet that was killed or restarted leaves as well.
     pub odd_end: Option<OddEnd>,
+}
+
+impl Copy {
+    /// The [fingerprint](crate::entry::Entry::fingerprint) of the last entry, unless a snapshot has dropped that entry.
+    #[must_use]
+    pub fn last_fingerprint(&self) -> Option<u64> {
+        Files::find(&self.dir, self.pid).entry_at(self.last).map(|entry| entry.fingerprint)
+    }
 }
 
 /// What is odd about the end of a binlog.
@@ -200,16 +214,17 @@ pub(crate) fn copy(dir: &Path, pid: u32) -> Copy {
 }
 
 pub(crate) fn part(pid: u32, mut copies: Vec<Copy>) -> Part {
-    let newest = |among: &mut dyn Iterator<Item = usize>| {
-        among.max_by_key(|&at| (copies[at].term, copies[at].last, std::cmp::Reverse(at)))
-    };
-    let first = newest(&mut (0..copies.len()));
+    let first = history::latest(&copies, 0..copies.len());
     // What is left of a damaged copy is more than an empty one has.
     let is_whole = |at: &usize| copies[*at].problems.is_empty() && copies[*at].last > 0;
-    let whole = newest(&mut (0..copies.len()).filter(is_whole));
-    let best = whole.or(first);
+    let whole = || history::latest(&copies, (0..copies.len()).filter(is_whole));
+    let best = first.filter(is_whole).or_else(whole).or(first);
+    let passed_over = first
+        .filter(|_| first == best)
+        .map(|at| history::passed_over(&copies, &copies[at]))
+        .unwrap_or_default();
     if let (Some(first), Some(best)) = (first, best)
-        && (copies[best].term, copies[best].last) < (copies[first].term, copies[first].last)
+        && (copies[best].term, copies[best].last) != (copies[first].term, copies[first].last)
     {
         let (dir, other) = (copies[best].dir.clone(), copies[first].dir.clone());
         // After a change of leader, a longer log may still have other entries in the end.
@@ -217,5 +232,5 @@ pub(crate) fn part(pid: u32, mut copies: Vec<Copy>) -> Part {
         let lost = Lost::new(last.min(copies[best].last + 1), last);
         copies[best].problems.push(Problem::Behind { pid, dir, other, lost });
     }
-    Part { pid, copies, best }
+    Part { pid, copies, best, latest: first, passed_over }
 }

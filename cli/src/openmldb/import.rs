@@ -74,7 +74,10 @@ pub(super) fn run(args: Args) -> Result<ExitCode> {
 async fn import(args: Args, tables: Vec<Table>, lacks_one: bool) -> Result<ExitCode> {
     let client = Client::connect(Options { timeout: RETRY_TIMEOUT, ..args.at.options() }).await?;
     let marks = Marks::open(&client).await?;
-    let (mut failed, mut partly) = (false, lacks_one || tables.iter().any(super::is_torn));
+    let (mut failed, mut partly) = (
+        false,
+        lacks_one || tables.iter().any(|table| super::is_torn(table) || super::is_ambiguous(table)),
+    );
     for table in tables {
         let before = name(&table);
         if let Some(why) = &table.unsupported {
@@ -181,6 +184,9 @@ impl One<'_> {
             crate::tell(&format!("{to}: {} more", lost.len() - TOLD));
         }
         let state = match (lost.is_empty(), refused) {
+            (true, 0) if super::is_ambiguous(&self.table) => {
+                "from one of several diverged copies".to_owned()
+            }
             (true, 0) => "complete".to_owned(),
             (_, 0) => "what is left of it".to_owned(),
             (_, refused) => format!("and {refused} were not taken"),

@@ -10,7 +10,7 @@ use stela_openmldb::rows::{Row, Rows, Value, rows};
 use stela_openmldb::survey::Table;
 
 use super::texts::{self, Other};
-use super::{PARTLY, Source, best, by_sql, fields, is_torn, name, problems};
+use super::{PARTLY, Source, best, by_sql, fields, is_ambiguous, is_torn, name, problems};
 use crate::demo::nobody_reads;
 use crate::print::{self, Answer, Cell, Part, Style, write};
 
@@ -54,6 +54,9 @@ fn look(args: &Args) -> Result<ExitCode> {
                 found.push(format!("{why}: {}", by_sql(table)));
                 (None, "not supported")
             }
+            (None, (rows, problems)) if problems.is_empty() && is_ambiguous(table) => {
+                (Some(rows), "DIVERGED")
+            }
             (None, (rows, problems)) if problems.is_empty() => {
                 (Some(rows), if is_torn(table) { "TORN END" } else { "complete" })
             }
@@ -76,7 +79,9 @@ fn look(args: &Args) -> Result<ExitCode> {
     let answer = Answer { parts: vec![Part::Plain(shown)], ..Answer::default() };
     write(&mut std::io::stdout(), &answer, Style::whole(args.output == "json"))?;
     notes.iter().for_each(|note| crate::tell(note));
-    let is_complete = notes.is_empty() && !lacks_one && !tables.iter().any(is_torn);
+    let is_complete = notes.is_empty()
+        && !lacks_one
+        && !tables.iter().any(|table| is_torn(table) || is_ambiguous(table));
     Ok(if is_complete { ExitCode::SUCCESS } else { PARTLY.into() })
 }
 
@@ -144,5 +149,9 @@ fn print_rows(table: &Table, other: Other) -> Result<ExitCode> {
     }
     out.flush()?;
     found.iter().for_each(|problem| crate::tell(problem));
-    Ok(if found.is_empty() && !is_torn(table) { ExitCode::SUCCESS } else { PARTLY.into() })
+    Ok(if found.is_empty() && !is_torn(table) && !is_ambiguous(table) {
+        ExitCode::SUCCESS
+    } else {
+        PARTLY.into()
+    })
 }

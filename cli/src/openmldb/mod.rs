@@ -117,8 +117,12 @@ impl Source {
     }
 }
 
-/// Names the logs whose last entries may be missing. `follow` needs no such warning: it gets them from the leaders.
+/// Names the copies that are passed over, and the logs whose last entries may be missing. `follow` needs no such warning: it
+/// checks the last entries with the leaders.
 fn tell_odd_ends(table: &Table) {
+    for other in table.parts.iter().flat_map(|part| &part.passed_over) {
+        crate::tell(&format!("{}: {}", name(table), other.text));
+    }
     for copy in table.parts.iter().filter_map(best) {
         let Some(OddEnd { text: what, .. }) = &copy.odd_end else { continue };
         crate::tell(&format!(
@@ -134,6 +138,11 @@ fn tell_odd_ends(table: &Table) {
 /// Whether the end of a log is missing. All that OpenMLDB itself would load from this copy is there.
 fn is_torn(table: &Table) -> bool {
     table.parts.iter().filter_map(|part| best(part)?.odd_end.as_ref()).any(|end| end.is_torn)
+}
+
+/// Whether a copy that is not read may have rows that the cluster has served.
+fn is_ambiguous(table: &Table) -> bool {
+    table.parts.iter().flat_map(|part| &part.passed_over).any(|other| other.is_ambiguous)
 }
 
 /// What shows at first sight to be missing or wrong in a table.

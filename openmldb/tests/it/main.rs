@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)] // helpers of tests
 
 #[cfg(feature = "stand-in")]
+mod copies;
 mod damage;
 mod expected;
 #[cfg(feature = "stand-in")]

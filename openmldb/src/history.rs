@@ -1,0 +1,93 @@
+//! Finds the copy of a partition that has its latest history.
+//!
+//! Terms do not order copies, because they can decrease within a log: a restarted leader uses the term of its
+//! `table_meta.txt`, and building an index appends entries with old terms. So the entries themselves are compared.
+
+use crate::files::Files;
+use crate::survey::Copy;
+
+/// A copy that is not read, although it differs from the one that is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PassedOver {
+    /// Names the copy, and how it differs.
+    pub text: String,
+    /// The copy has entries of its own, and the files do not show that the cluster has discarded them.
+    pub is_ambiguous: bool,
+}
+
+/// How two copies relate.
+struct Comparison {
+    first_is_later: bool,
+    /// The first log index at which they have different entries.
+    diverges_at: Option<u64>,
+    is_ambiguous: bool,
+}
+
+/// The position of the latest of these copies. Of equal ones, it is the first.
+pub(crate) fn latest(copies: &[Copy], among: impl Iterator<Item = usize>) -> Option<usize> {
+    among.reduce(
+        |best, at| if compare(&copies[best], &copies[at]).first_is_later { best } else { at },
+    )
+}
+
+/// Describes the copies that end differently from the latest one.
+pub(crate) fn passed_over(copies: &[Copy], latest: &Copy) -> Vec<PassedOver> {
+    let describe = |other: &Copy| {
+        let Comparison { diverges_at, is_ambiguous, .. } = compare(latest, other);
+        let (pid, dir, read) = (other.pid, other.dir.display(), latest.dir.display());
+        let how = match diverges_at {
+            None if other.last == latest.last => return None,
+            None => {
+                format!("it ends with entry {}, and {read} with entry {}", other.last, latest.last)
+            }
+            Some(first) if is_ambiguous => format!(
+                "its entries {first} to {} differ from those in {read}, and may be missing. To import that copy instead, name only its directory",
+                other.last
+            ),
+            Some(first) => format!(
+                "its entries {first} to {} were replaced by a later leader in {read}",
+                other.last
+            ),
+        };
+        Some(PassedOver {
+            text: format!("partition {pid}: {dir} is passed over: {how}"),
+            is_ambiguous,
+        })
+    };
+    copies.iter().filter(|other| other.dir != latest.dir).filter_map(describe).collect()
+}
+
+fn compare(first: &Copy, second: &Copy) -> Comparison {
+    let files = [first, second].map(|copy| Files::find(&copy.dir, copy.pid));
+    let both = |index| files[0].entry_at(index).zip(files[1].entry_at(index));
+    // An entry that only a snapshot covers counts as shared.
+    let differs = |index| index > 0 && both(index).is_some_and(|(one, other)| one != other);
+    let mut diverged = first.last.min(second.last);
+    if !differs(diverged) {
+        return Comparison {
+            first_is_later: first.last >= second.last,
+            diverges_at: None,
+            is_ambiguous: false,
+        };
+    }
+    // Diverged tails are short, so the search gallops backwards before it bisects.
+    let mut step = 1;
+    while differs(diverged.saturating_sub(step)) {
+        (diverged, step) = (diverged - step, step * 2);
+    }
+    let mut shared = diverged.saturating_sub(step);
+    while shared + 1 < diverged {
+        let middle = shared.midpoint(diverged);
+        if differs(middle) { diverged = middle } else { shared = middle }
+    }
+    let terms = both(diverged).map_or([0; 2], |(one, other)| [one.term, other.term]);
+    let before = files.iter().find_map(|files| files.entry_at(shared)).map(|entry| entry.term);
+    // A new term shows an election or a restart. The other copy has the unreplicated tail of the leader before.
+    let rank = |term: u64, copy: &Copy| (Some(term) != before, term, copy.last);
+    let first_is_later = rank(terms[0], first) >= rank(terms[1], second);
+    let (later, earlier, loser) =
+        if first_is_later { (terms[0], terms[1], second) } else { (terms[1], terms[0], first) };
+    let is_election =
+        later > earlier && before.is_none_or(|before| earlier == before) && loser.term == earlier;
+    Comparison { first_is_later, diverges_at: Some(diverged), is_ambiguous: !is_election }
+}

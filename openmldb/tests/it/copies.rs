@@ -1,0 +1,63 @@
+//! The choice between copies whose terms decrease, or whose logs diverge.
+
+use std::fs;
+
+use stela_openmldb::entry::Entry;
+use stela_openmldb::stand_in::binlog;
+use stela_openmldb::survey::survey;
+
+/// Runs of entries: their term, their number, and the value that tells them from the entries of another leader.
+type Log<'a> = &'a [(u64, u64, &'static str)];
+
+/// The position of the copy that is read, and whether each copy that is passed over is ambiguous.
+fn choose(logs: &[Log<'_>]) -> (usize, Vec<bool>) {
+    let root = tempfile::tempdir().unwrap();
+    for (at, runs) in logs.iter().enumerate() {
+        let dir = root.path().join(format!("tablet{at}/4_0"));
+        fs::create_dir_all(dir.join("binlog")).unwrap();
+        fs::write(
+            dir.join("table_meta.txt"),
+            "tid: 4 pid: 0 name: \"t\" table_partition { pid: 0 }",
+        )
+        .unwrap();
+        let each =
+            runs.iter().flat_map(|(term, count, value)| (0..*count).map(|_| (*term, *value)));
+        let entry = |((term, value), log_index): ((u64, &'static str), u64)| Entry {
+            term,
+            log_index,
+            value: value.into(),
+            ..Entry::default()
+        };
+        fs::write(
+            dir.join("binlog/00000000.log"),
+            binlog(&each.zip(1..).map(entry).collect::<Vec<_>>()),
+        )
+        .unwrap();
+    }
+    let roots: Vec<_> = (0..logs.len()).map(|at| root.path().join(format!("tablet{at}"))).collect();
+    let part = survey(&roots).unwrap().tables.remove(0).parts.remove(0);
+    let read = roots.iter().position(|root| part.copies[part.best.unwrap()].dir.starts_with(root));
+    (read.unwrap(), part.passed_over.iter().map(|other| other.is_ambiguous).collect())
+}
+
+#[test]
+fn the_longer_of_two_copies_with_one_history_is_read_whatever_its_terms() {
+    let (stale, restarted) =
+        ([(2, 30, "a"), (7, 30, "b")], [(2, 30, "a"), (7, 30, "b"), (0, 20_000, "c")]);
+    assert_eq!(choose(&[&stale, &restarted]), (1, vec![false]));
+    assert_eq!(choose(&[&restarted, &stale, &restarted]), (0, vec![false]));
+}
+
+#[test]
+fn an_election_replaces_the_longer_tail_of_the_old_leader() {
+    assert_eq!(
+        choose(&[&[(2, 90, "a")], &[(2, 37, "a"), (5, 20, "b"), (0, 3, "c")]]),
+        (1, vec![false])
+    );
+}
+
+#[test]
+fn a_divergence_without_an_election_is_ambiguous() {
+    assert_eq!(choose(&[&[(7, 40, "a")], &[(7, 35, "a"), (0, 100, "b")]]), (1, vec![true]));
+    assert_eq!(choose(&[&[(0, 40, "a")], &[(0, 35, "a"), (0, 5, "b")]]), (0, vec![true]));
+}
