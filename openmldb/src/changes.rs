@@ -101,6 +101,7 @@ mod tests {
             unsupported: None,
             parts: vec![],
             differences: vec![],
+            defaults: vec![],
         })
     }
 

@@ -90,6 +90,7 @@ pub(crate) fn table(tid: u32, copies: &[Told], skipped: &mut Vec<Skipped>) -> Op
         name: meta.name.clone(),
         tid,
         columns: meta.columns.clone(),
+        defaults: meta.defaults.clone(),
         first_columns: meta.first_columns,
         versions: meta.versions.clone(),
         indexes: meta.indexes.clone(),

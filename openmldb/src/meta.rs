@@ -50,6 +50,7 @@ pub(crate) struct Meta {
     pub(crate) db: String,
     pub(crate) name: String,
     pub(crate) columns: Vec<Column>,
+    pub(crate) defaults: Vec<String>,
     pub(crate) first_columns: usize,
     pub(crate) versions: Vec<(u8, usize)>,
     pub(crate) indexes: Vec<Index>,
@@ -105,6 +106,12 @@ impl Meta {
             db: message.text("db").unwrap_or_default(),
             name: message.text("name").unwrap_or_default(),
             columns,
+            defaults: message
+                .messages("column_desc")
+                .chain(message.messages("added_column_desc"))
+                .filter(|column| column.text("default_value").is_some())
+                .filter_map(|column| column.text("name"))
+                .collect(),
             first_columns,
             versions,
             indexes,

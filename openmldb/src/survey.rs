@@ -61,6 +61,8 @@ pub struct Table {
     pub tid: u32,
     /// The columns; none: the table has only keys and values.
     pub columns: Vec<Column>,
+    /// The names of the columns that have a default value.
+    pub defaults: Vec<String>,
     /// How many columns there were when the table was created.
     pub first_columns: usize,
     /// The version of rows, and how many columns they have. Version 1 has the first ones.

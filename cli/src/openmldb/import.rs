@@ -238,6 +238,7 @@ impl One<'_> {
         }
         self.marks.set_state(&to, as_state).await?;
         self.client.admin().create(&forever).await?;
+        super::tell_defaults(&self.table);
         Ok(self.client.table(db, &defined.name).await?)
     }
 

@@ -41,6 +41,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode> {
 fn look(args: &Args) -> Result<ExitCode> {
     let (tables, lacks_one) = args.source.tables()?;
     tables.iter().for_each(super::tell_odd_ends);
+    tables.iter().for_each(super::tell_defaults);
     if args.rows {
         ensure!(tables.len() == 1, "--rows prints one table: name it with --table");
         return print_rows(&tables[0], args.source.wanted.encoding);

@@ -135,6 +135,17 @@ fn tell_odd_ends(table: &Table) {
     }
 }
 
+/// Reports the default values of columns, which Stela does not have.
+fn tell_defaults(table: &Table) {
+    if !table.defaults.is_empty() {
+        let columns = table.defaults.join(", ");
+        crate::tell(&format!(
+            "{}: the DEFAULT of {columns} is not migrated: existing rows keep their values, and applications must supply them from now on",
+            name(table)
+        ));
+    }
+}
+
 /// Whether the end of a log is missing. All that OpenMLDB itself would load from this copy is there.
 fn is_torn(table: &Table) -> bool {
     table.parts.iter().filter_map(|part| best(part)?.odd_end.as_ref()).any(|end| end.is_torn)

@@ -127,6 +127,9 @@ pub struct ColumnInfo {
     /// Whether it always has a value.
     #[prost(bool, tag = "3")]
     pub not_null: bool,
+    /// The value that an insertion without this column stores.
+    #[prost(bytes = "vec", optional, tag = "5")]
+    pub default_value: Option<Vec<u8>>,
 }
 
 /// How many columns the rows of a version have.
@@ -196,6 +199,13 @@ impl TableInfo {
             name: self.name.clone(),
             tid: self.tid,
             columns: columns.collect(),
+            defaults: self
+                .columns
+                .iter()
+                .chain(&self.added_columns)
+                .filter(|column| column.default_value.is_some())
+                .map(|column| column.name.clone())
+                .collect(),
             first_columns: self.columns.len(),
             versions: versions.collect(),
             indexes: self.indexes.iter().map(IndexInfo::index).collect(),

@@ -45,6 +45,7 @@ pub fn table(
         tid,
         first_columns: columns.len(),
         columns,
+        defaults: Vec::new(),
         versions: Vec::new(),
         indexes,
         compressed: false,

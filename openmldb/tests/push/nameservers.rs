@@ -36,7 +36,7 @@ async fn a_leader_tells_how_long_its_logs_are() {
 
 #[test]
 fn a_table_is_described_as_by_its_files() {
-    let column = |name: &str, kind| ColumnInfo { name: name.into(), kind, not_null: false };
+    let column = |name: &str, kind| ColumnInfo { name: name.into(), kind, ..ColumnInfo::default() };
     let mut info = TableInfo {
         columns: vec![column("k", Some(14))],
         added_columns: vec![column("n", Some(4))],

@@ -85,8 +85,11 @@ impl Source {
     }
 
     fn show(&self) {
-        let column =
-            |name: &str, kind| ColumnInfo { name: name.into(), kind: Some(kind), not_null: false };
+        let column = |name: &str, kind| ColumnInfo {
+            name: name.into(),
+            kind: Some(kind),
+            ..ColumnInfo::default()
+        };
         let replica = |(at, tablet): (usize, &Tablet)| ReplicaInfo {
             endpoint: tablet.address().into(),
             is_leader: at == self.leader,
