@@ -15,6 +15,8 @@ pub(super) struct Csv<W: Write> {
     /// Whether each column has a text of the key.
     keys: Vec<bool>,
     for_spreadsheet: bool,
+    /// The text for null in all columns, instead of the default ones.
+    null: Option<Vec<u8>>,
 }
 
 /// Null in a key.
@@ -44,11 +46,15 @@ impl<W: Write> Csv<W> {
             *key &= column.kind == Kind::Value(ColumnType::Varchar);
         }
         let out = BufWriter::with_capacity(1 << 16, out);
-        let mut csv = Self { out, keys, for_spreadsheet };
+        let mut csv = Self { out, keys, for_spreadsheet, null: None };
         csv.line(
             columns.iter().map(|c| Some(csv.text(c.name.as_bytes().to_vec()))).collect::<Vec<_>>(),
         )?;
         Ok(csv)
+    }
+
+    pub(super) fn with_null(self, null: Option<&str>) -> Self {
+        Self { null: null.map(Into::into), ..self }
     }
 
     fn text(&self, text: Vec<u8>) -> Vec<u8> {
@@ -62,7 +68,9 @@ impl<W: Write> Csv<W> {
                 self.out.write_all(b",")?;
             }
             let Some(field) = &field else {
-                if self.keys.get(at) == Some(&true) {
+                if let Some(null) = &self.null {
+                    self.out.write_all(null)?;
+                } else if self.keys.get(at) == Some(&true) {
                     self.out.write_all(NONE)?;
                 }
                 continue;
@@ -70,7 +78,7 @@ impl<W: Write> Csv<W> {
             let special = |b: &u8| matches!(b, b',' | b'"' | b'\n' | b'\r');
             let blank = |b: Option<&u8>| b.is_none_or(u8::is_ascii_whitespace);
             // In the first line, the sign would begin a comment.
-            let odd = field == NONE || field.starts_with(b"#");
+            let odd = field == NONE || self.null.as_ref() == Some(field) || field.starts_with(b"#");
             if !odd && !field.iter().any(special) && !blank(field.first()) && !blank(field.last()) {
                 self.out.write_all(field)?;
                 continue;
@@ -150,5 +158,14 @@ mod tests {
         let written =
             [0.0, -3.0, 2.5, 1e17, f64::NAN].map(|number| with_point(Value::Double(number).text()));
         assert_eq!(written, ["0.0", "-3.0", "2.5", "100000000000000000.0", "NaN"]);
+    }
+
+    #[test]
+    fn a_chosen_null_differs_from_the_same_string() {
+        let mut out = Vec::new();
+        let mut csv = Csv::new(&mut out, &[], vec![], false).unwrap().with_null(Some("null"));
+        csv.line(vec![None, Some(b"null".into()), Some(vec![])]).unwrap();
+        drop(csv);
+        assert_eq!(out, b"\nnull,\"null\",\"\"\n");
     }
 }

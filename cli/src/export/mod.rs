@@ -51,6 +51,9 @@ pub(crate) struct Args {
     /// a file is to be looked at, and not imported again
     #[arg(long)]
     for_spreadsheet: bool,
+    /// The text for null in CSV (default: an empty field, and \N in a key). A string that equals it is quoted
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    null: Option<String>,
     /// Leave out the times of rows that no column has, for programs that take the table's own columns only
     #[arg(long)]
     without_time: bool,
@@ -157,7 +160,7 @@ async fn export(args: &Args) -> Result<ExitCode> {
     let (written, file) = loop {
         let mut file = Target::create(&args.to)?;
         let columns = columns(&table, row_time.as_deref());
-        let rows = file.rows(&table, &columns, args.for_spreadsheet)?;
+        let rows = file.rows(&table, &columns, args.for_spreadsheet, args.null.as_deref())?;
         let mut rows = Watched { rows, table: &table, unclear: &mut unclear };
         let times = match &row_time {
             Some(_) => Time::Added,
@@ -298,11 +301,14 @@ impl Target {
         table: &Table,
         columns: &[Column],
         for_spreadsheet: bool,
+        null: Option<&str>,
     ) -> Result<Box<dyn Rows>> {
         let is_key = |c: &Column| table.live_indexes().any(|(_, i)| i.columns.contains(&c.name));
         let keys = columns.iter().map(is_key).collect();
         let Some(aside) = &self.aside else {
-            return Ok(Box::new(Csv::new(io::stdout(), columns, keys, for_spreadsheet)?));
+            return Ok(Box::new(
+                Csv::new(io::stdout(), columns, keys, for_spreadsheet)?.with_null(null),
+            ));
         };
         let name = self.path.to_string_lossy().to_ascii_lowercase();
         let known = [".csv", ".csv.gz", ".parquet"];
@@ -320,13 +326,14 @@ impl Target {
                 !for_spreadsheet,
                 "--for-spreadsheet is for CSV: a spreadsheet takes Parquet as it is"
             );
+            ensure!(null.is_none(), "--null is for CSV: Parquet has null values of its own");
             return Ok(Box::new(Parquet::new(file, columns)?));
         }
         let out: Box<dyn Write> = match name.ends_with(".gz") {
             true => Box::new(GzEncoder::new(file, flate2::Compression::fast())),
             false => Box::new(file),
         };
-        Ok(Box::new(Csv::new(out, columns, keys, for_spreadsheet)?))
+        Ok(Box::new(Csv::new(out, columns, keys, for_spreadsheet)?.with_null(null)))
     }
 
     /// Gives the complete file its name. Returns its length.

@@ -179,8 +179,8 @@ fn best(part: &Part) -> Option<&stela_openmldb::survey::Copy> {
 fn by_sql(table: &Table) -> String {
     let of = if table.db.is_empty() { String::new() } else { format!("{}.", table.db) };
     format!(
-        "export it with SELECT * FROM {of}{} INTO OUTFILE '/tmp/{}'; and use stela import",
-        table.name, table.name
+        r#"export it in OpenMLDB with SET @@execute_mode='online'; SELECT * FROM {of}{0} INTO OUTFILE '/tmp/{0}.csv' OPTIONS(null_value='\\N', quote='"'); then create the table and use stela import (docs/from-openmldb.md#disk-tables lists what changes)"#,
+        table.name
     )
 }
 
