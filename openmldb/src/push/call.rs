@@ -12,9 +12,9 @@ use tokio::time::timeout;
 
 use super::frame;
 use super::messages::{
-    ADD_REPLICA, DEL_REPLICA, Done, Followers, GET_FOLLOWERS, GET_MANIFEST, Meta, PAUSE_SNAPSHOT,
-    Partition, RECOVER_SNAPSHOT, Replica, Request, SEND_SNAPSHOT, SERVICE, SendSnapshot, Shown,
-    code,
+    ADD_REPLICA, DEL_REPLICA, Done, Followers, GET_FOLLOWERS, GET_MANIFEST, GET_STATUS, Manifest,
+    Meta, PAUSE_SNAPSHOT, Partition, RECOVER_SNAPSHOT, Replica, Request, SEND_SNAPSHOT, SERVICE,
+    SendSnapshot, Shown, Status, Statuses, code,
 };
 
 /// How long a tablet may take to answer, unless something else is said.
@@ -134,6 +134,42 @@ impl Tablet {
             found.push(match answer.code {
                 code::NO_FOLLOWER => Ok(answer),
                 code => error(code, answer.msg.clone()).map_or(Ok(answer), Err),
+            });
+        }
+        Ok(found)
+    }
+
+    /// Asks for the state of all partitions. The list is empty if the tablet does not report it.
+    ///
+    /// # Errors
+    /// The tablet does not answer.
+    pub async fn statuses(&self) -> Result<Vec<Status>, Error> {
+        match self.once::<Statuses>(GET_STATUS, &()).await {
+            Ok(answer) => Ok(answer.partitions),
+            Err(Error::Refused { .. }) => Ok(Vec::new()),
+            Err(Error::Unreachable(e)) if e.kind() == io::ErrorKind::InvalidData => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Asks for the newest snapshot of each of these partitions. `None`: the tablet cannot tell.
+    ///
+    /// # Errors
+    /// The tablet does not answer.
+    pub async fn manifests(
+        &self,
+        partitions: &[(u32, u32)],
+    ) -> Result<Vec<Option<Manifest>>, Error> {
+        let connecting = Channel::open(&self.address, self.authentication.clone());
+        let mut channel = timeout(self.patience, connecting).await.map_err(io::Error::from)??;
+        let mut found = Vec::with_capacity(partitions.len());
+        for &(tid, pid) in partitions {
+            let request = Partition { tid, pid };
+            let asked = timeout(self.patience, channel.call::<Shown>(GET_MANIFEST, &request));
+            found.push(match asked.await.map_err(io::Error::from)? {
+                Ok(answer) => answer.manifest,
+                Err(Error::Refused { .. }) => None,
+                Err(error) => return Err(error),
             });
         }
         Ok(found)

@@ -19,6 +19,8 @@ pub const GET_FOLLOWERS: &str = "GetTableFollower";
 
 /// Asks a leader which snapshot it has: [`Partition`], answered by [`Shown`].
 pub const GET_MANIFEST: &str = "GetManifest";
+/// Asks a tablet for the state of all its partitions: an empty message, answered by [`Statuses`].
+pub const GET_STATUS: &str = "GetTableStatus";
 /// Asks a leader to make no snapshots: [`Partition`], answered by [`Done`].
 pub const PAUSE_SNAPSHOT: &str = "PauseSnapshot";
 /// Lets it go on: [`Partition`], answered by [`Done`].
@@ -227,6 +229,50 @@ pub struct Manifest {
     /// Its file; empty: there is no snapshot.
     #[prost(string, tag = "2")]
     pub name: String,
+    /// The number of entries in it.
+    #[prost(uint64, optional, tag = "3")]
+    pub count: Option<u64>,
+}
+
+/// The answer to [`GET_STATUS`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Statuses {
+    /// All partitions of the tablet.
+    #[prost(message, repeated, tag = "1")]
+    pub partitions: Vec<Status>,
+}
+
+/// The state of a partition on a tablet.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Status {
+    /// The table.
+    #[prost(uint32, tag = "1")]
+    pub tid: u32,
+    /// The partition.
+    #[prost(uint32, tag = "2")]
+    pub pid: u32,
+    /// The last log index.
+    #[prost(uint64, tag = "3")]
+    pub offset: u64,
+    /// [`LOADING`], or another state.
+    #[prost(int32, optional, tag = "5")]
+    pub state: Option<i32>,
+    /// The indexes, in their order.
+    #[prost(message, repeated, tag = "11")]
+    pub indexes: Vec<IndexStatus>,
+}
+
+/// The state of a partition that serves.
+pub const NORMAL: i32 = 1;
+/// The state of a partition that is being loaded, and reports the offset 0 until then.
+pub const LOADING: i32 = 2;
+
+/// The size of an index.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct IndexStatus {
+    /// The rows of each segment. Deleted and expired rows count until the tablet has collected them.
+    #[prost(uint64, repeated, packed = "false", tag = "2")]
+    pub rows: Vec<u64>,
 }
 
 /// Who gets the snapshot of a partition.

@@ -3,10 +3,9 @@
 use std::io;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::timeout;
 
-use super::call::{Channel, Error, authentication};
+use super::call::{Channel, Error, Tablet, authentication};
 use super::tables::{NAMESERVER, NOT_LEADER, SHOW_TABLE, ShowTable, Shown, TableInfo};
 
 /// How long a nameserver may take to answer.
@@ -16,14 +15,27 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub struct Nameservers {
     addresses: Vec<String>,
-    authentication: Bytes,
+    user: String,
+    password: String,
 }
 
 impl Nameservers {
     /// Some of them as `host:port`, called by `root` without a password.
     #[must_use]
     pub fn new(addresses: Vec<String>) -> Self {
-        Self { addresses, authentication: authentication("root", "") }
+        Self { addresses, user: "root".into(), password: String::new() }
+    }
+
+    /// Calls the nameservers and the tablets as this user.
+    #[must_use]
+    pub fn login(self, user: &str, password: &str) -> Self {
+        Self { user: user.into(), password: password.into(), ..self }
+    }
+
+    /// A tablet of this cluster, with the same login.
+    #[must_use]
+    pub fn tablet(&self, address: &str) -> Tablet {
+        Tablet::new(address).login(&self.user, &self.password)
     }
 
     /// All tables, also those of OpenMLDB itself. The first nameserver that leads gives them.
@@ -49,7 +61,8 @@ impl Nameservers {
     }
 
     async fn ask(&self, address: &str) -> Result<Shown, Error> {
-        let mut channel = Channel::open(address, self.authentication.clone()).await?;
+        let mut channel =
+            Channel::open(address, authentication(&self.user, &self.password)).await?;
         let all = ShowTable { show_all: Some(true), ..ShowTable::default() };
         channel.call_of(NAMESERVER, SHOW_TABLE, &all, &[]).await
     }

@@ -5,12 +5,15 @@
 //! * Each entry is stored once, in the order of the log, without gaps. What is stored already is skipped; what would leave
 //!   a gap is refused.
 //! * Calls of one partition follow one another. Those of several partitions do not wait for each other.
-//! * A leader with a lower term than one that was heard before is refused: it has been replaced.
+//! * A leader with a lower term than one that was heard before is refused, unless it has just added the receiver: a
+//!   restarted leader has a lower term.
+//! * The sink sees the last stored entry whenever a leader sends it again, and can reject a log that has another one there.
 //!
 //! A leader sends refused entries again after a second, for ever.
 
 use std::collections::HashMap;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -46,6 +49,24 @@ pub trait Sink: Send + Sync + 'static {
         term: u64,
         entries: Vec<Entry>,
     ) -> impl Future<Output = Result<(), String>> + Send;
+
+    /// Whether this address may connect.
+    fn accepts(&self, _from: IpAddr) -> bool {
+        true
+    }
+
+    /// A leader has added the receiver. Returns the log index after which it is to send, which is at most `last`.
+    fn attach(&self, _tid: u32, _pid: u32, last: u64) -> u64 {
+        last
+    }
+
+    /// A leader has sent an entry with the last stored log index.
+    ///
+    /// # Errors
+    /// It is not the stored entry.
+    fn verify(&self, _tid: u32, _pid: u32, _entry: &Entry) -> Result<(), String> {
+        Ok(())
+    }
 
     /// Where snapshots go; `None`: none are expected.
     fn files(&self) -> Option<Arc<Fetch>> {
@@ -96,6 +117,10 @@ enum Begun {
 type Refusal = (i32, String);
 
 impl<S: Sink> Service for Receiver<S> {
+    fn accepts(&self, from: IpAddr) -> bool {
+        self.sink.accepts(from)
+    }
+
     fn call(
         self: Arc<Self>,
         method: String,
@@ -172,10 +197,19 @@ impl<S: Sink> Receiver<S> {
         }
         let request = AppendEntries::decode(request).map_err(|e| Failure::bad_request(&e))?;
         let term = request.term;
+        if request.entries.is_empty() && request.pre_log_index == 0 {
+            self.terms.lock().insert(place, term);
+            return Ok(Ok(self.sink.attach(tid, pid, last)));
+        }
         if let Err(later) = self.heard(place, term) {
             return refused(format!("the leader of term {term} was replaced in term {later}"));
         }
         let (mut entries, mut end) = (request.entries, last);
+        if let Some(again) = entries.iter().find(|entry| entry.log_index == last)
+            && let Err(why) = self.sink.verify(tid, pid, again)
+        {
+            return refused(why);
+        }
         entries.retain(|entry| entry.log_index > last);
         for entry in &entries {
             if entry.log_index - 1 != end {

@@ -11,6 +11,7 @@
 //! * Whoever sends no frames, or does not read the answers, loses the connection.
 
 use std::io;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,6 +49,11 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub(crate) trait Service: Send + Sync + 'static {
     /// Its name.
     const NAME: &'static str = SERVICE;
+
+    /// Whether a connection from this address is accepted.
+    fn accepts(&self, _from: IpAddr) -> bool {
+        true
+    }
 
     /// Whether calls are answered on a connection that begins with this.
     fn admits(&self, _authentication: Option<&[u8]>) -> bool {
@@ -100,6 +106,7 @@ pub(crate) async fn serve<S: Service>(
             accepted = listener.accept() => accepted,
         };
         match accepted {
+            Ok((_, from)) if !service.accepts(from.ip().to_canonical()) => {}
             Ok((stream, _)) => {
                 tokio::select! {
                     () = &mut stop => break Ok(()),

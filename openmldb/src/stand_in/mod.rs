@@ -5,6 +5,7 @@
 //! * [`Tablet`]: a server that has the logs of partitions in memory, and pushes them to replicas as a leader does.
 
 mod binlog;
+mod events;
 mod nameserver;
 mod partition;
 mod push;

@@ -22,6 +22,16 @@ pub(super) struct Partition {
     pub(super) log: Vec<Entry>,
     /// How many of them are not in the binlogs any more.
     pub(super) trimmed: usize,
+    /// How many of them the snapshot covers.
+    pub(super) snapshot: usize,
+    /// How many of them `TRUNCATE` has made void.
+    pub(super) emptied: usize,
+    /// The term in `table_meta.txt`, which a restart brings back.
+    pub(super) meta_term: u64,
+    pub(super) is_loading: bool,
+    /// The deleted rows that still count until a garbage collection.
+    pub(super) garbage: u64,
+    pub(super) counts_garbage: bool,
     pub(super) replicas: Vec<Replica>,
     /// `table_meta.txt`
     pub(super) meta: String,
@@ -50,37 +60,60 @@ impl Partition {
         entry.term = self.term;
         entry.log_index = self.log.len() as u64 + 1;
         let index = entry.log_index;
+        let is_deletion = entry.method == Some(DELETE) && self.counts_garbage;
+        let before = if is_deletion { self.rows().len() } else { 0 };
         self.log.push(entry);
+        self.garbage += if is_deletion { (before - self.rows().len()) as u64 } else { 0 };
         index
     }
 
     /// The entries to send to a replica that has those up to `has`; `None`: there is nothing that can be sent. That is so,
-    /// without an error, if the next entry is not in the binlogs any more.
+    /// without an error, if the next entry is not in the binlogs any more. A tablet keeps the file with the last trimmed entry.
     pub(super) fn behind(&self, (tid, pid): (u32, u32), has: u64) -> Option<AppendEntries> {
-        let from = usize::try_from(has).ok().filter(|from| *from >= self.trimmed)?;
+        let from = usize::try_from(has)
+            .ok()
+            .filter(|from| *from + 1 >= self.trimmed && !self.is_loading)?;
         let entries = self.log.get(from..)?;
         let entries = entries[..entries.len().min(BATCH)].to_vec();
         let request = AppendEntries { pre_log_index: has, entries, tid, pid, term: self.term };
         (!request.entries.is_empty()).then_some(request)
     }
 
+    /// The puts among the first `count` entries that have not been deleted.
+    pub(super) fn standing(&self, count: usize) -> Vec<Entry> {
+        let mut standing: Vec<Entry> = Vec::new();
+        for entry in &self.log[self.emptied.min(count)..count] {
+            if entry.method == Some(DELETE) {
+                standing.retain(|put| put.dimensions != entry.dimensions);
+            } else {
+                standing.push(entry.clone());
+            }
+        }
+        standing
+    }
+
+    /// The rows of the first index.
+    pub(super) fn rows(&self) -> Vec<Entry> {
+        let mut rows = self.standing(self.log.len());
+        rows.retain(|put| put.dimensions.iter().any(|dimension| dimension.index == 0));
+        rows
+    }
+
+    /// The last log index, as the tablet reports it.
+    pub(super) fn offset(&self) -> u64 {
+        if self.is_loading { 0 } else { self.log.len() as u64 }
+    }
+
     /// The files of its newest snapshot, which covers what is not in the binlogs any more. The last one comes last.
     pub(super) fn files(&self) -> Vec<(&'static str, Vec<u8>)> {
         let mut files = vec![("table_meta.txt", self.meta.clone().into_bytes())];
-        if self.trimmed > 0 {
-            let mut standing: Vec<Entry> = Vec::new();
-            for entry in &self.log[..self.trimmed] {
-                if entry.method == Some(DELETE) {
-                    standing.retain(|put| put.dimensions != entry.dimensions);
-                } else {
-                    standing.push(entry.clone());
-                }
-            }
+        if self.snapshot > 0 {
+            let standing = self.standing(self.snapshot);
             let manifest = format!(
                 "offset: {}\nname: \"{SNAPSHOT}\"\ncount: {}\nterm: {}\n",
-                self.trimmed,
+                self.snapshot,
                 standing.len(),
-                self.log[self.trimmed - 1].term
+                self.log[self.snapshot - 1].term
             );
             files.push((SNAPSHOT, binlog(&standing)));
             files.push(("MANIFEST", manifest.into_bytes()));
@@ -93,6 +126,7 @@ impl Partition {
         let needed = self.replicas.iter().map(|replica| replica.has.lock().unwrap_or(0));
         let needed = needed.min().and_then(|has| usize::try_from(has).ok());
         let all = self.log.len();
+        self.snapshot = all;
         self.trimmed = self.trimmed.max(needed.unwrap_or(all).min(all));
     }
 }
@@ -111,7 +145,7 @@ mod tests {
         assert_eq!((first.pre_log_index, first.entries.len(), first.term), (0, 32, 3));
         partition.trim();
         assert_eq!(partition.append(Entry::default()), 41);
-        assert_eq!(partition.behind((1, 0), 39), None);
+        assert_eq!(partition.behind((1, 0), 38), None);
         let last = partition.behind((1, 0), 40).unwrap();
         assert_eq!((last.pre_log_index, last.entries[0].log_index), (40, 41));
         assert_eq!(partition.behind((1, 0), 41), None);

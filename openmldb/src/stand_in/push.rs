@@ -24,6 +24,7 @@ pub(super) async fn push(
     let mut changed = shared.changed.subscribe();
     let mut sender = Sender { shared: shared.clone(), address, channel: None };
     let mut has = sender.insist(&question).await.log_offset.unwrap_or(0);
+    sleep(shared.options.seek).await;
     loop {
         *acknowledged.lock() = Some(has);
         shared.changed.send_replace(());

@@ -39,11 +39,17 @@ impl Shared {
             };
             let code = match method {
                 GET_MANIFEST => {
-                    let name = if partition.trimmed > 0 { SNAPSHOT } else { "" };
-                    let (offset, name) = (partition.trimmed as u64, name.to_owned());
-                    let manifest = Some(Manifest { offset, name });
+                    let name = if partition.snapshot > 0 { SNAPSHOT } else { "" };
+                    let count = (partition.snapshot > 0)
+                        .then(|| partition.standing(partition.snapshot).len() as u64);
+                    let manifest = Some(Manifest {
+                        offset: partition.snapshot as u64,
+                        name: name.to_owned(),
+                        count,
+                    });
                     return Shown { code: 0, msg: "ok".into(), manifest }.encode_to_vec();
                 }
+                PAUSE_SNAPSHOT if partition.is_loading => code::NOT_NORMAL,
                 SEND_SNAPSHOT if !partition.paused => code::NOT_PAUSED,
                 SEND_SNAPSHOT if partition.sending => code::SENDING,
                 SEND_SNAPSHOT => {

@@ -18,7 +18,8 @@ use super::push::push;
 use crate::entry::{DELETE, Dimension, Entry};
 use crate::push::call::authentication;
 use crate::push::messages::{
-    self, ADD_REPLICA, AppendEntries, DEL_REPLICA, Done, Follower, Followers, GET_FOLLOWERS, code,
+    self, ADD_REPLICA, AppendEntries, DEL_REPLICA, Done, Follower, Followers, GET_FOLLOWERS,
+    GET_STATUS, code,
 };
 use crate::push::server::{self, Failure, Service};
 
@@ -31,11 +32,21 @@ pub struct Options {
     pub patience: Duration,
     /// The only user who may call it, and the password; `None`: it accepts everybody.
     pub login: Option<(String, String)>,
+    /// How long it reads its binlog before it sends the first entry to a new replica.
+    pub seek: Duration,
+    /// Whether deleted rows count until [`Tablet::collect_garbage`]. Each deletion then reads the whole log.
+    pub counts_garbage: bool,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { again: Duration::from_secs(1), patience: Duration::from_secs(20), login: None }
+        Self {
+            again: Duration::from_secs(1),
+            patience: Duration::from_secs(20),
+            login: None,
+            seek: Duration::ZERO,
+            counts_garbage: false,
+        }
     }
 }
 
@@ -46,7 +57,7 @@ impl Default for Options {
 /// does not lead it.
 pub struct Tablet {
     address: String,
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
     server: JoinHandle<io::Result<()>>,
 }
 
@@ -79,7 +90,13 @@ impl Tablet {
 
     /// Creates an empty partition, which this tablet leads.
     pub fn create(&self, tid: u32, pid: u32, term: u64) {
-        let partition = Partition { term, leads: true, ..Partition::default() };
+        let partition = Partition {
+            term,
+            meta_term: term,
+            leads: true,
+            counts_garbage: self.shared.options.counts_garbage,
+            ..Partition::default()
+        };
         self.shared.partitions.lock().insert((tid, pid), partition);
     }
 
@@ -176,11 +193,24 @@ impl Tablet {
             partition.replicas.clear();
             let (log, term) = (partition.log.clone(), partition.term + 1);
             let (trimmed, meta) = (partition.trimmed, partition.meta.clone());
-            Partition { term, leads: true, log, trimmed, meta, ..Partition::default() }
+            let Partition { snapshot, emptied, counts_garbage, .. } = *partition;
+            Partition {
+                term,
+                leads: true,
+                log,
+                trimmed,
+                snapshot,
+                emptied,
+                counts_garbage,
+                meta,
+                ..Partition::default()
+            }
         });
         partition.log.truncate(partition.log.len().saturating_sub(lost));
         let end = partition.log.len();
-        partition.trimmed = partition.trimmed.min(end);
+        for count in [&mut partition.trimmed, &mut partition.snapshot, &mut partition.emptied] {
+            *count = end.min(*count);
+        }
         to.shared.partitions.lock().insert((tid, pid), partition);
         end as u64
     }
@@ -203,7 +233,7 @@ impl Shared {
         self.partitions.lock().get(&place)?.behind(place, has)
     }
 
-    fn partition<T>(
+    pub(super) fn partition<T>(
         &self,
         place @ (tid, pid): (u32, u32),
         use_it: impl FnOnce(&mut Partition) -> T,
@@ -233,7 +263,7 @@ impl Shared {
         Followers {
             code,
             msg: String::new(),
-            offset: leads.map_or(0, |partition| partition.log.len() as u64),
+            offset: leads.map_or(0, Partition::offset),
             followers: leads.iter().flat_map(|p| p.replicas.iter().map(follower)).collect(),
         }
     }
@@ -282,6 +312,7 @@ impl Service for Shared {
         let of_snapshot = self.snapshot(&method, &request);
         let asked = messages::Replica::decode(request).map_err(|e| Failure::bad_request(&e));
         let answer = asked.and_then(|asked| match method.as_str() {
+            GET_STATUS => Ok(self.statuses().encode_to_vec()),
             ADD_REPLICA | DEL_REPLICA => {
                 let (code, msg) = self.change(method == ADD_REPLICA, asked);
                 Ok(Done { code, msg: msg.to_owned() }.encode_to_vec())

@@ -11,7 +11,7 @@ use crate::support::{Caller, Receiver, push, soon};
 /// A tablet that does not let a test wait.
 pub fn impatient() -> Options {
     let (again, patience) = (Duration::from_millis(5), Duration::from_millis(300));
-    Options { again, patience, login: None }
+    Options { again, patience, ..Options::default() }
 }
 
 pub fn put(leader: &Tablet, tid: u32, pid: u32, count: u64) {

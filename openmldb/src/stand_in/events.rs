@@ -1,0 +1,96 @@
+//! What happens to the partitions of a real tablet besides puts and deletions, and what the tablet reports about them.
+
+use super::tablet::{Shared, Tablet};
+use crate::entry::Entry;
+use crate::push::messages::{IndexStatus, LOADING, NORMAL, Status, Statuses};
+
+impl Tablet {
+    /// Restarts a leader after a power failure that cost up to `lost` entries after its snapshot. It takes its term from
+    /// `table_meta.txt`, and is loading until [`finish_loading`](Self::finish_loading). Returns how many entries are lost.
+    pub fn crash(&self, tid: u32, pid: u32, lost: usize) -> usize {
+        self.shared.partition((tid, pid), |partition| {
+            let lost = lost.min(partition.log.len() - partition.snapshot);
+            partition.log.truncate(partition.log.len() - lost);
+            partition.replicas.clear();
+            (partition.term, partition.garbage) = (partition.meta_term, 0);
+            (partition.is_loading, partition.paused) = (true, false);
+            lost
+        })
+    }
+
+    /// Lets a restarted leader serve again.
+    pub fn finish_loading(&self, tid: u32, pid: u32) {
+        self.shared.partition((tid, pid), |partition| partition.is_loading = false);
+        self.shared.changed.send_replace(());
+    }
+
+    /// Sets the term of a leader, as the nameserver does after an election.
+    pub fn set_term(&self, tid: u32, pid: u32, term: u64) {
+        self.shared.partition((tid, pid), |partition| partition.term = term);
+    }
+
+    /// Fills an index: each row is appended again for that index alone, with its old term.
+    pub fn build_index(&self, tid: u32, pid: u32, index: u32) {
+        self.shared.partition((tid, pid), |partition| {
+            for mut entry in partition.rows() {
+                entry.dimensions.iter_mut().for_each(|dimension| dimension.index = index);
+                entry.log_index = partition.log.len() as u64 + 1;
+                partition.log.push(entry);
+            }
+        });
+        self.shared.changed.send_replace(());
+    }
+
+    /// Removes all rows by writing an empty snapshot. No entry records that.
+    pub fn truncate(&self, tid: u32, pid: u32) {
+        self.shared.partition((tid, pid), |partition| {
+            (partition.emptied, partition.snapshot) = (partition.log.len(), partition.log.len());
+            partition.garbage = 0;
+        });
+    }
+
+    /// Stops counting the deleted rows.
+    pub fn collect_garbage(&self, tid: u32, pid: u32) {
+        self.shared.partition((tid, pid), |partition| partition.garbage = 0);
+    }
+
+    /// Drops a partition.
+    pub fn drop_partition(&self, tid: u32, pid: u32) {
+        self.shared.partitions.lock().remove(&(tid, pid));
+    }
+
+    /// The puts whose rows the first index has.
+    #[must_use]
+    pub fn rows(&self, tid: u32, pid: u32) -> Vec<Entry> {
+        self.shared.partition((tid, pid), |partition| partition.rows())
+    }
+
+    /// Whether any partition keeps its binlogs or postpones its snapshots for a replica.
+    #[must_use]
+    pub fn keeps_logs(&self) -> bool {
+        let partitions = self.shared.partitions.lock();
+        partitions
+            .values()
+            .any(|partition| !partition.replicas.is_empty() || partition.leads && partition.paused)
+    }
+}
+
+impl Shared {
+    pub(super) fn statuses(&self) -> Statuses {
+        let partitions = self.partitions.lock();
+        let statuses = partitions.iter().map(|(&(tid, pid), partition)| {
+            let (state, rows) = match partition.is_loading {
+                true => (LOADING, 0),
+                false => (NORMAL, partition.rows().len() as u64 + partition.garbage),
+            };
+            Status {
+                tid,
+                pid,
+                offset: partition.offset(),
+                state: Some(state),
+                indexes: vec![IndexStatus { rows: vec![rows] }],
+            }
+        });
+        Statuses { partitions: statuses.collect() }
+    }
+}
