@@ -89,6 +89,7 @@ impl Feed {
         let mut mark = self.marks.mark(tid, pid).await?.unwrap_or_default();
         if mark.copy.is_empty() {
             mark.copy = copy;
+            mark.fingerprint = self.copy.last_fingerprint();
         } else if mark.copy != copy {
             bail!(
                 "partition {pid}: its files have changed since the import began: drop table {}, and begin again",

@@ -239,7 +239,9 @@ impl One<'_> {
         self.marks.set_state(&to, as_state).await?;
         self.client.admin().create(&forever).await?;
         super::tell_defaults(&self.table);
-        Ok(self.client.table(db, &defined.name).await?)
+        let handle = self.client.table(db, &defined.name).await?;
+        self.marks.set_indexes(handle.tid(), defined).await?;
+        Ok(handle)
     }
 
     /// Stores all partitions. Returns what was read, how many rows the table did not take, and what is lost.

@@ -28,6 +28,9 @@ pub(super) struct Mark {
     pub(super) refused: u64,
     /// The [sum](super::compare::sum) over all others.
     pub(super) sum: u64,
+    /// The fingerprint of the copy's last entry, by which `follow` checks that the leader has the same history.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) fingerprint: Option<u64>,
 }
 
 impl Mark {
@@ -80,6 +83,29 @@ impl Marks {
 
     pub(super) async fn set_mark(&self, tid: u32, pid: u32, mark: &Mark) -> Result<()> {
         self.set(&format!("partition {tid} {pid}"), mark).await
+    }
+
+    /// The names of the indexes of a table in Stela that came from OpenMLDB. Others were added in Stela.
+    pub(super) async fn indexes(&self, tid: u32) -> Result<Vec<String>> {
+        Ok(self.get(&format!("indexes {tid}")).await?.unwrap_or_default())
+    }
+
+    pub(super) async fn set_indexes(
+        &self,
+        tid: u32,
+        defined: &stela_types::schema::Table,
+    ) -> Result<()> {
+        let names: Vec<&str> = defined.indexes.iter().map(|index| &*index.name).collect();
+        self.replace(&format!("indexes {tid}"), &names).await
+    }
+
+    /// The newest term of a partition of OpenMLDB at the time when its snapshot was fetched.
+    pub(super) async fn fetched_in(&self, source: u32, pid: u32) -> Result<Option<u64>> {
+        self.get(&format!("fetched {source} {pid}")).await
+    }
+
+    pub(super) async fn set_fetched_in(&self, source: u32, pid: u32, term: u64) -> Result<()> {
+        self.replace(&format!("fetched {source} {pid}"), &term).await
     }
 
     async fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>> {

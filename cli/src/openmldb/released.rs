@@ -21,7 +21,13 @@ pub(super) fn compare<T: Serialize + DeserializeOwned + PartialEq + Debug>(
 
 #[test]
 fn the_progress_of_an_import() {
-    let mark = Mark { copy: "4 300 5 70000".into(), read: 300, refused: 2, sum: u64::MAX };
+    let mark = Mark {
+        copy: "4 300 5 70000".into(),
+        read: 300,
+        refused: 2,
+        sum: u64::MAX,
+        fingerprint: None,
+    };
     compare("Mark", |_| vec![("full".into(), mark.clone())]);
     let states = [State::Begun, State::Follows, State::Complete].map(|state| ("", state));
     let variants = variants!(State { 3: Begun Follows Complete; });

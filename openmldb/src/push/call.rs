@@ -59,7 +59,9 @@ pub enum Error {
         text: String,
     },
     /// The connection ended. A tablet closes it, too, if it does not accept the user or the password.
-    #[error("the connection ended without an answer (this may also mean a wrong user or password)")]
+    #[error(
+        "the connection ended without an answer (this may also mean a wrong user or password: see --from-user)"
+    )]
     Closed,
     /// There is no connection, or no sensible answer in time. The call may have had its effect nevertheless.
     #[error("no answer: {0}")]

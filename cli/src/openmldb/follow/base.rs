@@ -2,11 +2,13 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use stela_client::{Refusal, WriteError};
 use stela_common::fs;
-use stela_openmldb::push::call::Tablet;
+use stela_openmldb::push::call::Error;
 use stela_openmldb::push::tables::{PartitionInfo, TableInfo};
 
 use super::super::import::One;
@@ -16,12 +18,14 @@ use super::round::Follow;
 
 /// The snapshots that come at a time.
 const AT_ONCE: usize = 4;
+const FETCH_ATTEMPTS: u32 = 5;
+const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Imports the tables in the directories, except those that were imported before.
 pub(super) async fn import(follow: &mut Follow<'_>) -> Result<()> {
     let mut source = follow.args.source.clone();
     if let Some(dir) = follow.fetch.clone() {
-        follow.hold().await;
+        follow.hold().await?;
         if fetch(follow, &dir).await? {
             source.dir.push(dir);
         }
@@ -31,17 +35,32 @@ pub(super) async fn import(follow: &mut Follow<'_>) -> Result<()> {
     }
     // A table that these directories lack is noticed when it is followed.
     let (tables, _) = source.tables()?;
-    follow.hold().await;
+    follow.hold().await?;
     for table in tables {
-        if table.unsupported.is_some() {
+        if table.unsupported.is_some() || follow.left_out.contains(&table.tid) {
             continue;
         }
         let (before, tid, partitions) = (name(&table), table.tid, table.partitions);
         let (args, client, marks) = (follow.args, follow.client, follow.marks);
         let one = One { args, client, marks, table: Arc::new(table), then: State::Follows };
-        let defined = one.define().await.with_context(|| before.clone())?;
-        if !matches!(one.state(&defined).await?, Some(State::Follows | State::Complete)) {
-            one.import(&defined).await.with_context(|| before)?;
+        let imported = async {
+            let defined = one.define().await?;
+            if !matches!(one.state(&defined).await?, Some(State::Follows | State::Complete)) {
+                one.import(&defined).await?;
+            }
+            anyhow::Ok(())
+        };
+        match Box::pin(imported).await {
+            Ok(()) => {}
+            Err(error)
+                if error.chain().any(|cause| cause.is::<Refusal>() || cause.is::<WriteError>()) =>
+            {
+                return Err(error.context(before));
+            }
+            Err(error) => {
+                follow.give_up(tid, &before, &format!("{error:#}")).await;
+                continue;
+            }
         }
         if let Some(dir) = &follow.fetch {
             for pid in 0..partitions {
@@ -55,11 +74,11 @@ pub(super) async fn import(follow: &mut Follow<'_>) -> Result<()> {
 /// Gets the snapshots of all tables that are not there yet. Returns whether there are any. What was fetched before an
 /// interruption is kept, since its import may have begun.
 async fn fetch(follow: &mut Follow<'_>, dir: &Path) -> Result<bool> {
-    let infos = follow.from.tables().await.map_err(|why| anyhow!(why))?;
+    let infos = follow.tables().await.map_err(|why| anyhow!(why))?;
     let mut found = false;
-    for info in infos.iter().filter(|info| follow.wants(info)) {
+    for info in &infos {
         let one = follow.one(info);
-        if one.table.unsupported.is_some() {
+        if !follow.will_follow(info).await? {
             continue;
         }
         let state = one.state(&one.define().await?).await?;
@@ -89,13 +108,36 @@ async fn fetch_one(
         return Ok(());
     }
     let part = dir.join(format!("{}_{pid}.part", info.tid));
-    if fs::exists(&part) {
-        fs::remove_dir_all(&part)?;
-    }
-    let leader = Tablet::new(partition.leader().context("it has no leader")?);
     crate::tell(&format!("{}: fetches the snapshot of partition {pid}", name(&info.table())));
-    let fetch = &follow.store.fetch;
-    fetch.snapshot((info.tid, pid), &leader, follow.listen, &part).await?;
-    fs::Disk::real().rename(&part, &whole)?;
-    Ok(())
+    let (mut partition, mut attempts) = (partition.clone(), 0);
+    loop {
+        if fs::exists(&part) {
+            fs::remove_dir_all(&part)?;
+        }
+        let term = partition.terms.iter().map(|term| term.term).max().unwrap_or(0);
+        follow.marks.set_fetched_in(info.tid, pid, term).await?;
+        let fetched = match partition.leader().map(|leader| follow.from.tablet(leader)) {
+            Some(leader) => {
+                follow.store.fetch.snapshot((info.tid, pid), &leader, follow.listen, &part).await
+            }
+            None => Err(Error::NotLeader),
+        };
+        attempts += 1;
+        match fetched {
+            Ok(()) => return Ok(fs::Disk::real().rename(&part, &whole)?),
+            Err(error) if attempts == FETCH_ATTEMPTS || matches!(error, Error::NotStored(_)) => {
+                return Err(error.into());
+            }
+            // The leader may have restarted, or have been replaced.
+            Err(_) => tokio::time::sleep(FETCH_RETRY_DELAY).await,
+        }
+        let tables = follow
+            .tables()
+            .await
+            .unwrap_or_default()
+            .into_iter()
+            .filter(|table| table.tid == info.tid);
+        partition =
+            tables.flat_map(|table| table.partitions).find(|it| it.pid == pid).unwrap_or(partition);
+    }
 }

@@ -8,12 +8,13 @@ use anyhow::Result;
 use super::super::compare::{self, Tally};
 use super::super::import::One;
 use super::super::marks::State;
+use super::counts;
 use super::round::Follow;
 use super::target::Target;
 use super::verify::received;
 
 impl Follow<'_> {
-    /// Compares every table with what was received. Returns `false` if entries came meanwhile. Otherwise the tables are
+    /// Compares every table with what was received, and with the offsets and counts of OpenMLDB. Returns `false` if entries came meanwhile. Otherwise the tables are
     /// complete, except those that differ. Programs wait for this, so a table that was compared before is only counted.
     pub(super) async fn finish(&mut self) -> Result<bool> {
         let mut compared = Vec::new();
@@ -31,11 +32,19 @@ impl Follow<'_> {
             compared.push((tid, target, stored, before));
         }
         let all_stored = self.look().await?;
-        if !all_stored || compared.iter().any(|(_, target, _, before)| ends(target) != *before) {
+        // A table may have appeared meanwhile.
+        let is_compared =
+            |(tid, _): &(u32, Arc<Target>)| compared.iter().any(|(known, ..)| known == tid);
+        if !all_stored
+            || !self.store.all().iter().all(is_compared)
+            || compared.iter().any(|(_, target, _, before)| ends(target) != *before)
+        {
             return Ok(false);
         }
         for (tid, target, stored, _) in compared {
-            self.complete(tid, &target, stored).await?;
+            if self.store.target(tid).is_some() {
+                self.complete(tid, &target, stored).await?;
+            }
         }
         Ok(true)
     }
@@ -51,6 +60,12 @@ impl Follow<'_> {
         let one = One { args, client, marks, table, then: State::Complete };
         // There may be other indexes than at the beginning, and other times to live.
         one.set_ttls(&one.define().await?).await?;
+        if let Some(handle) = target.to.get()
+            && let Err(error) = counts::compare_with_source(target, handle).await
+        {
+            self.give_up(tid, &to, &format!("{error:#}")).await;
+            return Ok(());
+        }
         marks.set_state(&to, State::Complete).await?;
         let state = match refused {
             0 => "complete".into(),

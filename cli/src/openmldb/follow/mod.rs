@@ -6,6 +6,7 @@
 //!
 //! * `round`: looks every few seconds which tables there are and who leads them. `target`: the tables. `part`: stores the
 //!   entries of a partition, `delete` what they delete.
+//! * `seen`: whether a leader has the stored history. `counts`: whether it has the stored rows. `senders`: who may connect.
 //! * `lease`: who follows. `verify`: whether the rows are right. `finish`: the end of a move.
 //!   `release`: OpenMLDB need not send anything more.
 //!
@@ -13,12 +14,16 @@
 //! their logs for it, and it goes on when it is started again.
 
 mod base;
+mod counts;
 mod delete;
 mod finish;
 mod lease;
+mod origin;
 mod part;
 mod release;
 mod round;
+mod seen;
+mod senders;
 mod target;
 mod verify;
 
@@ -76,9 +81,8 @@ pub(crate) struct Args {
     /// Without copies: let the leaders send their snapshots, and keep them in this directory until they are imported
     #[arg(long, value_name = "DIR", conflicts_with = "dir")]
     fetch: Option<PathBuf>,
-    /// Nameservers of OpenMLDB
-    #[arg(long, value_name = "HOST:PORT,...", required = true, value_delimiter = ',')]
-    from: Vec<String>,
+    #[command(flatten)]
+    origin: origin::Origin,
     #[command(flatten)]
     wanted: Wanted,
     #[command(flatten)]
@@ -86,6 +90,15 @@ pub(crate) struct Args {
     /// Where the tablets of OpenMLDB reach this command (default: the address that their nameserver sees, and a free port)
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
+    /// The address that the tablets of OpenMLDB connect to, if NAT or a container maps it to that of --listen
+    #[arg(long, value_name = "HOST:PORT", requires = "listen")]
+    advertise: Option<String>,
+    /// Addresses that may connect besides those of the tablets, such as that of a NAT gateway
+    #[arg(long, value_name = "IP,...", value_delimiter = ',')]
+    allow: Vec<std::net::IpAddr>,
+    /// How long to wait for entries that are older than a leader's snapshot, which it may have deleted
+    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
+    seek_timeout: u64,
     /// The replicas of each partition (default: as before, or as many as there are tablets)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     replicas: Option<u32>,
@@ -103,6 +116,13 @@ pub(super) fn run(args: Args) -> Result<ExitCode> {
 }
 
 async fn follow(args: Args) -> Result<ExitCode> {
+    let from = args.origin.nameservers()?;
+    // A source that does not answer now is checked in each round.
+    if !args.compare
+        && let Ok(Ok(tables)) = timeout(LOOK, from.tables()).await
+    {
+        senders::check_addresses(&tables)?;
+    }
     let client = Client::connect(Options { timeout: RETRY_TIMEOUT, ..args.at.options() }).await?;
     let marks = Marks::open(&client).await?;
     let other = lease::other(&marks).await?;
@@ -122,7 +142,7 @@ async fn follow(args: Args) -> Result<ExitCode> {
         bail!("no stela openmldb follow runs: start one without --compare");
     }
     let mut signals = Signals::listen()?;
-    let from = Nameservers::new(args.from.clone());
+
     let before = other.map(|other| other.listen);
     let (listener, listen) = listen(&args, &from, before.as_deref()).await?;
     if let Some(before) = before.filter(|before| *before != listen) {
@@ -139,6 +159,7 @@ async fn follow(args: Args) -> Result<ExitCode> {
         fetch: Arc::default(),
         targets,
         wake,
+        senders: senders::Senders::new(args.allow),
     });
     let server = tokio::spawn(receiver::serve(listener, store.clone(), async {
         let _ = stopped.await;
@@ -160,6 +181,7 @@ async fn follow(args: Args) -> Result<ExitCode> {
         listen: &listen,
         fetch: args.fetch,
         store: &store,
+        seek_timeout: Duration::from_secs(args.seek_timeout),
         told: HashSet::new(),
         left_out: BTreeSet::new(),
         status: 0,
@@ -182,7 +204,9 @@ async fn follow(args: Args) -> Result<ExitCode> {
         Wish::GiveWay => Ok(()), // the other one goes on from the last marks
         Wish::GoOn | Wish::Compare(_) | Wish::Finish => store.end().await,
     };
-    release::release(&from, &listen, None).await;
+    let is_released = release::release(&from, &listen, None).await;
+    let ended =
+        ended.map(|status| if status == 0 && !is_released { super::PARTLY } else { status });
     let given_back = lease.end(*ended.as_ref().unwrap_or(&1)).await;
     let status = ended?;
     given_back.and(marked)?;
@@ -209,10 +233,20 @@ async fn listen(
         }
     };
     let listener = TcpListener::bind(&address).await.with_context(|| address.clone())?;
-    let port = listener.local_addr()?.port();
-    let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
-    let address = format!("{host}:{port}");
-    Ok((listener, address))
+    let bound = listener.local_addr()?;
+    let advertised = match &args.advertise {
+        Some(advertised) => advertised.clone(),
+        None if bound.ip().is_unspecified() => {
+            let ip = from.reached_from().await.context("no nameserver of OpenMLDB answers")?;
+            std::net::SocketAddr::new(ip, bound.port()).to_string()
+        }
+        None => format!(
+            "{}:{}",
+            address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host),
+            bound.port()
+        ),
+    };
+    Ok((listener, advertised))
 }
 
 /// Imports what there is in directories, and follows until everything is stored and that is wanted.

@@ -8,8 +8,6 @@
 //! * A delete begins when all rows before it are stored, and a mark follows it before any later row is. So it cannot hit
 //!   a later row when it is repeated.
 
-use std::time::Instant;
-
 use anyhow::{Result, anyhow, bail};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -17,7 +15,7 @@ use stela_client::{Client, TableHandle};
 use stela_common::clock::wall_ms;
 use stela_openmldb::changes::{Change, Range};
 use stela_openmldb::entry::Entry;
-use stela_openmldb::push::tables::Term;
+
 use stela_openmldb::rows::RowError;
 
 use super::super::compare::Tally;
@@ -26,6 +24,7 @@ use super::super::marks::{Mark, Marks};
 use super::super::put::put_once;
 use super::super::texts::Other;
 use super::delete;
+use super::seen::Seen;
 use super::target::Source;
 
 /// How far a partition is.
@@ -48,6 +47,12 @@ pub(super) struct PartProgress {
     pub(super) batch: Option<Last>,
     /// A delete that has begun.
     pub(super) deleting: Option<Deleting>,
+    /// The fingerprint of the last entry. It is unknown after a snapshot that has dropped that entry.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) fingerprint: Option<u64>,
+    /// The last entry after which the partition had no rows, or else the one before the first that could be checked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) empty_at: Option<u64>,
 }
 
 /// An entry, and the term of the leader that wrote it.
@@ -55,6 +60,8 @@ pub(super) struct PartProgress {
 pub(super) struct Last {
     pub(super) last: u64,
     pub(super) term: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) fingerprint: Option<u64>,
 }
 
 /// The rows that a delete removes.
@@ -79,15 +86,17 @@ impl PartProgress {
             rows,
             sum: mark.sum,
             refused: mark.refused,
+            fingerprint: mark.fingerprint,
+            empty_at: Some(last.saturating_sub(u64::from(rows > 0))),
             ..Self::default()
         })
     }
 
-    /// The first entry that is stored, or may be, but not in the log of the present leader; `None`: all are.
-    pub(super) fn beyond(&self, terms: &[Term]) -> Option<u64> {
-        let Last { last, term } = self.batch.unwrap_or(Last { last: self.last, term: self.term });
-        let later = terms.iter().filter(|other| other.term > term && other.first > 0);
-        later.map(|term| term.first).min().filter(|first| *first <= last)
+    /// The last entry that is stored, or may be.
+    pub(super) fn reach(&self) -> u64 {
+        let begun =
+            self.batch.map(|batch| batch.last).max(self.deleting.map(|deleting| deleting.entry));
+        self.last.max(begun.unwrap_or(0))
     }
 }
 
@@ -100,30 +109,6 @@ pub(super) struct Part {
     /// Shared while entries are stored, and exclusive while the rows are compared.
     changing: tokio::sync::RwLock<()>,
     pub(super) seen: Mutex<Seen>,
-}
-
-/// What is known about a partition without waiting.
-#[derive(Default)]
-pub(super) struct Seen {
-    pub(super) progress: PartProgress,
-    /// As the nameserver says.
-    pub(super) terms: Vec<Term>,
-    /// The last entry of the leader.
-    pub(super) end: Option<u64>,
-    /// The same at the look before.
-    pub(super) earlier_end: Option<u64>,
-    /// When it began to be behind without hearing anything.
-    pub(super) silent: Option<Instant>,
-    /// Entries have come.
-    pub(super) came: bool,
-    /// Entries are being stored.
-    pub(super) storing: bool,
-    /// The receiver has to be taken out and added again.
-    pub(super) again: bool,
-    /// The table in Stela is gone.
-    pub(super) dropped: bool,
-    /// Why the last entries were not taken.
-    pub(super) refusal: Option<String>,
 }
 
 impl Part {
@@ -141,14 +126,19 @@ impl Part {
                     let after = PartProgress::after(&mark);
                     (0, after.ok_or_else(|| anyhow!("the mark of its import cannot be read"))?)
                 }
-                None => (0, PartProgress::default()),
+                None => (0, PartProgress { empty_at: Some(0), ..PartProgress::default() }),
             },
         };
         if progress.tid != 0 && progress.tid != tid {
             bail!("it was dropped in OpenMLDB and created again: drop it in Stela, too");
         }
         progress.tid = tid;
-        self.seen.lock().progress = progress.clone();
+        // A snapshot whose last entry is unknown is checked by the elections since then.
+        let fetched_in = marks.fetched_in(tid, self.pid).await?;
+        {
+            let mut seen = self.seen.lock();
+            (seen.progress, seen.fetched_in) = (progress.clone(), fetched_in);
+        }
         *self.marked.lock().await = (time, progress);
         Ok(())
     }
@@ -158,20 +148,22 @@ impl Part {
         &self,
         to: Put<'_>,
         source: &Source,
-        term: u64,
         mut entries: Vec<Entry>,
     ) -> Result<()> {
         // A request that waited could meet its own repetition.
         let Ok(_changing) = self.changing.try_read() else { bail!("its rows are being compared") };
         let mut marked = self.marked.lock().await;
-        let first = entries.first().map_or(0, |entry| entry.log_index);
-        self.check(&marked.1, term, first)?;
+        self.seen.lock().admit_entries()?;
         if let Some(batch) = marked.1.batch {
             let Some(end) = entries.iter().position(|entry| entry.log_index == batch.last) else {
                 // When it is asked again how far the receiver is, the leader sends as many as it can.
                 self.seen.lock().again = true;
                 bail!("the entries up to {} have to come together, as before", batch.last);
             };
+            if batch.fingerprint.is_some_and(|stored| stored != entries[end].fingerprint()) {
+                self.seen.lock().replaced = Some(batch.last);
+                bail!("entry {} is not the one that was received before", batch.last);
+            }
             let later = entries.split_off(end + 1);
             self.take(to, source, &mut marked, entries).await?;
             entries = later;
@@ -191,7 +183,7 @@ impl Part {
         let (mut next, mut rows) = (done.clone(), Vec::new());
         for entry in entries {
             let (index, term) = (entry.log_index, entry.term);
-            let at = Last { last: index, term };
+            let at = Last { last: index, term, fingerprint: Some(entry.fingerprint()) };
             match source.changes.of(&entry) {
                 Ok(Change::Nothing) => {}
                 Ok(Change::Put(row)) => {
@@ -212,13 +204,16 @@ impl Part {
                 }
                 Err(why) => self.refuse(to, &mut next, index, &why.to_string()),
             }
-            (next.last, next.term) = (index, term);
+            (next.last, next.term, next.fingerprint) = (index, term, at.fingerprint);
             if rows.is_empty() {
+                if next.rows == 0 {
+                    next.empty_at = Some(index);
+                }
                 done = next.clone();
             }
         }
         self.put(to, marked, (&done, &mut next), rows).await?;
-        let more_follow = self.seen.lock().end.is_some_and(|end| end > next.last);
+        let more_follow = self.seen.lock().end().is_some_and(|end| end > next.last);
         if more_follow {
             // The mark of the next batch says it, too.
             self.is_at(marked, next);
@@ -239,23 +234,6 @@ impl Part {
         let known = to.marks.newest::<PartProgress>(&key(to.table, self.pid)).await?;
         if known.is_some_and(|(_, known)| known != last) {
             self.mark(to, &mut marked, &last).await?;
-        }
-        Ok(())
-    }
-
-    /// Refuses what the log of the present leader does not have.
-    fn check(&self, marked: &PartProgress, term: u64, first: u64) -> Result<()> {
-        let seen = self.seen.lock();
-        if let Some(first) = marked.beyond(&seen.terms) {
-            bail!("the present leader does not have the entries from {first} on");
-        }
-        let newest = seen.terms.iter().map(|term| term.term).max().unwrap_or(0);
-        if term > newest {
-            bail!("no nameserver has told yet where term {term} begins");
-        }
-        let replaced = |other: &&Term| other.term > term && other.first > 0 && other.first <= first;
-        if let Some(other) = seen.terms.iter().find(replaced) {
-            bail!("the leader of term {term} was replaced in term {}", other.term);
         }
         Ok(())
     }
@@ -389,8 +367,9 @@ mod tests {
             rows: 298,
             sum: u64::MAX,
             refused: 2,
-            batch: Some(Last { last: 310, term: 6 }),
+            batch: Some(Last { last: 310, term: 6, fingerprint: None }),
             deleting: Some(Deleting { entry: 301, rows: 3, sum: 7 }),
+            ..PartProgress::default()
         };
         crate::openmldb::released::compare("PartProgress", |_| {
             vec![("empty".into(), PartProgress::default()), ("full".into(), full.clone())]
@@ -398,27 +377,9 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_a_new_leader_lacks_are_noticed() {
-        let term = |term, first| Term { term, first };
-        let terms = [term(3, 0), term(5, 101), term(8, 90)];
-        let at = |last, term| PartProgress { last, term, ..PartProgress::default() }.beyond(&terms);
-        assert_eq!(at(0, 0), None);
-        assert_eq!(at(89, 3), None);
-        assert_eq!(at(90, 3), Some(90));
-        assert_eq!(at(105, 5), Some(90));
-        assert_eq!(at(105, 8), None);
-        let begun = |last, term| PartProgress {
-            batch: Some(Last { last, term }),
-            ..PartProgress { last: 80, term: 3, ..PartProgress::default() }
-        };
-        assert_eq!(begun(89, 3).beyond(&terms), None);
-        assert_eq!(begun(95, 3).beyond(&terms), Some(90));
-        assert_eq!(begun(95, 8).beyond(&terms), None);
-    }
-
-    #[test]
     fn an_import_is_where_following_begins() {
-        let mark = Mark { copy: "4 120 12 9000".into(), read: 100, refused: 2, sum: 7 };
+        let mark =
+            Mark { copy: "4 120 12 9000".into(), read: 100, refused: 2, sum: 7, fingerprint: None };
         let after = PartProgress::after(&mark).unwrap();
         assert_eq!((after.term, after.last, after.rows, after.sum), (4, 120, 98, 7));
         assert_eq!(after.tid, 12, "a table that was created again since the copy is noticed");

@@ -1,12 +1,14 @@
 //! Takes the receiver out at the leaders of OpenMLDB, which keep their logs for as long as they have to send them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 use anyhow::{Result, anyhow};
-use stela_openmldb::push::call::{Error, Tablet};
+use stela_openmldb::push::call::Error;
 use stela_openmldb::push::nameserver::Nameservers;
 use stela_openmldb::push::tables::TableInfo;
+
+use super::origin::Origin;
 
 /// The arguments of `stela openmldb release`.
 #[derive(clap::Args, Clone, Debug)]
@@ -16,9 +18,8 @@ when it ends. This command does it if follow was killed and will not be started 
 
 Example: stela openmldb release --from 10.0.0.1:6527 --listen 10.0.0.9:40123")]
 pub(crate) struct ReleaseArgs {
-    /// Nameservers of OpenMLDB
-    #[arg(long, value_name = "HOST:PORT,...", required = true, value_delimiter = ',')]
-    from: Vec<String>,
+    #[command(flatten)]
+    origin: Origin,
     /// Where the receiver listened, as follow said
     #[arg(long, value_name = "HOST:PORT")]
     listen: String,
@@ -26,24 +27,24 @@ pub(crate) struct ReleaseArgs {
 
 pub(crate) fn run(args: &ReleaseArgs) -> Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let from = Nameservers::new(args.from.clone());
+    let from = args.origin.nameservers()?;
     let left = runtime.block_on(async {
         let tables = from.tables().await;
         let tables = tables.map_err(|why| anyhow!("no nameserver of OpenMLDB answers: {why}"))?;
-        resume(&tables, &args.listen).await;
+        resume(&from, &tables, &args.listen).await;
         anyhow::Ok(release(&from, &args.listen, None).await)
     })?;
     Ok(if left { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Lets leaders make snapshots again that may have been sending one to the receiver.
-async fn resume(tables: &[TableInfo], listen: &str) {
+async fn resume(from: &Nameservers, tables: &[TableInfo], listen: &str) {
     for table in tables {
         for partition in &table.partitions {
             let (Some(leader), place) = (partition.leader(), (table.tid, partition.pid)) else {
                 continue;
             };
-            let tablet = Tablet::new(leader);
+            let tablet = from.tablet(leader);
             let logs = tablet.logs(&[place]).await.unwrap_or_default();
             let followers = logs.iter().flatten().flat_map(|log| &log.followers);
             if followers.into_iter().any(|follower| follower.endpoint == listen)
@@ -64,23 +65,34 @@ pub(super) async fn release(from: &Nameservers, listen: &str, only: Option<u32>)
             return false;
         }
     };
-    let mut silent = BTreeSet::new();
+    let (mut silent, mut left) = (BTreeMap::<&str, String>::new(), BTreeSet::new());
     for table in tables.iter().filter(|table| only.is_none_or(|tid| tid == table.tid)) {
         for partition in &table.partitions {
-            // Without a leader nobody has it: a new one begins without receivers.
-            let Some(leader) = partition.leader().filter(|it| !silent.contains(it)) else {
-                continue;
-            };
-            match Tablet::new(leader).del_replica(table.tid, partition.pid, listen).await {
-                Ok(()) | Err(Error::NoTable | Error::NotLeader) => {}
-                Err(error) => {
-                    silent.insert(leader);
-                    tell_left(listen, &format!("{leader}: {error}"));
+            // A tablet that the nameserver has replaced may not know that yet, so all replicas are asked.
+            for replica in &partition.replicas {
+                let (endpoint, leads) =
+                    (&*replica.endpoint, partition.leader() == Some(&replica.endpoint));
+                let known = silent.get(endpoint).cloned();
+                let failure = match known {
+                    Some(why) => Some(why),
+                    None => match from
+                        .tablet(endpoint)
+                        .del_replica(table.tid, partition.pid, listen)
+                        .await
+                    {
+                        Ok(()) | Err(Error::NoTable | Error::NotLeader) => None,
+                        Err(error) => Some(error.to_string()),
+                    },
+                };
+                let Some(why) = failure else { continue };
+                if leads && left.insert(endpoint) {
+                    tell_left(listen, &format!("{endpoint}: {why}"));
                 }
+                silent.insert(endpoint, why);
             }
         }
     }
-    silent.is_empty()
+    left.is_empty()
 }
 
 fn tell_left(listen: &str, why: &str) {

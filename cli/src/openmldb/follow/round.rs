@@ -10,19 +10,21 @@ use futures::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use stela_client::{Client, Refusal};
 use stela_common::clock::wall_ms;
-use stela_openmldb::push::call::{Error, Tablet};
+use stela_openmldb::push::call::Error;
+use stela_openmldb::push::messages::LOADING;
 use stela_openmldb::push::nameserver::Nameservers;
 use stela_openmldb::push::tables::TableInfo;
 
+use super::super::define::define;
 use super::super::import::{self, One};
 use super::super::marks::{Marks, State};
-use super::super::name;
+use super::super::{PARTLY, name};
 use super::part::Part;
 use super::release::release;
+use super::seen::Report;
+use super::senders;
 use super::target::{Source, Store, Target};
 
-/// How long a leader that has new entries may send none.
-const SILENT: Duration = Duration::from_secs(15);
 /// The tablets that are asked at a time.
 const AT_ONCE: usize = 16;
 
@@ -37,6 +39,8 @@ pub(super) struct Follow<'a> {
     /// Where snapshots are kept that leaders send.
     pub(super) fetch: Option<PathBuf>,
     pub(super) store: &'a Arc<Store>,
+    /// How long a leader may take to find an entry that it may have deleted.
+    pub(super) seek_timeout: Duration,
     /// What was said, and is not said again.
     pub(super) told: HashSet<String>,
     /// The tables that are not followed, by their numbers in OpenMLDB.
@@ -48,20 +52,20 @@ pub(super) struct Follow<'a> {
 impl Follow<'_> {
     /// Looks once. Returns whether the last entry of every leader is stored.
     pub(super) async fn look(&mut self) -> Result<bool> {
-        let infos = match self.from.tables().await {
+        let infos = match self.tables().await {
             Ok(infos) => infos,
             Err(why) => {
                 self.tell_once(format!("no nameserver of OpenMLDB answers: {why}"));
                 return Ok(false);
             }
         };
-        let infos: Vec<TableInfo> = infos.into_iter().filter(|info| self.wants(info)).collect();
+        senders::check_addresses(&infos)?;
         for info in &infos {
             if self.left_out.contains(&info.tid) {
                 continue;
             }
             let done = match self.store.target(info.tid) {
-                Some(target) => target.learn(info).await,
+                Some(target) => target.learn(self.marks, info).await,
                 None => self.begin(info).await,
             };
             match done {
@@ -82,6 +86,7 @@ impl Follow<'_> {
             if !infos.iter().any(|info| info.tid == tid) {
                 let gone = format!("{}: it was dropped in OpenMLDB, and stays here", target.name());
                 self.tell_once(gone);
+                self.status = if self.status == 0 { PARTLY } else { self.status };
                 self.store.targets.write().remove(&tid);
             }
         }
@@ -97,27 +102,50 @@ impl Follow<'_> {
             self.left_out.contains(&info.tid)
                 || self.store.target(info.tid).is_some_and(|target| {
                     target.to.get().is_some()
-                        && target.parts.iter().all(|part| {
-                            let seen = part.seen.lock();
-                            seen.end.is_some_and(|end| end <= seen.progress.last)
-                        })
+                        && target.parts.iter().all(|part| part.seen.lock().is_up_to_date())
                 })
         };
         Ok(infos.iter().all(stored))
     }
 
-    /// Adds the receiver before it can take anything, so that the leaders keep their logs.
-    pub(super) async fn hold(&self) {
-        let infos = self.from.tables().await.unwrap_or_default();
-        for info in infos.iter().filter(|info| self.wants(info)) {
-            for partition in &info.partitions {
-                if let Some(leader) = partition.leader() {
-                    let leader = Tablet::new(leader);
-                    // It is tried again when the table is followed.
-                    let _ = leader.add_replica(info.tid, partition.pid, self.listen).await;
+    /// The wanted tables of OpenMLDB. Their tablets may connect from now on.
+    pub(super) async fn tables(&self) -> Result<Vec<TableInfo>, String> {
+        let mut infos = self.from.tables().await?;
+        infos.retain(|info| self.wants(info));
+        self.store.senders.update(&infos).await;
+        Ok(infos)
+    }
+
+    /// Adds the receiver before it can take anything, so that the leaders keep the logs of the tables that will be followed.
+    pub(super) async fn hold(&self) -> Result<()> {
+        for info in &self.tables().await.unwrap_or_default() {
+            if self.will_follow(info).await? {
+                for partition in &info.partitions {
+                    if let Some(leader) = partition.leader() {
+                        // It is tried again when the table is followed.
+                        let _ = self
+                            .from
+                            .tablet(leader)
+                            .add_replica(info.tid, partition.pid, self.listen)
+                            .await;
+                    }
                 }
             }
         }
+        Ok(())
+    }
+
+    /// Whether nothing that is known so far stands against following a table. [`begin`](Self::begin) reports what does.
+    pub(super) async fn will_follow(&self, info: &TableInfo) -> Result<bool> {
+        let table = info.table();
+        let is_wanted = table.unsupported.is_none() && !self.left_out.contains(&info.tid);
+        let Some(defined) = define(&table, &table.name, 1).ok().filter(|_| is_wanted) else {
+            return Ok(false);
+        };
+        Ok(match self.one(info).state(&defined).await? {
+            Some(state) => state != State::Complete,
+            None => self.client.table(&defined.db, &defined.name).await.is_err(),
+        })
     }
 
     pub(super) fn wants(&self, info: &TableInfo) -> bool {
@@ -136,9 +164,8 @@ impl Follow<'_> {
         crate::complain(&format!("{name}: {why}"));
         self.left_out.insert(tid);
         self.status = 1;
-        if self.store.targets.write().remove(&tid).is_some() {
-            release(self.from, self.listen, Some(tid)).await;
-        }
+        self.store.targets.write().remove(&tid);
+        release(self.from, self.listen, Some(tid)).await;
     }
 
     pub(super) fn one(&self, info: &TableInfo) -> One<'_> {
@@ -181,8 +208,9 @@ impl Follow<'_> {
             to: to.map_or_else(OnceLock::new, OnceLock::from),
             parts,
             is_verified: false.into(),
+            surplus_since: Mutex::default(),
         };
-        target.learn(info).await?;
+        target.learn(self.marks, info).await?;
         self.store.targets.write().insert(info.tid, Arc::new(target));
         Ok(())
     }
@@ -192,7 +220,8 @@ impl Follow<'_> {
         for (_, target) in self.store.all() {
             for part in &target.parts {
                 let mut seen = part.seen.lock();
-                seen.earlier_end = seen.end.take();
+                seen.earlier_end = seen.end();
+                seen.report = None;
             }
         }
         let mut led: BTreeMap<&str, Vec<(u32, u32)>> = BTreeMap::new();
@@ -208,27 +237,49 @@ impl Follow<'_> {
     }
 
     async fn ask_one(&self, leader: &str, places: &[(u32, u32)]) {
-        let tablet = Tablet::new(leader);
+        let tablet = self.from.tablet(leader);
+        let with_part = |(tid, pid): (u32, u32)| {
+            let target = self.store.target(tid)?;
+            let at = target.parts.iter().position(|part| part.pid == pid)?;
+            let reach = target.parts[at].seen.lock().progress.reach();
+            Some((target, at, reach))
+        };
+        let parts: Vec<_> = places.iter().copied().map(with_part).collect();
+        // The offset is read last: if the tablet restarts in between, it is 0, and counts as unknown below.
+        let Ok(snapshots) = tablet.manifests(places).await else { return };
+        let Ok(statuses) = tablet.statuses().await else { return };
+        let statuses: BTreeMap<_, _> =
+            statuses.into_iter().map(|status| ((status.tid, status.pid), status)).collect();
         let logs = tablet.logs(places).await.unwrap_or_default();
-        for (&(tid, pid), log) in places.iter().zip(logs) {
-            let target = self.store.target(tid);
-            let part = target.as_ref().and_then(|t| t.parts.iter().find(|part| part.pid == pid));
+        for (((&(tid, pid), log), snapshot), part) in
+            places.iter().zip(logs).zip(snapshots).zip(parts)
+        {
             // Another round finds the new leader.
-            let (Some(part), Ok(log)) = (part, log) else { continue };
+            let (Some((target, at, reach)), Ok(log)) = (part, log) else { continue };
+            let (part, status) = (&target.parts[at], statuses.get(&(tid, pid)));
+            let current = status.filter(|status| status.offset == log.offset);
+            let report = Report {
+                offset: log.offset,
+                is_loading: status.map(|status| {
+                    status.state.is_none_or(|state| state == 0 || state == LOADING)
+                        || log.offset < status.offset
+                }),
+                rows: current
+                    .and_then(|status| status.indexes.first())
+                    .map(|index| index.rows.iter().sum()),
+                acknowledged: log
+                    .followers
+                    .iter()
+                    .find(|follower| follower.endpoint == self.listen)
+                    .map(|follower| follower.offset),
+                snapshot,
+            };
+            let is_added = report.acknowledged.is_some();
             let again = {
                 let mut seen = part.seen.lock();
-                seen.end = Some(log.offset);
-                if log.offset <= seen.progress.last || seen.storing {
-                    seen.silent = None;
-                } else {
-                    seen.silent.get_or_insert_with(Instant::now);
-                }
-                if seen.progress.beyond(&seen.terms).is_some() {
-                    continue;
-                }
+                seen.note(report, reach, Instant::now());
                 std::mem::take(&mut seen.again)
             };
-            let is_added = log.followers.iter().any(|follower| follower.endpoint == self.listen);
             if again && is_added {
                 let _ = tablet.del_replica(tid, pid, self.listen).await;
             }
@@ -242,28 +293,26 @@ impl Follow<'_> {
     }
 
     /// Creates a table whose logs come, and finds out why others cannot be followed.
-    async fn check(&self, target: &Target) -> Result<()> {
-        let mut silent = Vec::new();
+    async fn check(&mut self, target: &Target) -> Result<()> {
+        let (mut silent, now) = (Vec::new(), Instant::now());
         for part in &target.parts {
             let seen = part.seen.lock();
             if seen.dropped {
                 bail!("the table was dropped in Stela: the same command begins again");
             }
-            let last = seen.progress.last;
-            if let Some(first) = seen.progress.beyond(&seen.terms) {
-                bail!(
-                    "partition {}: the entries {first} to {last} were stored, but the present leader of OpenMLDB does not \
-                    have them: drop the table in Stela, and begin again",
-                    part.pid
-                );
+            if let Some(why) = seen.divergence(now) {
+                bail!("partition {}: {why}: drop the table in Stela, and begin again", part.pid);
             }
-            if seen.silent.is_some_and(|since| since.elapsed() > SILENT) && seen.refusal.is_none() {
-                silent.push(format!("{} (from entry {} on)", part.pid, last + 1));
+            if seen.is_log_missing(self.seek_timeout, now) {
+                silent.push(format!("{} (from entry {} on)", part.pid, seen.progress.last + 1));
             }
         }
+        self.check_truncation(target, now)?;
         if !silent.is_empty() {
             let cure = match target.to.get() {
-                Some(_) => "drop the table in Stela, and begin again with --fetch, or with",
+                Some(_) => {
+                    "wait longer with --seek-timeout, or drop the table in Stela, and begin again with --fetch, or with"
+                }
                 None => "use --fetch, or name",
             };
             bail!(
@@ -274,7 +323,7 @@ impl Follow<'_> {
         }
         let comes = |part: &Part| {
             let seen = part.seen.lock();
-            seen.came || seen.end == Some(0)
+            seen.came || seen.end() == Some(0)
         };
         if target.to.get().is_none() && target.parts.iter().all(comes) {
             let source = target.source.lock().clone();
@@ -300,14 +349,12 @@ impl Follow<'_> {
             let (mut behind, mut put, mut why) = (0, u64::MAX, None);
             for part in &target.parts {
                 let seen = part.seen.lock();
-                let Some(end) = seen.end else {
-                    why = Some("a leader does not answer".to_owned());
-                    continue;
-                };
-                let missing = end.saturating_sub(seen.progress.last);
+                why = why.or_else(|| {
+                    Some(format!("partition {}: {}", part.pid, seen.waits_for(Instant::now())?))
+                });
+                let missing = seen.end().unwrap_or(0).saturating_sub(seen.progress.last);
                 if missing > 0 {
                     put = put.min(seen.progress.put);
-                    why = why.or_else(|| seen.refusal.clone());
                 }
                 behind += missing;
             }

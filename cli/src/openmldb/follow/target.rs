@@ -1,10 +1,12 @@
 //! The tables that are followed, and where their entries go.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use parking_lot::{Mutex, RwLock};
 use stela_client::{Client, Code, Refusal, TableHandle, WriteError};
 use stela_openmldb::changes::Changes;
@@ -20,6 +22,8 @@ use super::super::define;
 use super::super::marks::Marks;
 use super::super::texts::Other;
 use super::part::{Part, Put};
+use super::seen::Seen;
+use super::senders::Senders;
 
 /// A table as OpenMLDB has it now.
 pub(super) struct Source {
@@ -46,6 +50,8 @@ pub(super) struct Target {
     pub(super) parts: Vec<Part>,
     /// This command has compared all of its rows.
     pub(super) is_verified: AtomicBool,
+    /// Since when OpenMLDB has counted fewer rows than are stored.
+    pub(super) surplus_since: Mutex<Option<Instant>>,
 }
 
 impl Target {
@@ -54,7 +60,7 @@ impl Target {
     }
 
     /// Takes over what a nameserver says. Columns and indexes that are new are added.
-    pub(super) async fn learn(&self, info: &TableInfo) -> Result<()> {
+    pub(super) async fn learn(&self, marks: &Marks, info: &TableInfo) -> Result<()> {
         for partition in &info.partitions {
             if let Some(part) = self.parts.iter().find(|part| part.pid == partition.pid) {
                 part.seen.lock().terms.clone_from(&partition.terms);
@@ -62,25 +68,44 @@ impl Target {
         }
         let Some(to) = self.to.get() else { return Ok(()) };
         let (table, known) = (info.table(), self.source.lock().table.clone());
+        let is_extra =
+            |index: &schema::Index| table.indexes.iter().all(|other| other.name != index.name);
+        let imported = if to.schema().live_indexes().any(|(_, index)| is_extra(index)) {
+            marks.indexes(to.tid()).await?
+        } else {
+            Vec::new()
+        };
         if table.columns != known.columns
             || table.versions != known.versions
             || table.indexes != known.indexes
             || lacks(to.schema(), &table)
-            || outdated(to.schema(), &table).next().is_some()
+            || outdated(to.schema(), &table, &imported).next().is_some()
         {
-            let wanted = define::define(&table, &self.defined.name, 1);
-            self.drop_indexes(to, &table).await?;
-            self.complete(to, &wanted.map_err(anyhow::Error::msg)?).await?;
+            let wanted =
+                define::define(&table, &self.defined.name, 1).map_err(anyhow::Error::msg)?;
+            self.drop_indexes(to, &table, &imported).await?;
+            marks.set_indexes(to.tid(), &wanted).await?;
+            self.complete(to, &wanted).await?;
             *self.source.lock() = Source::new(info);
         }
         Ok(())
     }
 
     /// Drops the indexes that OpenMLDB has dropped. They would never get a time to live.
-    async fn drop_indexes(&self, to: &TableHandle, there: &Table) -> Result<()> {
+    async fn drop_indexes(
+        &self,
+        to: &TableHandle,
+        there: &Table,
+        imported: &[String],
+    ) -> Result<()> {
         to.refresh().await?;
-        for name in outdated(to.schema(), there) {
-            to.drop_index(name).await.with_context(|| format!("index {name}"))?;
+        for name in outdated(to.schema(), there, imported) {
+            match to.drop_index(name).await {
+                Err(refusal) if refusal.code == Code::IndexIsNeeded => bail!(
+                    "OpenMLDB has dropped the first index, {name}: drop the table in Stela, and begin again"
+                ),
+                dropped => dropped.with_context(|| format!("index {name}"))?,
+            }
             crate::tell(&format!("{}: index {name} is dropped, as in OpenMLDB", self.name()));
         }
         Ok(())
@@ -125,12 +150,18 @@ fn lacks(here: &schema::Table, there: &Table) -> bool {
         || there.indexes.iter().any(|index| !index.dropped && !has(&index.name))
 }
 
-/// The names of indexes that were dropped in OpenMLDB, or have other columns there now. Those that only Stela has stay.
-fn outdated<'a>(here: &'a schema::Table, there: &'a Table) -> impl Iterator<Item = &'a str> {
+/// The names of indexes that were dropped in OpenMLDB, or have other columns there now. Its nameserver does not list
+/// dropped ones, so `imported` tells them from those that were added in Stela, which stay.
+fn outdated<'a>(
+    here: &'a schema::Table,
+    there: &'a Table,
+    imported: &'a [String],
+) -> impl Iterator<Item = &'a str> {
     let is_outdated = |index: &&schema::Index| {
         let named = || there.indexes.iter().filter(|other| other.name == index.name);
         let is_same = |other: &Index| other.columns == index.columns && other.time == index.ts;
-        named().next().is_some() && !named().any(|other| !other.dropped && is_same(other))
+        (named().next().is_some() || imported.contains(&index.name))
+            && !named().any(|other| !other.dropped && is_same(other))
     };
     here.live_indexes().map(|(_, index)| index).filter(is_outdated).map(|index| &*index.name)
 }
@@ -145,11 +176,18 @@ pub(super) struct Store {
     pub(super) targets: RwLock<BTreeMap<u32, Arc<Target>>>,
     /// Something has to be asked before entries can be stored.
     pub(super) wake: Notify,
+    pub(super) senders: Senders,
 }
 
 impl Store {
     pub(super) fn target(&self, tid: u32) -> Option<Arc<Target>> {
         self.targets.read().get(&tid).cloned()
+    }
+
+    fn with_seen<T>(&self, tid: u32, pid: u32, change: impl FnOnce(&mut Seen) -> T) -> Option<T> {
+        let target = self.target(tid)?;
+        let part = target.parts.iter().find(|part| part.pid == pid)?;
+        Some(change(&mut part.seen.lock()))
     }
 
     /// Marks how far everything is.
@@ -174,17 +212,28 @@ impl Store {
 
 impl Sink for Store {
     async fn last(&self, tid: u32, pid: u32) -> Option<u64> {
-        let target = self.target(tid)?;
-        let part = target.parts.iter().find(|part| part.pid == pid)?;
-        let seen = part.seen.lock();
-        Some(seen.progress.last)
+        self.with_seen(tid, pid, |seen| seen.progress.last)
+    }
+
+    fn accepts(&self, from: IpAddr) -> bool {
+        self.senders.accepts(from)
+    }
+
+    fn attach(&self, tid: u32, pid: u32, last: u64) -> u64 {
+        self.with_seen(tid, pid, Seen::attach).unwrap_or(last)
+    }
+
+    fn verify(&self, tid: u32, pid: u32, entry: &Entry) -> Result<(), String> {
+        let verified = self.with_seen(tid, pid, |seen| seen.verify(entry)).unwrap_or(Ok(()));
+        self.wake.notify_one();
+        verified
     }
 
     async fn store(
         &self,
         tid: u32,
         pid: u32,
-        term: u64,
+        _term: u64,
         entries: Vec<Entry>,
     ) -> Result<(), String> {
         let target = self.target(tid).ok_or("the table is not followed")?;
@@ -199,7 +248,7 @@ impl Sink for Store {
         };
         let source = target.source.lock().clone();
         part.seen.lock().storing = true;
-        let stored = Box::pin(part.store(self.put(table), &source, term, entries)).await;
+        let stored = Box::pin(part.store(self.put(table), &source, entries)).await;
         {
             let mut seen = part.seen.lock();
             (seen.storing, seen.refusal) = (false, None);
@@ -216,11 +265,11 @@ impl Sink for Store {
     }
 
     fn refused(&self, tid: u32, pid: u32, why: &str) {
-        let Some(target) = self.target(tid) else { return };
-        let Some(part) = target.parts.iter().find(|part| part.pid == pid) else { return };
-        let mut seen = part.seen.lock();
-        seen.again |= why.contains("does not follow entry");
-        seen.refusal = Some(why.to_owned());
+        self.with_seen(tid, pid, |seen| {
+            seen.again |=
+                why.contains("does not follow entry") || why.contains("was replaced in term");
+            seen.refusal = Some(why.to_owned());
+        });
     }
 }
 
@@ -245,9 +294,11 @@ mod tests {
         let before =
             with(&[("i", "a", false), ("j", "b", false), ("k", "c", false), ("own", "d", false)]);
         let here = define::define(&before, "t", 1).unwrap();
-        assert_eq!(outdated(&here, &before).count(), 0);
+        assert_eq!(outdated(&here, &before, &[]).count(), 0);
         let later =
             with(&[("i", "a", false), ("j", "b", true), ("k", "c", true), ("k", "e", false)]);
-        assert_eq!(outdated(&here, &later).collect::<Vec<_>>(), ["j", "k"]);
+        assert_eq!(outdated(&here, &later, &[]).collect::<Vec<_>>(), ["j", "k"]);
+        let (unlisted, imported) = (with(&[("i", "a", false)]), ["i", "j"].map(String::from));
+        assert_eq!(outdated(&here, &unlisted, &imported).collect::<Vec<_>>(), ["j"]);
     }
 }

@@ -16,7 +16,10 @@ impl Follow<'_> {
     pub(super) async fn verify_new(&mut self) {
         let keeps_up = |part: &Part| {
             let seen = part.seen.lock();
-            seen.end.and(seen.earlier_end.or(seen.end)).is_some_and(|end| end <= seen.progress.last)
+            seen.end().is_some_and(|end| {
+                seen.earlier_end.unwrap_or(end) <= seen.progress.last
+                    && seen.divergence(std::time::Instant::now()).is_none()
+            })
         };
         for (tid, target) in self.store.all() {
             if !target.is_verified.load(Ordering::Relaxed) && target.parts.iter().all(keeps_up) {
@@ -56,6 +59,12 @@ impl Follow<'_> {
         let stored = compare::stored(self.client, to).await?;
         let is_equal = self.is_as_received(tid, target, stored).await;
         ensure!(is_equal, "its rows differ: drop the table in Stela, and begin again");
+        if let Some(rows) = target
+            .source_rows()
+            .filter(|rows| *rows < stored.rows && target.first_ttl().is_forever())
+        {
+            bail!("OpenMLDB has {rows} rows, and {} are stored", stored.rows);
+        }
         target.is_verified.store(true, Ordering::Relaxed);
         Ok(format!("{}: {} rows so far: counted and compared\n", target.name(), stored.rows))
     }

@@ -1,0 +1,91 @@
+//! Compares the stored rows with OpenMLDB's own count, which reveals what its log does not: a `TRUNCATE`.
+//!
+//! OpenMLDB counts deleted and expired rows until its garbage collection, so its count is an upper bound. It is never less
+//! than the rows that it serves, and never more than the entries of its log.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail, ensure};
+use stela_client::TableHandle;
+use stela_openmldb::survey::Ttl;
+
+use super::super::compare;
+use super::round::Follow;
+use super::target::Target;
+use super::verify::received;
+
+/// While applications write, a count can be ahead of the log for a moment.
+const SURPLUS_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the tablets may take to apply a new ttl.
+const TTL_TIMEOUT: Duration = Duration::from_secs(5);
+const TTL_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const REMEDY: &str = "it was probably truncated: drop the table in Stela, and begin again";
+
+impl Target {
+    /// OpenMLDB's count of rows, if exactly its logs are stored.
+    pub(super) fn source_rows(&self) -> Option<u64> {
+        self.parts.iter().map(|part| part.seen.lock().source_rows()).sum()
+    }
+
+    pub(super) fn first_ttl(&self) -> Ttl {
+        self.source.lock().table.indexes.first().map(|index| index.ttl).unwrap_or_default()
+    }
+}
+
+impl Follow<'_> {
+    /// Fails if OpenMLDB has removed rows without an entry, and its ttl cannot be the cause.
+    pub(super) fn check_truncation(&mut self, target: &Target, now: Instant) -> Result<()> {
+        let ttl = target.first_ttl();
+        for part in &target.parts {
+            let Some(entry) = part.seen.lock().emptied_at() else { continue };
+            let what =
+                format!("partition {} had no rows in OpenMLDB after entry {entry}", part.pid);
+            ensure!(ttl.minutes > 0 && !ttl.is_forever(), "{what}: {REMEDY}");
+            self.tell_once(format!(
+                "{}: {what}: they have expired, or it was truncated; --finish compares the counts",
+                target.name()
+            ));
+        }
+        let stored = received(target).rows;
+        let fewer = target.source_rows().filter(|rows| ttl.is_forever() && *rows < stored);
+        let mut since = target.surplus_since.lock();
+        *since = fewer.map(|_| since.unwrap_or(now));
+        if let (Some(rows), Some(since)) = (fewer, *since)
+            && now - since > SURPLUS_TIMEOUT
+        {
+            bail!("OpenMLDB has {rows} rows, and {stored} are stored: {REMEDY}");
+        }
+        Ok(())
+    }
+}
+
+/// Compares the counts at the end of a migration, when the table has its ttl.
+pub(super) async fn compare_with_source(target: &Target, to: &TableHandle) -> Result<()> {
+    let (name, mut stored) = (target.name(), received(target).rows);
+    let Some(rows) = target.source_rows() else {
+        crate::tell(&format!(
+            "{name}: OpenMLDB reports no count of rows, so only its offsets were compared"
+        ));
+        return Ok(());
+    };
+    let deadline = Instant::now() + TTL_TIMEOUT;
+    while rows < stored && !target.first_ttl().is_forever() && Instant::now() < deadline {
+        let Some(unexpired) = compare::count(to).await? else { return Ok(()) };
+        stored = unexpired;
+        tokio::time::sleep(TTL_POLL_INTERVAL).await;
+    }
+    ensure!(rows >= stored, "OpenMLDB has {rows} rows, and {stored} are stored: {REMEDY}");
+    let entries: u64 = target.parts.iter().map(|part| part.seen.lock().progress.last).sum();
+    ensure!(
+        rows <= entries,
+        "OpenMLDB has {rows} rows, but its logs have only {entries} entries, so {} rows are missing: export the table with SQL instead",
+        rows - stored
+    );
+    if rows > stored {
+        crate::tell(&format!(
+            "{name}: OpenMLDB counts {} rows more, since it counts deleted and expired rows until it collects them",
+            rows - stored
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,292 @@
+//! Decides from a leader's reports whether a partition is up to date, is waiting, or cannot be followed. Pure.
+//!
+//! Terms say little, because a restarted leader has a lower one and may have lost the end of its log. Instead, each leader
+//! that adds the receiver sends the last stored entry again, and no later entry is stored until that one has matched.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+use stela_openmldb::entry::Entry;
+use stela_openmldb::push::messages::Manifest;
+use stela_openmldb::push::tables::Term;
+
+use super::part::PartProgress;
+
+/// A leader reports that it serves a moment before it reports its offset, so a short log counts after this time.
+const SHORT_LOG_TIMEOUT: Duration = Duration::from_secs(3);
+/// A leader finds its first entry without seeking.
+const FIRST_ENTRY_TIMEOUT: Duration = Duration::from_secs(15);
+/// After this time without entries, the progress line names what the leader is looking for.
+const SEEK_NOTICE: Duration = Duration::from_secs(3);
+
+/// What a leader has reported about a partition.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Report {
+    /// Its last log index.
+    pub(super) offset: u64,
+    /// Whether it is loading the partition. `None`: the tablet does not report its state.
+    pub(super) is_loading: Option<bool>,
+    /// The rows of the first index at that offset, including deleted ones that have not been collected.
+    pub(super) rows: Option<u64>,
+    /// The last entry that the receiver has acknowledged to this leader. `None`: the receiver is not added.
+    pub(super) acknowledged: Option<u64>,
+    pub(super) snapshot: Option<Manifest>,
+}
+
+/// What is known about a partition without waiting.
+#[derive(Default)]
+pub(super) struct Seen {
+    pub(super) progress: PartProgress,
+    /// As the nameserver says.
+    pub(super) terms: Vec<Term>,
+    /// The newest term when the snapshot was fetched.
+    pub(super) fetched_in: Option<u64>,
+    /// The report of the current round. `None`: the leader has not answered.
+    pub(super) report: Option<Report>,
+    /// The leader's last entry in the round before.
+    pub(super) earlier_end: Option<u64>,
+    /// Since when the leader has had entries to send, and has sent none.
+    pub(super) silent: Option<Instant>,
+    /// Since when the leader's log has ended before the entries that are stored.
+    short: Option<Instant>,
+    /// The leader has sent the last stored entry again since it added the receiver.
+    is_verified: bool,
+    /// The leader has another entry at this stored log index.
+    pub(super) replaced: Option<u64>,
+    /// Entries have come.
+    pub(super) came: bool,
+    /// Entries are being stored.
+    pub(super) storing: bool,
+    /// The receiver has to be taken out and added again.
+    pub(super) again: bool,
+    /// The table in Stela is gone.
+    pub(super) dropped: bool,
+    /// Why the last entries were not taken.
+    pub(super) refusal: Option<String>,
+}
+
+impl Seen {
+    /// The report of a leader that serves.
+    fn serving(&self) -> Option<&Report> {
+        self.report.as_ref().filter(|report| {
+            let had_entries =
+                self.progress.last > 0 || report.snapshot.as_ref().is_some_and(|it| it.offset > 0);
+            !report.is_loading.unwrap_or(report.offset == 0 && had_entries)
+        })
+    }
+
+    /// The leader's last entry. `None`: it does not answer, or is loading.
+    pub(super) fn end(&self) -> Option<u64> {
+        self.serving().map(|report| report.offset)
+    }
+
+    fn needs_verification(&self) -> bool {
+        !self.is_verified && self.progress.fingerprint.is_some()
+    }
+
+    /// Records a report. `reach` is the last entry that may have been stored before the leader was asked.
+    pub(super) fn note(&mut self, report: Report, reach: u64, now: Instant) {
+        self.is_verified &= report.acknowledged.is_some();
+        // A receiver that a killed command has added is past the entry that has to be verified.
+        self.again |= self.needs_verification() && report.acknowledged >= Some(self.progress.last);
+        self.report = Some(report);
+        let end = self.end();
+        self.short = end.filter(|end| *end < reach).map(|_| self.short.unwrap_or(now));
+        let has_more = end.is_some_and(|end| end > self.progress.last || self.needs_verification());
+        self.silent = (has_more && !self.storing).then(|| self.silent.unwrap_or(now));
+    }
+
+    /// A leader has added the receiver. Returns the log index after which it is to send.
+    pub(super) fn attach(&mut self) -> u64 {
+        self.is_verified = false;
+        self.progress.last.saturating_sub(self.needs_verification().into())
+    }
+
+    /// Compares an entry that was sent again with the last stored one.
+    pub(super) fn verify(&mut self, entry: &Entry) -> Result<(), String> {
+        if self.progress.fingerprint.is_some_and(|stored| stored != entry.fingerprint()) {
+            self.replaced = Some(entry.log_index);
+            return Err(format!(
+                "entry {} is not the one that was received before",
+                entry.log_index
+            ));
+        }
+        (self.is_verified, self.silent, self.refusal) = (true, None, None);
+        Ok(())
+    }
+
+    /// Checks that new entries continue the stored ones.
+    pub(super) fn admit_entries(&mut self) -> Result<()> {
+        if let Some(entry) = self.replaced_entry() {
+            bail!("the present leader does not have entry {entry}");
+        }
+        if self.needs_verification() {
+            self.again = true;
+            bail!("the leader has to send entry {} again", self.progress.last);
+        }
+        self.is_verified = true;
+        Ok(())
+    }
+
+    /// A stored entry that the present leader does not have.
+    fn replaced_entry(&self) -> Option<u64> {
+        let fetched_in = self.fetched_in.filter(|_| self.progress.fingerprint.is_none());
+        let elections =
+            self.terms.iter().filter(|term| fetched_in.is_some_and(|known| term.term > known));
+        self.replaced.or(elections
+            .map(|term| term.first)
+            .find(|first| (1..=self.progress.last).contains(first)))
+    }
+
+    /// Whether exactly the leader's log is stored.
+    pub(super) fn is_up_to_date(&self) -> bool {
+        let last = self.progress.last;
+        let is_acknowledged = |report: &Report| {
+            self.progress.fingerprint.is_none() || report.acknowledged >= Some(last)
+        };
+        self.serving().is_some_and(|report| report.offset == last && is_acknowledged(report))
+            && self.progress.reach() == last
+            && !self.needs_verification()
+            && self.replaced_entry().is_none()
+    }
+
+    /// The leader's count of rows, if exactly its log is stored.
+    pub(super) fn source_rows(&self) -> Option<u64> {
+        self.serving()?.rows.filter(|_| self.is_up_to_date())
+    }
+
+    /// Why the stored entries are not the start of the leader's log.
+    pub(super) fn divergence(&self, now: Instant) -> Option<String> {
+        let reach = self.progress.reach();
+        if let Some(end) =
+            self.end().filter(|_| self.short.is_some_and(|since| now - since > SHORT_LOG_TIMEOUT))
+        {
+            return Some(format!(
+                "the entries {} to {reach} were stored, but the present leader of OpenMLDB does not have them",
+                end + 1
+            ));
+        }
+        let entry = self.replaced_entry()?;
+        Some(format!(
+            "entries up to {reach} were stored, but the present leader of OpenMLDB does not have them all: its entry {entry} is another one"
+        ))
+    }
+
+    /// The log index at which the leader had no rows, although rows from before it are stored. That is what `TRUNCATE`
+    /// leaves, and what the expiry of all rows does.
+    pub(super) fn emptied_at(&self) -> Option<u64> {
+        let snapshot = self.report.as_ref()?.snapshot.as_ref().filter(|it| it.count == Some(0))?;
+        let PartProgress { last, rows, empty_at, .. } = self.progress;
+        (rows > 0 && snapshot.offset <= last && empty_at? < snapshot.offset)
+            .then_some(snapshot.offset)
+    }
+
+    /// Whether the leader has probably deleted the next entry. It never deletes those after its snapshot, so they are waited
+    /// for without a timeout.
+    pub(super) fn is_log_missing(&self, seek_timeout: Duration, now: Instant) -> bool {
+        let needed = self.progress.last + u64::from(!self.needs_verification());
+        let snapshot = self.serving().and_then(|report| report.snapshot.as_ref());
+        let timeout =
+            if needed == 1 { FIRST_ENTRY_TIMEOUT.min(seek_timeout) } else { seek_timeout };
+        snapshot.is_none_or(|snapshot| needed <= snapshot.offset)
+            && self.refusal.is_none()
+            && self.silent.is_some_and(|since| now - since > timeout)
+    }
+
+    /// What the partition is waiting for, if anything unusual.
+    pub(super) fn waits_for(&self, now: Instant) -> Option<String> {
+        match (&self.report, self.end(), self.silent) {
+            (None, ..) => Some("its leader does not answer".into()),
+            (_, None, _) => Some("its leader is loading it".into()),
+            _ if self.refusal.is_some() && !self.is_up_to_date() => self.refusal.clone(),
+            (.., Some(since)) if now - since > SEEK_NOTICE => {
+                let seconds = (now - since).as_secs();
+                Some(format!(
+                    "its leader has been seeking entry {} in its binlog for {seconds} s",
+                    self.progress.last.max(1)
+                ))
+            }
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    fn entry(value: &'static str) -> Entry {
+        Entry { log_index: 80, value: value.into(), ..Entry::default() }
+    }
+
+    /// A partition with 80 stored entries, whose leader has just added the receiver.
+    fn attached() -> Seen {
+        let fingerprint = Some(entry("stored").fingerprint());
+        let progress = PartProgress {
+            last: 80,
+            rows: 70,
+            fingerprint,
+            empty_at: Some(9),
+            ..PartProgress::default()
+        };
+        let mut seen = Seen { progress, ..Seen::default() };
+        assert_eq!(seen.attach(), 79);
+        seen
+    }
+
+    fn report(offset: u64, snapshot: u64) -> Report {
+        let snapshot = Some(Manifest { offset: snapshot, ..Manifest::default() });
+        Report {
+            offset,
+            is_loading: Some(false),
+            acknowledged: Some(offset.min(80)),
+            snapshot,
+            rows: None,
+        }
+    }
+
+    #[test]
+    fn a_log_of_the_same_length_counts_only_with_the_same_last_entry() {
+        for (value, is_same) in [("stored", true), ("rewritten", false)] {
+            let (mut seen, now) = (attached(), Instant::now());
+            seen.note(report(80, 0), 80, now);
+            assert!(!seen.is_up_to_date() && seen.admit_entries().is_err());
+            assert_eq!(seen.verify(&entry(value)).is_ok(), is_same);
+            assert_eq!((seen.is_up_to_date(), seen.divergence(now).is_none()), (is_same, is_same));
+        }
+    }
+
+    #[test]
+    fn a_loading_leader_is_waited_for_and_a_shorter_log_is_an_error() {
+        let (mut seen, now) = (attached(), Instant::now());
+        for is_loading in [Some(true), None] {
+            seen.note(Report { is_loading, ..report(0, 0) }, 80, now);
+            assert_eq!((seen.end(), seen.divergence(now + MINUTE)), (None, None));
+        }
+        seen.note(report(77, 0), 80, now);
+        assert_eq!(seen.divergence(now), None);
+        assert!(seen.divergence(now + MINUTE).unwrap().contains("78 to 80"));
+    }
+
+    #[test]
+    fn only_entries_before_the_snapshot_can_be_missing() {
+        for (snapshot, is_missing) in [(60, false), (90, true)] {
+            let (mut seen, now) = (attached(), Instant::now());
+            seen.note(report(100, snapshot), 80, now);
+            assert!(!seen.is_log_missing(MINUTE, now + MINUTE / 2));
+            assert_eq!(seen.is_log_missing(MINUTE, now + 100 * MINUTE), is_missing);
+        }
+    }
+
+    #[test]
+    fn an_empty_snapshot_shows_a_truncation_unless_all_rows_were_deleted() {
+        for (offset, emptied) in [(9, None), (50, Some(50)), (90, None)] {
+            let mut seen = attached();
+            let snapshot = Some(Manifest { offset, count: Some(0), name: "1.sdb".into() });
+            seen.note(Report { snapshot, ..report(100, 0) }, 80, Instant::now());
+            assert_eq!(seen.emptied_at(), emptied);
+        }
+    }
+}
