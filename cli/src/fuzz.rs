@@ -23,7 +23,5 @@ pub fn line(text: &str) {
         let typed = format!("put \"{}\"", print::escaped(text));
         assert_eq!(Words::new(&typed).args(), [text], "what is printed can be typed");
     }
-    if let Some(pattern) = sql::pattern(text) {
-        assert!(sql::like(&pattern, &pattern), "a pattern is like itself");
-    }
+    sql::fuzz(text);
 }

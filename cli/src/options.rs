@@ -88,9 +88,8 @@ pub(crate) fn read(words: &[impl AsRef<str>]) -> Result<OptionChanges, String> {
     Ok(read)
 }
 
-/// The table that `stela table show` prints.
-pub(crate) fn shown(options: &Options) -> Table {
-    let mut table = Table::new(&["option", "value"]);
+/// The name and the value of each option, as they are parsed.
+pub(crate) fn words(options: &Options) -> Vec<(&'static str, String)> {
     let ack = match options.ack {
         Ack::All => "all",
         Ack::Leader => "leader",
@@ -103,12 +102,24 @@ pub(crate) fn shown(options: &Options) -> Table {
         Read::Permit => "permit",
         Read::Confirm => "confirm",
     };
-    table.push(vec![Cell::text("ack"), Cell::text(ack)]);
-    table.push(vec![Cell::text("sync"), Cell::text(sync)]);
-    table.push(vec![Cell::text("min_insync"), Cell::number(options.min_insync)]);
-    table.push(vec![Cell::text("read"), Cell::text(read)]);
-    if options.replace == Replace::Time {
-        table.push(vec![Cell::text("replace"), Cell::text("time")]);
+    let mut words = vec![
+        ("ack", ack.into()),
+        ("sync", sync),
+        ("min_insync", options.min_insync.to_string()),
+        ("read", read.into()),
+    ];
+    words.extend((options.replace == Replace::Time).then(|| ("replace", "time".into())));
+    words
+}
+
+/// The table that `stela table show` prints.
+pub(crate) fn shown(options: &Options) -> Table {
+    let mut table = Table::new(&["option", "value"]);
+    for (name, value) in words(options) {
+        table.push(vec![
+            Cell::text(name),
+            value.parse::<u64>().map_or_else(|_| Cell::text(value.clone()), Cell::number),
+        ]);
     }
     table
 }

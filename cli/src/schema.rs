@@ -31,6 +31,16 @@ pub(crate) fn shown(table: &Definition) -> Answer {
     Answer { parts: lines.into(), ..Answer::default() }
 }
 
+/// The same as `DESC` of OpenMLDB's SQL shell prints it.
+pub(crate) fn described(table: &Definition) -> Answer {
+    let mut answer = shown(table);
+    answer.parts.retain(|part| matches!(part, Part::Ruled(_)));
+    let mut options = Table::new(&["compress_type", "storage_mode"]);
+    options.push(vec![Cell::text("NoCompress"), Cell::text("Memory")]);
+    answer.parts.push(Part::Ruled(options));
+    answer
+}
+
 fn index_cells(at: u64, index: &Index) -> Vec<Cell> {
     let keys = if index.columns.is_empty() { index.name.clone() } else { index.columns.join("|") };
     let ttl_type = match index.ttl.kind {

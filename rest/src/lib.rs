@@ -179,6 +179,8 @@ pub fn router(gateway: Arc<Gateway>) -> Router {
     let openapi = async || ([(CONTENT_TYPE, "application/json")], OPENAPI);
     Router::new()
         .route("/openapi.json", get(openapi))
+        // OpenMLDB's API server reloads its catalog here. Stela has nothing to reload.
+        .route("/refresh", axum::routing::post(async || manage::done()))
         .route("/dbs", get(openmldb::databases).post(manage::create_db))
         .route("/dbs/{db}", axum::routing::delete(manage::drop_db))
         .nest("/dbs/{db}/tables", tables())

@@ -413,7 +413,13 @@ pub(crate) const FLAGS: &[Flag] = &[
         CLIENTS,
         "ask before tables are dropped; false: never ask, and print for scripts",
     ),
-    flag("database", Kind::Text, "", NS_CLIENT, "the database that --cmd works in"),
+    flag(
+        "database",
+        Kind::Text,
+        "",
+        &[Role::NsClient, Role::SqlClient],
+        "the database that --cmd works in",
+    ),
     flag(
         "layout",
         Kind::Word(&["auto", "classic", "current"]),

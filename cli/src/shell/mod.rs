@@ -28,11 +28,22 @@ pub(crate) trait Ask {
 
 /// A client with its commands.
 pub(crate) trait Shell {
+    /// Whether a line may begin with `/*`.
+    const HAS_BLOCK_COMMENTS: bool = false;
+
     /// The prompt on a terminal.
     fn prompt(&self) -> String;
 
     /// Runs one command.
     async fn command(&mut self, words: &Words<'_>, ask: &mut dyn Ask) -> Answer;
+
+    /// Runs what is left of a command of several lines when the input ends.
+    async fn finish(&mut self, _ask: &mut dyn Ask) -> Answer {
+        Answer::default()
+    }
+
+    /// Discards the lines of a command that has not ended.
+    fn cancel(&mut self) {}
 
     /// Returns a message to print after a command at a prompt, if there is one.
     async fn between(&mut self) -> Option<String> {
@@ -124,7 +135,8 @@ struct Session<'a> {
 impl Session<'_> {
     fn run(&mut self, shell: &mut impl Shell, runtime: &tokio::runtime::Runtime) -> io::Result<()> {
         if let Some(line) = &self.options.command {
-            return self.answer(shell, runtime, line).map(drop);
+            self.answer(shell, runtime, line)?;
+            return self.finish(shell, runtime);
         }
         loop {
             match self.input.line(&shell.prompt())? {
@@ -135,8 +147,11 @@ impl Session<'_> {
                     let answer = Answer::failed("the line is not UTF-8, and is not executed");
                     tell(&mut io::stdout(), &answer, self.options.style)?;
                 }
-                Line::Cleared => continue,
-                Line::End => return Ok(()),
+                Line::Cleared => {
+                    shell.cancel();
+                    continue;
+                }
+                Line::End => return self.finish(shell, runtime),
             }
             let news =
                 if self.input.is_terminal() { runtime.block_on(shell.between()) } else { None };
@@ -146,10 +161,30 @@ impl Session<'_> {
         }
     }
 
-    /// Runs the command of a line. `true`: the session ends.
-    fn answer(
+    fn finish(
         &mut self,
         shell: &mut impl Shell,
+        runtime: &tokio::runtime::Runtime,
+    ) -> io::Result<()> {
+        let mut asker = Asker { ask: self.options.interactive, input: &mut self.input };
+        let answer = runtime.block_on(Box::pin(shell.finish(&mut asker)));
+        self.print(&answer)
+    }
+
+    /// Prints an answer. That of a line which only continues a command is empty, and prints nothing even as JSON.
+    fn print(&mut self, answer: &Answer) -> io::Result<()> {
+        self.failed |= answer.failed;
+        if *answer == Answer::default() {
+            Ok(())
+        } else {
+            tell(&mut io::stdout(), answer, self.options.style)
+        }
+    }
+
+    /// Runs the command of a line. `true`: the session ends.
+    fn answer<S: Shell>(
+        &mut self,
+        shell: &mut S,
         runtime: &tokio::runtime::Runtime,
         line: &str,
     ) -> io::Result<bool> {
@@ -157,14 +192,14 @@ impl Session<'_> {
         let line =
             line.trim_start_matches('\u{feff}').trim_matches(|c: char| c.is_ascii_whitespace());
         // A line that begins with a slash is a path that was pasted by accident.
-        if line.is_empty() || line.starts_with('/') {
+        let is_comment = S::HAS_BLOCK_COMMENTS && line.starts_with("/*");
+        if line.is_empty() || (line.starts_with('/') && !is_comment) {
             return Ok(false);
         }
         let words = Words::new(line);
         let mut asker = Asker { ask: self.options.interactive, input: &mut self.input };
         let answer = runtime.block_on(Box::pin(shell.command(&words, &mut asker)));
-        self.failed |= answer.failed;
-        tell(&mut io::stdout(), &answer, self.options.style)?;
+        self.print(&answer)?;
         Ok(answer.end)
     }
 }

@@ -178,7 +178,7 @@ fn one_statement_of_sql() {
     let other = ask("sql_client", "select * from t;", &[]);
     assert!(other.status == 0 && other.out.contains("--role=ns_client"), "{other:?}");
     assert_eq!(other.out.lines().count(), 1);
-    assert_eq!(ask("sql_client", "drop table t", &["--strict-exit"]).status, 1);
+    assert_eq!(ask("sql_client", "truncate table t", &["--strict-exit"]).status, 1);
 }
 
 #[test]

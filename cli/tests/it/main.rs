@@ -14,4 +14,5 @@ mod process;
 mod roles;
 mod servers;
 mod settings;
+mod sql;
 mod time_units;

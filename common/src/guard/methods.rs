@@ -134,7 +134,7 @@ pub fn of_http(method: &str, path: &str) -> Option<(Need, Option<String>)> {
     let reads = matches!(method, "GET" | "HEAD");
     Some(match parts[..] {
         ["health" | "livez" | "readyz" | "openapi.json"] => (Need::Nothing, None),
-        ["metrics"] => (Need::Login, None),
+        ["metrics" | "refresh"] => (Need::Login, None),
         ["console", ..] if reads => (Need::Cluster(Reader), None),
         ["log"] => (Need::Cluster(if reads { Reader } else { Operator }), None),
         ["NameServer", "ShowTable"] => (Need::Cluster(Reader), None),

@@ -156,7 +156,7 @@ const CALLS: [(&str, Right, &str); 90] = [
 ];
 
 /// The HTTP requests, with the server that has them if only one does.
-const ROUTES: [(&str, &str, Right, Option<Server>); 26] = [
+const ROUTES: [(&str, &str, Right, Option<Server>); 27] = [
     ("GET", "/livez", Right::None, None),
     ("GET", "/openapi.json", Right::None, None),
     ("GET", "/metrics", Login, None),
@@ -167,6 +167,7 @@ const ROUTES: [(&str, &str, Right, Option<Server>); 26] = [
     ("POST", "/NameServer/ShowTable", All(1), Some(Server::Nameserver)),
     ("POST", "/TabletServer/LoadTable", All(3), Some(Server::Tablet)),
     ("GET", "/dbs", Login, None),
+    ("POST", "/refresh", Login, None),
     ("POST", "/dbs", All(3), None),
     ("DELETE", "/dbs/{db}", All(3), None),
     ("GET", "/dbs/{db}/tables", Here(1), None),

@@ -1,19 +1,12 @@
-//! `sql_client`: supports the one statement that OpenMLDB's operations tool uses, `show table status`.
+//! `SHOW TABLE STATUS`, as OpenMLDB's operations tool reads it.
 //!
-//! **Invariants**
-//! * The tool reads cells by position: a row has 14 cells, or 13 without a warning, and no cell contains a blank. A
-//!   warning with blanks, as in OpenMLDB, would make the tool drop the table from its report.
-//! * Any other statement is refused in one line that names the right client.
+//! **Invariant**: the tool reads cells by position: a row has 14 cells, or 13 without a warning, and no cell contains a
+//! blank. A warning with blanks, as in OpenMLDB, would make the tool drop the table from its report.
 
-use std::process::ExitCode;
-
-use stela_client::Client;
 use stela_proto::nameserver as pb;
 
-use crate::flags::Flags;
-use crate::ns::{self, Reached};
-use crate::print::{Answer, Cell, Part, Table};
-use crate::shell::{self, Ask, Names, Options, Shell, Words};
+use super::result_set;
+use crate::print::{Answer, Cell};
 
 const COLUMNS: [&str; 14] = [
     "Table_id",
@@ -31,70 +24,6 @@ const COLUMNS: [&str; 14] = [
     "Offline_symbolic_paths",
     "Warnings",
 ];
-
-const UNKNOWN: &str = "unsupported statement: Stela has no SQL beyond show table status [like '<database>']; \
-                       use --role=ns_client";
-
-/// Runs the client. `usage`: the status for wrong flags.
-pub(crate) fn main(flags: &Flags, usage: u8) -> ExitCode {
-    let options = Options::new(flags);
-    match ns::reach(flags, &options, usage) {
-        Ok(Reached { runtime, client, .. }) => shell::run(&mut Session(client), &options, &runtime),
-        Err(status) => status,
-    }
-}
-
-struct Session(Client);
-
-impl Shell for Session {
-    fn prompt(&self) -> String {
-        "> ".into()
-    }
-
-    async fn command(&mut self, words: &Words<'_>, _: &mut dyn Ask) -> Answer {
-        let statement = words.line().split_whitespace().collect::<Vec<_>>().join(" ");
-        if ["exit", "quit"].contains(&statement.trim_end_matches([' ', ';'])) {
-            return Answer { end: true, ..Answer::done("bye") };
-        }
-        let Some(pattern) = pattern(&statement) else { return Answer::failed(UNKNOWN) };
-        match self.0.admin().show_table("", "", true).await {
-            Ok(reply) => status(reply.tables, &pattern),
-            Err(e) => Answer::refused("Fail to show table status. error msg: ", &e),
-        }
-    }
-
-    fn names(&self) -> Box<dyn Names> {
-        Box::new(Statement)
-    }
-}
-
-struct Statement;
-
-impl Names for Statement {
-    fn after(&self, words: &[&str]) -> Vec<String> {
-        let known = ["show", "table", "status", "like"];
-        known.get(words.len()).map(|word| (*word).to_owned()).into_iter().collect()
-    }
-}
-
-/// The pattern of `show table status [like '..'] [;]`. `None`: it is another statement.
-pub(crate) fn pattern(statement: &str) -> Option<String> {
-    let mut rest = statement.trim().trim_end_matches(';').trim_end();
-    let mut keyword = |word: &str| {
-        let (first, behind) = rest.split_at_checked(word.len())?;
-        let ends = behind.is_empty() || behind.starts_with([' ', '\t', '\'', '"']);
-        (first.eq_ignore_ascii_case(word) && ends).then(|| rest = behind.trim_start())
-    };
-    keyword("show")?;
-    keyword("table")?;
-    keyword("status")?;
-    if keyword("like").is_none() {
-        return rest.is_empty().then(|| "%".into());
-    }
-    let quote = rest.chars().next().filter(|c| ['\'', '"'].contains(c))?;
-    let inner = rest.strip_prefix(quote)?.strip_suffix(quote)?;
-    (!inner.contains(quote)).then(|| inner.to_owned())
-}
 
 /// Matches a pattern: `%` is any text, `_` any character. The time is at most proportional to the product of both
 /// lengths.
@@ -117,17 +46,13 @@ pub(crate) fn like(text: &str, pattern: &str) -> bool {
     reached[text.len()]
 }
 
-fn status(mut tables: Vec<pb::TableRow>, pattern: &str) -> Answer {
+pub(super) fn status(mut tables: Vec<pb::TableRow>, pattern: &str) -> Answer {
     let name = |row: &pb::TableRow| {
         row.table.as_ref().map(|t| (t.db.clone(), t.name.clone())).unwrap_or_default()
     };
     tables.retain(|row| like(&name(row).0, pattern));
     tables.sort_by_cached_key(|row| std::cmp::Reverse(name(row)));
-    let mut shown = Table::new(&COLUMNS);
-    tables.iter().for_each(|row| shown.push(cells(row)));
-    let count = format!("{} rows in set", tables.len());
-    let parts = vec![Part::Ruled(shown), Part::Line(String::new()), Part::Line(count)];
-    Answer { parts, ..Answer::default() }
+    result_set(&COLUMNS, tables.iter().map(cells))
 }
 
 fn cells(row: &pb::TableRow) -> Vec<Cell> {
@@ -177,31 +102,7 @@ mod tests {
     use stela_proto::common;
 
     use super::*;
-    use crate::print::{self, Style};
-
-    #[test]
-    fn the_statement() {
-        for (statement, want) in [
-            ("show table status like '%';", Some("%")),
-            ("SHOW Table  STATUS LIKE \"d_%\" ; ", Some("d_%")),
-            ("show table status like'x'", Some("x")),
-            ("show table status like '';", Some("")),
-            ("show table status", Some("%")),
-            ("show table status;", Some("%")),
-            ("show table status like", None),
-            ("show table status like %", None),
-            ("show table status like '%", None),
-            ("show table status like '", None),
-            ("show table status like 'a' or 'b'", None),
-            ("show table statuses", None),
-            ("show tables", None),
-            ("select 1;", None),
-            ("é", None),
-            ("", None),
-        ] {
-            assert_eq!(pattern(statement).as_deref(), want, "{statement}");
-        }
-    }
+    use crate::print::{self, Part, Style};
 
     #[test]
     fn patterns() {

@@ -1,0 +1,265 @@
+//! Parses the definition in `CREATE TABLE`, and prints it again for `SHOW CREATE TABLE`.
+
+use stela_types::schema::{Column, ColumnType, Index, Options, Table, Ttl, TtlKind};
+
+use super::tokens::{Cursor, Token, quote_name};
+use crate::options;
+
+const DEFAULT_PARTITIONS: u32 = 8;
+const TTL_TYPES: [(&str, TtlKind); 4] = [
+    ("ABSOLUTE", TtlKind::Absolute),
+    ("LATEST", TtlKind::Latest),
+    ("ABSANDLAT", TtlKind::AbsAndLat),
+    ("ABSORLAT", TtlKind::AbsOrLat),
+];
+
+/// A parsed definition.
+#[derive(Debug, PartialEq)]
+pub(super) struct NewTable {
+    /// Its `replica_num` is 0 if the statement gives none.
+    pub(super) table: Table,
+    /// The parts of the statement that have no effect in Stela.
+    pub(super) notes: Vec<String>,
+}
+
+pub(super) fn parse(at: &mut Cursor<'_>, name: &str) -> Result<NewTable, String> {
+    if at.keywords("like") {
+        return Err("CREATE TABLE ... LIKE is not supported: list the columns, and load the file with stela import".into());
+    }
+    let table = Table { indexes: Vec::new(), ..Table::new(name, DEFAULT_PARTITIONS, 0) };
+    let mut new = NewTable { table, notes: Vec::new() };
+    at.expect('(')?;
+    at.list(')', |at| if at.keywords("index") { new.index(at) } else { new.column(at) })?;
+    if new.table.indexes.is_empty() {
+        // As in OpenMLDB, the first column that can be a key becomes one.
+        let key = new.table.columns.iter().find(|column| column.kind.is_key());
+        let key = key.ok_or(
+            "a table needs a column that can be a key: add one that is not float or double",
+        )?;
+        new.table.indexes.push(Index::new(&default_name(0), &[&key.name]));
+    }
+    if at.keywords("options") {
+        at.expect('(')?;
+        let words: Vec<String> = at.list(')', |at| new.option(at))?.into_iter().flatten().collect();
+        new.table.options = options::read_new(&words)?;
+    }
+    Ok(new)
+}
+
+fn default_name(position: usize) -> String {
+    format!("INDEX_{position}")
+}
+
+impl NewTable {
+    fn column(&mut self, at: &mut Cursor<'_>) -> Result<(), String> {
+        let name = at.text("a column or INDEX")?;
+        let word = at.text(&format!("the type of column {name}"))?;
+        let kind = ColumnType::parse(
+            &word.to_lowercase().replace("boolean", "bool").replace("integer", "int"),
+        );
+        let kind = kind.ok_or_else(|| {
+            format!("column {name} has the unsupported type {word}: use bool, smallint, int, bigint, float, double, string, date or timestamp")
+        })?;
+        if kind == ColumnType::Varchar && at.symbol('(') {
+            at.list(')', |at| at.text("a length"))?;
+        }
+        let mut not_null = false;
+        loop {
+            if at.keywords("not null") {
+                not_null = true;
+            } else if at.keywords("default") {
+                skip_literal(at)?;
+                self.notes.push(format!(
+                    "the DEFAULT of column {name} is ignored: applications must supply its value"
+                ));
+            } else if !at.keywords("null") {
+                self.table.columns.push(Column { name, kind, not_null });
+                return Ok(());
+            }
+        }
+    }
+
+    fn index(&mut self, at: &mut Cursor<'_>) -> Result<(), String> {
+        let name = match at.0.first() {
+            Some(Token::Symbol(_)) => default_name(self.table.indexes.len()),
+            _ => at.text("the name of an index")?,
+        };
+        let (mut index, mut limits, mut given) = (Index::new(&name, &[]), Vec::new(), Vec::new());
+        at.expect('(')?;
+        at.list(')', |at| {
+            let option = at.text("KEY, TS, TTL or TTL_TYPE")?.to_uppercase();
+            if given.contains(&option) {
+                return Err(format!("index {name} has {option} twice: give it once"));
+            }
+            at.expect('=')?;
+            match &*option {
+                "KEY" => index.columns = one_or_several(at, "a column")?,
+                "TS" => index.ts = Some(at.text("a column")?),
+                "TTL" => limits = one_or_several(at, "a limit such as 30d or 10")?,
+                "TTL_TYPE" => {
+                    let word = at.text("a TTL_TYPE")?;
+                    let kind = TTL_TYPES.iter().find(|(name, _)| name.eq_ignore_ascii_case(&word));
+                    let invalid = || format!("invalid TTL_TYPE {word}: use ABSOLUTE, LATEST, ABSANDLAT or ABSORLAT");
+                    index.ttl.kind = kind.ok_or_else(invalid)?.1;
+                }
+                "TIME_UNIT" => index.time_unit = Some(at.text("a unit")?.to_lowercase().parse()?),
+                "CKEY" | "SKEY" => {
+                    return Err(format!("{option} is not supported: use KEY, and OPTIONS(REPLACE='time') for rows that replace each other"));
+                }
+                _ => return Err(format!("unknown option {option} of an index: use KEY, TS, TTL, TTL_TYPE or TIME_UNIT")),
+            }
+            given.push(option);
+            Ok(())
+        })?;
+        if index.columns.is_empty() {
+            return Err(format!("index {name} has no key: add KEY=column"));
+        }
+        index.ttl = ttl(index.ttl.kind, &limits)?;
+        self.table.indexes.push(index);
+        Ok(())
+    }
+
+    /// Parses an option of the table. Returns it as `name=value` if it is one of Stela's own.
+    fn option(&mut self, at: &mut Cursor<'_>) -> Result<Option<String>, String> {
+        let name = at.text("an option")?.to_lowercase();
+        at.expect('=')?;
+        if name == "distribution" {
+            return self.distribution(at).map(|()| None);
+        }
+        let value = at.text(&format!("the value of {name}"))?.to_lowercase();
+        let count = || {
+            value
+                .parse()
+                .ok()
+                .filter(|count| *count > 0)
+                .ok_or_else(|| format!("invalid {name} {value}: give a positive number"))
+        };
+        match (&*name, &*value) {
+            ("partitionnum", _) => self.table.partition_num = count()?,
+            ("replicanum", _) => self.table.replica_num = count()?,
+            ("storage_mode", "memory") | ("compress_type", "nocompress") => {}
+            ("storage_mode", "hdd" | "ssd") | ("compress_type", "snappy") => {
+                self.notes.push(format!(
+                    "{name}='{value}' is ignored: Stela stores all tables in the same way, on disk"
+                ));
+            }
+            _ if options::is(&format!("{name}=")) => return Ok(Some(format!("{name}={value}"))),
+            _ => {
+                return Err(format!(
+                    "invalid option {name}='{value}': use PARTITIONNUM, REPLICANUM, STORAGE_MODE, COMPRESS_TYPE, DISTRIBUTION, or those of stela table set"
+                ));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Takes the numbers of partitions and replicas from `[('leader', ['follower', ...]), ...]`.
+    fn distribution(&mut self, at: &mut Cursor<'_>) -> Result<(), String> {
+        let endpoints = |at: &mut Cursor<'_>| match at.symbol('[') {
+            true => at.list(']', |at| at.text("an endpoint")).map(|followers| followers.len()),
+            false => at.text("an endpoint").map(|_| 1),
+        };
+        at.expect('[')?;
+        let replicas = at.list(']', |at| match at.symbol('(') {
+            true => Ok(at.list(')', endpoints)?.into_iter().sum()),
+            false => endpoints(at),
+        })?;
+        let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        (self.table.partition_num, self.table.replica_num) =
+            (count(replicas.len()), count(replicas.into_iter().max().unwrap_or(0)));
+        self.notes.push(
+            "the endpoints of DISTRIBUTION are ignored: the nameservers place the replicas".into(),
+        );
+        Ok(())
+    }
+}
+
+/// Skips a string, or a number with its sign, fraction and exponent.
+fn skip_literal(at: &mut Cursor<'_>) -> Result<(), String> {
+    loop {
+        while at.symbol('-') || at.symbol('+') || at.symbol('.') {}
+        at.text("a default value")?;
+        if !matches!(at.0.first(), Some(Token::Symbol('-' | '+' | '.'))) {
+            return Ok(());
+        }
+    }
+}
+
+fn one_or_several(at: &mut Cursor<'_>, expected: &str) -> Result<Vec<String>, String> {
+    if at.symbol('(') { at.list(')', |at| at.text(expected)) } else { Ok(vec![at.text(expected)?]) }
+}
+
+fn ttl(kind: TtlKind, limits: &[String]) -> Result<Ttl, String> {
+    let minutes = |text: &str| {
+        let units = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400)];
+        let seconds = units.iter().find_map(|(unit, seconds)| {
+            text.to_lowercase().strip_suffix(*unit)?.parse::<u64>().ok()?.checked_mul(*seconds)
+        });
+        seconds.map(|seconds| seconds.div_ceil(60)).or((text == "0").then_some(0))
+    };
+    let limits = match (kind, limits) {
+        (_, []) => Some((0, 0)),
+        (TtlKind::Absolute, [age]) => minutes(age).zip(Some(0)),
+        (TtlKind::Latest, [rows]) => Some(0).zip(rows.parse().ok()),
+        (TtlKind::AbsAndLat | TtlKind::AbsOrLat, [age, rows]) => {
+            minutes(age).zip(rows.parse().ok())
+        }
+        _ => None,
+    };
+    let (abs, lat) = limits.ok_or("the TTL does not fit the TTL_TYPE: write TTL=30d for ABSOLUTE (the default), TTL=10 for LATEST, and TTL=(30d, 10) for ABSANDLAT and ABSORLAT")?;
+    Ok(Ttl { kind, abs, lat })
+}
+
+/// The statement that creates this table, in the layout of OpenMLDB.
+pub(super) fn format(table: &Table) -> String {
+    let columns = table.columns.iter().map(|column| {
+        let kind = match column.kind {
+            ColumnType::BigInt => "bigInt".into(),
+            ColumnType::SmallInt => "smallInt".into(),
+            kind => kind.to_string().to_lowercase(),
+        };
+        format!(
+            "{} {kind}{}",
+            quote_name(&column.name),
+            if column.not_null { " NOT NULL" } else { "" }
+        )
+    });
+    let indexes = table
+        .live_indexes()
+        .enumerate()
+        .map(|(position, (_, index))| format_index(position, index));
+    let elements: Vec<String> = columns.chain(indexes).collect();
+    let defaults = options::words(&Options::default());
+    let own =
+        options::words(&table.options).into_iter().filter(|option| !defaults.contains(option));
+    let own: Vec<String> =
+        own.map(|(name, value)| format!(", {}='{value}'", name.to_uppercase())).collect();
+    format!(
+        "CREATE TABLE {} (\n{}\n) OPTIONS (PARTITIONNUM={}, REPLICANUM={}, STORAGE_MODE='Memory', COMPRESS_TYPE='NoCompress'{});",
+        quote_name(&table.name),
+        elements.join(",\n"),
+        table.partition_num,
+        table.replica_num,
+        own.concat()
+    )
+}
+
+fn format_index(position: usize, index: &Index) -> String {
+    let name = if index.name == default_name(position) {
+        String::new()
+    } else {
+        quote_name(&index.name) + " "
+    };
+    let key = index.columns.iter().map(|column| quote_name(column)).collect::<Vec<_>>().join(",");
+    let key = if index.columns.len() == 1 { key } else { format!("({key})") };
+    let ts = index.ts.as_ref().map_or_else(String::new, |ts| format!(", TS={}", quote_name(ts)));
+    let unit = index.time_unit.map_or_else(String::new, |unit| format!(", TIME_UNIT='{unit}'"));
+    let Ttl { kind, abs, lat } = index.ttl;
+    let ttl_type = TTL_TYPES.iter().find(|(_, it)| *it == kind).map_or("", |(name, _)| name);
+    let limits = match kind {
+        TtlKind::Absolute => format!("{abs}m"),
+        TtlKind::Latest => lat.to_string(),
+        TtlKind::AbsAndLat | TtlKind::AbsOrLat => format!("({abs}m, {lat})"),
+    };
+    format!("INDEX {name}(KEY={key}{ts}{unit}, TTL_TYPE={ttl_type}, TTL={limits})")
+}

@@ -1,0 +1,221 @@
+//! Translates statements to the calls of the nameservers.
+
+use stela_common::clock::wall_ms;
+use stela_types::code::{Code, Refusal};
+use stela_types::schema::Table as Definition;
+use stela_types::wire::Malformed;
+
+use super::create::{self, NewTable};
+use super::statement::{Statement, TableName};
+use super::status::{like, status};
+use super::{Session, result_set};
+use crate::print::{Answer, Cell, Part, Table};
+use crate::shell::Ask;
+
+const DEFAULT_REPLICAS: usize = 3;
+const JOB_COLUMNS: [&str; 14] = [
+    "job_id",
+    "job_type",
+    "state",
+    "start_time",
+    "end_time",
+    "parameter",
+    "cluster",
+    "application_id",
+    "error",
+    "db",
+    "name",
+    "pid",
+    "cur_task",
+    "component",
+];
+
+fn null() -> Cell {
+    Cell { text: "NULL".into(), json: serde_json::Value::Null }
+}
+
+/// The answer to a change. An error with one of the `tolerated` codes is no failure.
+fn changed<T>(result: Result<T, Refusal>, tolerated: Option<Code>) -> Result<Answer, Refusal> {
+    match result {
+        Err(e) if Some(e.code) != tolerated => Err(e),
+        _ => Ok(Answer::done("SUCCEED")),
+    }
+}
+
+impl Session {
+    pub(super) async fn execute(
+        &mut self,
+        statement: Statement,
+        ask: &mut dyn Ask,
+    ) -> Result<Answer, Refusal> {
+        let admin = self.client.admin();
+        let names = |column: &str, mut names: Vec<String>| {
+            names.sort_unstable();
+            result_set(&[column], names.into_iter().map(|name| vec![Cell::text(name)]))
+        };
+        match statement {
+            Statement::Exit => Ok(Answer { end: true, ..Answer::done("bye") }),
+            Statement::ShowComponents => self.components().await,
+            Statement::ShowJobs(pattern) => self.jobs(&pattern).await,
+            Statement::ShowDatabases => Ok(names("Databases", self.client.databases().await?)),
+            Statement::ShowTables => {
+                let tables = admin
+                    .show_table(&self.db, "", false)
+                    .await?
+                    .tables
+                    .into_iter()
+                    .filter_map(|row| row.table);
+                Ok(names(
+                    "Tables",
+                    tables.filter(|table| table.db == self.db).map(|table| table.name).collect(),
+                ))
+            }
+            Statement::ShowTableStatus(pattern) => Ok(match admin.show_table("", "", true).await {
+                Ok(reply) => status(reply.tables, &pattern),
+                Err(e) => Answer::refused("Fail to show table status. error msg: ", &e),
+            }),
+            Statement::ShowCreateTable(name) => self.show_create(&name).await,
+            Statement::Describe(name) => {
+                Ok(crate::schema::described(&self.definition(&name).await?))
+            }
+            Statement::Use(name) => {
+                let found = admin.use_db(&name).await;
+                // A script continues after an error, and must not reach the tables of the previous database.
+                if found.is_ok() || self.is_scripted {
+                    self.db = name;
+                }
+                found.map(|_| Answer::done("SUCCEED: Database changed"))
+            }
+            Statement::CreateDatabase { name, if_not_exists } => {
+                changed(admin.create_db(&name).await, if_not_exists.then_some(Code::DatabaseExists))
+            }
+            Statement::DropDatabase { name, if_exists } => {
+                changed(admin.drop_db(&name).await, if_exists.then_some(Code::DatabaseNotFound))
+            }
+            Statement::CreateTable { name, table, if_not_exists } => {
+                let NewTable { mut table, notes } = *table;
+                table.db = self.db_of(&name).to_owned();
+                if table.replica_num == 0 {
+                    let tablets = admin.cluster().await?.tablets as usize;
+                    table.replica_num = tablets.clamp(1, DEFAULT_REPLICAS) as u32;
+                }
+                let answer = changed(
+                    admin.create(&table).await,
+                    if_not_exists.then_some(Code::TableExists),
+                )?;
+                Ok(notes.into_iter().fold(answer, Answer::because))
+            }
+            Statement::DropTable { name, if_exists } => {
+                if self.asks && !ask.yes(&format!("Drop table {}? yes/no", name.name)) {
+                    return Ok(Answer::failed(format!("'Drop {}' cmd is canceled!", name.name)));
+                }
+                changed(
+                    admin.drop_table(self.db_of(&name), &name.name).await,
+                    if_exists.then_some(Code::TableNotFound),
+                )
+            }
+        }
+    }
+
+    fn db_of<'a>(&'a self, name: &'a TableName) -> &'a str {
+        name.db.as_deref().unwrap_or(&self.db)
+    }
+
+    async fn definition(&self, name: &TableName) -> Result<Definition, Refusal> {
+        let reply = self.client.admin().show_table(self.db_of(name), &name.name, false).await?;
+        let row =
+            reply.tables.first().filter(|_| !name.name.is_empty()).ok_or(Code::TableNotFound)?;
+        Ok(Definition::try_from(row.table.as_ref().ok_or(Malformed("table"))?)?)
+    }
+
+    async fn show_create(&self, name: &TableName) -> Result<Answer, Refusal> {
+        let table = self.definition(name).await?;
+        if !table.has_schema() {
+            let text = format!(
+                "table {} has no columns, so it has no definition in SQL: use create of --role=ns_client",
+                table.name
+            );
+            return Err(Refusal::new(Code::InvalidParameter, text));
+        }
+        let (statement, columns) = (create::format(&table), ["Table", "Create Table"]);
+        if self.json {
+            return Ok(result_set(&columns, [vec![Cell::text(table.name), Cell::text(statement)]]));
+        }
+        // A cell has one line, so the statement continues in further rows.
+        let mut shown = Table::new(&columns);
+        for (at, line) in statement.lines().enumerate() {
+            shown.push(vec![Cell::text(if at == 0 { &table.name } else { "" }), Cell::text(line)]);
+        }
+        let parts =
+            vec![Part::Ruled(shown), Part::Line(String::new()), Part::Line("1 rows in set".into())];
+        Ok(Answer { parts, ..Answer::default() })
+    }
+
+    async fn components(&self) -> Result<Answer, Refusal> {
+        let admin = self.client.admin();
+        let (mut tablets, mut members) =
+            (admin.show_tablet().await?.tablets, admin.members().await?.members);
+        tablets.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
+        members.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
+        let state = |is_online| Cell::text(if is_online { "online" } else { "offline" });
+        let tablets = tablets.into_iter().map(|tablet| {
+            let since = Cell::number(wall_ms().saturating_sub(tablet.age_ms));
+            vec![
+                Cell::text(tablet.endpoint),
+                Cell::text("tablet"),
+                since,
+                state(tablet.healthy),
+                null(),
+            ]
+        });
+        let members = members.into_iter().map(|member| {
+            let role = Cell::text(if member.leader { "master" } else { "standby" });
+            vec![
+                Cell::text(member.endpoint),
+                Cell::text("nameserver"),
+                null(),
+                state(member.answers),
+                role,
+            ]
+        });
+        Ok(result_set(
+            &["Endpoint", "Role", "Connect_time", "Status", "Ns_role"],
+            tablets.chain(members),
+        ))
+    }
+
+    async fn jobs(&self, pattern: &str) -> Result<Answer, Refusal> {
+        let mut ops = self.client.admin().show_op_status("", "", None).await?.ops;
+        ops.retain(|op| like(&op.id.to_string(), pattern));
+        ops.sort_by_key(|op| op.id);
+        let time = |seconds: u64| if seconds == 0 { null() } else { Cell::number(seconds * 1000) };
+        let text = |text: String| if text.is_empty() { null() } else { Cell::text(text) };
+        let rows = ops.into_iter().map(|op| {
+            let state = match &*op.status {
+                "kInited" => "Submitted",
+                "kDoing" => "RUNNING",
+                "kDone" => "FINISHED",
+                "kCanceled" => "STOPPED",
+                _ => "FAILED",
+            };
+            let error = if state == "FAILED" { text(op.why) } else { null() };
+            vec![
+                Cell::number(op.id),
+                Cell::text(op.r#type),
+                Cell::text(state),
+                time(op.start_time),
+                time(op.end_time),
+                null(),
+                null(),
+                null(),
+                error,
+                text(op.db),
+                text(op.name),
+                op.pid.map_or_else(null, Cell::number),
+                text(op.cur_task),
+                Cell::text("NameServer"),
+            ]
+        });
+        Ok(result_set(&JOB_COLUMNS, rows))
+    }
+}

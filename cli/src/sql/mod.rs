@@ -1,0 +1,185 @@
+//! `sql_client`: the statements of OpenMLDB's SQL shell that show and define databases and tables. It is not a query engine.
+//!
+//! The parser is written by hand, because general SQL parsers do not know `INDEX(KEY=..., TTL=30d)`.
+//!
+//! **Invariant**: a statement that is not supported is rejected in one line that names Stela's counterpart.
+
+mod create;
+mod execute;
+mod statement;
+mod status;
+#[cfg(test)]
+mod tests;
+mod tokens;
+
+use std::io::IsTerminal as _;
+use std::process::ExitCode;
+
+use stela_client::Client;
+
+use self::tokens::{Cursor, Token, tokenize};
+use crate::flags::Flags;
+use crate::ns::{self, Reached};
+use crate::print::{Answer, Cell, Part, Table};
+use crate::shell::{self, Ask, Names, Options, Shell, Words};
+
+const MAX_STATEMENT_BYTES: usize = 1 << 20;
+
+/// Runs the client. `usage`: the status for wrong flags.
+pub(crate) fn main(flags: &Flags, usage: u8) -> ExitCode {
+    let options = Options::new(flags);
+    let Reached { runtime, client, .. } = match ns::reach(flags, &options, usage) {
+        Ok(reached) => reached,
+        Err(status) => return status,
+    };
+    let is_scripted = !std::io::stdin().is_terminal();
+    let mut session = Session {
+        client,
+        db: flags.text("database").to_owned(),
+        pending: String::new(),
+        is_scripted,
+        asks: !is_scripted && options.command.is_none(),
+        json: options.style.json,
+    };
+    shell::run(&mut session, &options, &runtime)
+}
+
+struct Session {
+    client: Client,
+    /// The selected database, or an empty string.
+    db: String,
+    /// The lines of a statement that has not ended yet.
+    pending: String,
+    is_scripted: bool,
+    /// Whether a person is there to confirm a drop. In a script, the question would consume the next statement.
+    asks: bool,
+    json: bool,
+}
+
+/// Whether more lines belong to this text. Without a semicolon, a line is a statement unless it has an open parenthesis or is
+/// a `CREATE TABLE`, whose options may follow.
+fn is_incomplete(text: &str) -> bool {
+    let Ok(tokens) = tokenize(text) else { return true };
+    let last = tokens.rsplit(|token| *token == Token::Symbol(';')).next().unwrap_or_default();
+    let count = |symbol| last.iter().filter(|token| **token == Token::Symbol(symbol)).count();
+    count('(') > count(')') || Cursor(last).keywords("create table")
+}
+
+impl Session {
+    /// Runs the pending statements, up to the first one that fails.
+    async fn run_pending(&mut self, ask: &mut dyn Ask) -> Answer {
+        let Ok(tokens) = tokenize(&std::mem::take(&mut self.pending)) else {
+            return Answer::failed("Error: syntax error: a quote or a comment is not closed");
+        };
+        let mut all = Answer::default();
+        for tokens in
+            tokens.split(|token| *token == Token::Symbol(';')).filter(|tokens| !tokens.is_empty())
+        {
+            let answer = match statement::parse(tokens) {
+                Ok(statement) => Box::pin(self.execute(statement, ask))
+                    .await
+                    .unwrap_or_else(|e| Answer::failed(format!("Error: {}", e.text))),
+                Err(text) if text.starts_with("unsupported") => Answer::failed(text),
+                Err(text) => Answer::failed(format!("Error: {text}")),
+            };
+            all.parts.extend(answer.parts);
+            all.causes.extend(answer.causes);
+            (all.failed, all.end) = (answer.failed, answer.end);
+            if all.failed || all.end {
+                break;
+            }
+        }
+        all
+    }
+}
+
+impl Shell for Session {
+    const HAS_BLOCK_COMMENTS: bool = true;
+
+    fn prompt(&self) -> String {
+        if self.pending.is_empty() { format!("{}> ", self.db) } else { "-> ".into() }
+    }
+
+    async fn command(&mut self, words: &Words<'_>, ask: &mut dyn Ask) -> Answer {
+        self.pending.extend([words.line(), "\n"]);
+        if self.pending.len() > MAX_STATEMENT_BYTES {
+            self.pending.clear();
+            return Answer {
+                end: true,
+                ..Answer::failed(
+                    "Error: a statement is longer than 1 MiB: check its quotes and its semicolon",
+                )
+            };
+        }
+        // A statement of several lines ends only with a semicolon.
+        let continues = self.pending.len() > words.line().len() + 1 && !words.line().contains(';');
+        if continues || is_incomplete(&self.pending) {
+            Answer::default()
+        } else {
+            self.run_pending(ask).await
+        }
+    }
+
+    async fn finish(&mut self, ask: &mut dyn Ask) -> Answer {
+        self.run_pending(ask).await
+    }
+
+    fn cancel(&mut self) {
+        self.pending.clear();
+    }
+
+    fn names(&self) -> Box<dyn Names> {
+        Box::new(Keywords)
+    }
+}
+
+/// A table with rulers and the number of its rows, as OpenMLDB prints results.
+fn result_set(columns: &[&str], rows: impl IntoIterator<Item = Vec<Cell>>) -> Answer {
+    let mut table = Table::new(columns);
+    let count = rows.into_iter().map(|row| table.push(row)).count();
+    let parts = vec![
+        Part::Ruled(table),
+        Part::Line(String::new()),
+        Part::Line(format!("{count} rows in set")),
+    ];
+    Answer { parts, ..Answer::default() }
+}
+
+struct Keywords;
+
+impl Names for Keywords {
+    fn after(&self, words: &[&str]) -> Vec<String> {
+        let statements = "show table status like,show tables,show databases,show components,show jobs from nameserver,show create table,use,desc,create database,create table,drop database,drop table";
+        let next = statements.split(',').filter_map(|statement| {
+            let mut keywords = statement.split(' ');
+            words
+                .iter()
+                .all(|word| keywords.next().is_some_and(|it| it.eq_ignore_ascii_case(word)))
+                .then(|| keywords.next())?
+        });
+        next.map(str::to_owned).collect::<std::collections::BTreeSet<_>>().into_iter().collect()
+    }
+}
+
+/// Parses any text. A table that is accepted must survive being printed and parsed again.
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) fn fuzz(text: &str) {
+    let parse = |text: &str| statement::parse(&tokenize(text).unwrap_or_default());
+    match parse(text) {
+        Ok(statement::Statement::ShowTableStatus(pattern)) => {
+            assert!(status::like(&pattern, &pattern), "a pattern is like itself")
+        }
+        Ok(statement::Statement::CreateTable { mut table, .. })
+            if table.table.partition_num > 0 =>
+        {
+            table.table.replica_num = table.table.replica_num.max(1);
+            let printed = create::format(&table.table);
+            let again = parse(printed.trim_end_matches(';'));
+            assert!(
+                matches!(&again, Ok(statement::Statement::CreateTable { table: it, .. }) if it.table == table.table),
+                "{printed}: {again:?}"
+            );
+        }
+        _ => {}
+    }
+}

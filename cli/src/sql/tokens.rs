@@ -1,0 +1,128 @@
+//! Splits SQL into statements and tokens.
+
+/// A token. Words keep their case, because names are case-sensitive.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Token {
+    /// A keyword, a name, or a number with its unit, such as `30d`.
+    Word(String),
+    /// A name in backticks.
+    Name(String),
+    /// A string in single or double quotes.
+    String(String),
+    Symbol(char),
+}
+
+/// The text ends inside a string, a name in backticks, or a comment.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Unterminated;
+
+pub(super) fn tokenize(mut text: &str) -> Result<Vec<Token>, Unterminated> {
+    let mut tokens = Vec::new();
+    while let Some(first) = text.chars().next() {
+        let is_word = |c: char| c.is_alphanumeric() || c == '_';
+        text = if first.is_whitespace() {
+            text.trim_start()
+        } else if text.starts_with("--") || first == '#' {
+            text.split_once('\n').map_or("", |(_, rest)| rest)
+        } else if let Some(comment) = text.strip_prefix("/*") {
+            comment.split_once("*/").ok_or(Unterminated)?.1
+        } else if matches!(first, '`' | '\'' | '"') {
+            let (content, rest) = quoted(&text[1..], first)?;
+            tokens.push(if first == '`' { Token::Name(content) } else { Token::String(content) });
+            rest
+        } else if is_word(first) {
+            let (word, rest) = text.split_at(text.find(|c| !is_word(c)).unwrap_or(text.len()));
+            tokens.push(Token::Word(word.into()));
+            rest
+        } else {
+            tokens.push(Token::Symbol(first));
+            &text[first.len_utf8()..]
+        };
+    }
+    Ok(tokens)
+}
+
+/// Returns the content up to the closing quote, and what follows it. A backslash escapes the quote and itself.
+fn quoted(text: &str, quote: char) -> Result<(String, &str), Unterminated> {
+    let (mut content, mut chars) = (String::new(), text.char_indices().peekable());
+    while let Some((at, c)) = chars.next() {
+        match c {
+            _ if c == quote => return Ok((content, &text[at + 1..])),
+            '\\' => content.push(
+                chars.next_if(|(_, next)| [quote, '\\'].contains(next)).map_or(c, |(_, next)| next),
+            ),
+            _ => content.push(c),
+        }
+    }
+    Err(Unterminated)
+}
+
+/// Writes a name in backticks.
+pub(super) fn quote_name(name: &str) -> String {
+    format!("`{}`", name.replace('\\', "\\\\").replace('`', "\\`"))
+}
+
+/// The tokens of one statement that have yet to be parsed.
+pub(super) struct Cursor<'a>(pub(super) &'a [Token]);
+
+impl Cursor<'_> {
+    /// Consumes these keywords, if all of them come next.
+    pub(super) fn keywords(&mut self, keywords: &str) -> bool {
+        let mut rest = self.0.iter();
+        let is_next = |keyword| matches!(rest.next(), Some(Token::Word(word)) if word.eq_ignore_ascii_case(keyword));
+        let found = keywords.split(' ').all(is_next);
+        if found {
+            self.0 = rest.as_slice();
+        }
+        found
+    }
+
+    /// Consumes this symbol, if it comes next.
+    pub(super) fn symbol(&mut self, symbol: char) -> bool {
+        let found = self.0.first() == Some(&Token::Symbol(symbol));
+        self.0 = &self.0[usize::from(found)..];
+        found
+    }
+
+    pub(super) fn expect(&mut self, symbol: char) -> Result<(), String> {
+        if self.symbol(symbol) { Ok(()) } else { Err(self.error(&format!("'{symbol}'"))) }
+    }
+
+    /// Consumes a word, a name or a string.
+    pub(super) fn text(&mut self, expected: &str) -> Result<String, String> {
+        let Some((Token::Word(text) | Token::Name(text) | Token::String(text), rest)) =
+            self.0.split_first()
+        else {
+            return Err(self.error(expected));
+        };
+        self.0 = rest;
+        Ok(text.clone())
+    }
+
+    /// Parses items with commas between them, up to the closing symbol. A comma may follow the last one.
+    pub(super) fn list<T>(
+        &mut self,
+        close: char,
+        mut item: impl FnMut(&mut Self) -> Result<T, String>,
+    ) -> Result<Vec<T>, String> {
+        let mut items = Vec::new();
+        while !self.symbol(close) {
+            items.push(item(self)?);
+            if !self.symbol(',') {
+                return self.expect(close).map(|()| items);
+            }
+        }
+        Ok(items)
+    }
+
+    pub(super) fn error(&self, expected: &str) -> String {
+        let found = match self.0.first() {
+            None => "the end of the statement".into(),
+            Some(Token::Symbol(symbol)) => format!("'{symbol}'"),
+            Some(Token::Word(text) | Token::Name(text) | Token::String(text)) => {
+                format!("'{}'", crate::print::quoted(text, 60))
+            }
+        };
+        format!("syntax error: expected {expected}, found {found}")
+    }
+}
