@@ -54,6 +54,7 @@ fn short_form(drill: Drill) -> Option<&'static str> {
         PartialPartitions => "--rounds 3 --longest 12",
         DiskCorruption => "--rounds 4",
         ClockSkew => "--rounds 5",
+        OpenmldbHistory => "--rounds 24",
         Switch => "--rounds 16",
         Installs => "--rounds 20",
         RandomCommands | MoveIn => "--seconds 10",

@@ -40,6 +40,7 @@ mod metrics;
 mod move_in;
 mod moving;
 mod old_image;
+mod openmldb_history;
 mod openmldb_import;
 mod openmldb_speed;
 mod openmldb_troubles;
@@ -200,6 +201,8 @@ pub enum Drill {
     RoundTrip,
     /// aggregates of rows are asked for while tablets are killed, and compared with their definitions
     Questions,
+    /// a table follows an OpenMLDB that restarts, loses log tails and is truncated; --rounds is the number of seeds
+    OpenmldbHistory,
     /// a table of OpenMLDB is imported from its files, while the import and tablets are killed
     OpenmldbImport,
     /// the speed and the memory of an import from OpenMLDB, beside one of the same rows from Parquet
@@ -329,6 +332,7 @@ impl Drill {
             Self::MetadataLoss => metadata_loss::run(plan).await?,
             Self::Move => moving::run(plan).await?,
             Self::MoveIn => move_in::run(plan).await?,
+            Self::OpenmldbHistory => openmldb_history::run(plan).await?,
             Self::CrashConsistency => crash_consistency::run(plan).await?,
             Self::PowerLoss => power_loss::run(plan).await?,
             Self::DiskFaults => disk_faults::run(plan).await?,

@@ -115,3 +115,8 @@ fn a_backup_is_restored_to_a_point_in_time() {
 fn the_recovery_procedures_print_the_golden_transcripts() {
     drill(&["transcript"]);
 }
+
+#[test]
+fn a_migration_from_openmldb_is_exact_or_reports_its_loss() {
+    drill(&["openmldb-history", "--rounds", "4"]);
+}

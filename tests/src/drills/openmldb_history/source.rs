@@ -1,0 +1,246 @@
+//! A stand-in for OpenMLDB with one table, and the events that can happen to it.
+
+use std::collections::BTreeSet;
+use std::io::Write as _;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Result;
+use rand::RngExt as _;
+use rand::rngs::StdRng;
+use stela_common::clock::wall_ms;
+use stela_common::fs;
+use stela_openmldb::push::tables::{
+    ColumnInfo, IndexInfo, PartitionInfo, ReplicaInfo, TableInfo, Term,
+};
+use stela_openmldb::stand_in::{Nameserver, Options, Tablet, binlog};
+
+pub(super) const DB: &str = "plant";
+pub(super) const LOGIN: (&str, &str) = ("mover", "password-of-the-source");
+const PARTITIONS: u32 = 2;
+const KEYS: u32 = 12;
+/// The position of the row's number in its bytes.
+const NUMBER_AT: usize = 7;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Event {
+    Write,
+    /// A leader restarts with a lower term, loses this many entries, and is loading until the next write.
+    Restart(usize),
+    /// The other tablet leads, and lacks this many entries.
+    ChangeLeader(usize),
+    Snapshot,
+    /// An index is built, or the one that was built is dropped.
+    ToggleIndex,
+    Truncate,
+    DropTable,
+}
+
+pub(super) struct Source {
+    pub(super) name: String,
+    tid: u32,
+    pub(super) nameserver: Nameserver,
+    tablets: [Tablet; 2],
+    /// For each partition, the tablet that leads it, and its terms.
+    partitions: Vec<(usize, Vec<Term>)>,
+    indexes_built: u32,
+    pub(super) has_second_index: bool,
+    pub(super) is_dropped: bool,
+    /// An event may have removed rows or logs that the migration had received or needed.
+    pub(super) is_lossy: bool,
+    next_number: i64,
+}
+
+impl Source {
+    pub(super) async fn start(tid: u32, random: &mut StdRng) -> Result<Self> {
+        let options = Options {
+            again: Duration::from_millis(100),
+            seek: Duration::from_millis(random.random_range(0..400)),
+            login: Some((LOGIN.0.into(), LOGIN.1.into())),
+            counts_garbage: true,
+            ..Options::default()
+        };
+        let source = Self {
+            name: format!("t{tid}"),
+            tid,
+            nameserver: Nameserver::start().await?,
+            tablets: [Tablet::start(options.clone()).await?, Tablet::start(options).await?],
+            partitions: vec![(0, vec![Term { term: 1, first: 0 }]); PARTITIONS as usize],
+            indexes_built: 0,
+            has_second_index: false,
+            is_dropped: false,
+            is_lossy: false,
+            next_number: 0,
+        };
+        for pid in 0..PARTITIONS {
+            source.tablets[0].create(tid, pid, 1);
+            source.tablets[0].describe(tid, pid, source.meta(pid));
+        }
+        source.publish();
+        Ok(source)
+    }
+
+    fn leader(&self, pid: u32) -> &Tablet {
+        &self.tablets[self.partitions[pid as usize].0]
+    }
+
+    fn meta(&self, pid: u32) -> String {
+        let partitions: Vec<String> =
+            (0..PARTITIONS).map(|pid| format!("table_partition {{ pid: {pid} }}")).collect();
+        format!(
+            "tid: {} pid: {pid} db: '{DB}' name: '{}' column_desc {{ name: 'n' data_type: kBigInt }} \
+             column_desc {{ name: 'key' data_type: kString }} column_key {{ index_name: 'by_key' col_name: 'key' }} {}",
+            self.tid, self.name, partitions.join(" ")
+        ).replace('\'', "\"")
+    }
+
+    /// Makes the nameserver report the present state. It omits dropped indexes.
+    fn publish(&self) {
+        let column = |name: &str, kind| ColumnInfo {
+            name: name.into(),
+            kind: Some(kind),
+            ..ColumnInfo::default()
+        };
+        let index = |name: String, column: &str| IndexInfo {
+            name,
+            columns: vec![column.into()],
+            ..IndexInfo::default()
+        };
+        let mut indexes = vec![index("by_key".into(), "key")];
+        indexes.extend(
+            self.has_second_index.then(|| index(format!("by_n{}", self.indexes_built), "n")),
+        );
+        let partition = |(pid, (leader, terms)): (u32, &(usize, Vec<Term>))| {
+            let replica = |(at, tablet): (usize, &Tablet)| ReplicaInfo {
+                endpoint: tablet.address().into(),
+                is_leader: at == *leader,
+                is_alive: Some(true),
+            };
+            PartitionInfo {
+                pid,
+                replicas: self.tablets.iter().enumerate().map(replica).collect(),
+                terms: terms.clone(),
+            }
+        };
+        let table = TableInfo {
+            name: self.name.clone(),
+            db: DB.into(),
+            tid: self.tid,
+            replicas: 1,
+            columns: vec![column("n", 4), column("key", 14)],
+            indexes,
+            partitions: (0..).zip(&self.partitions).map(partition).collect(),
+            ..TableInfo::default()
+        };
+        self.nameserver.show(if self.is_dropped { Vec::new() } else { vec![table] });
+    }
+
+    pub(super) fn apply(&mut self, event: Event, random: &mut StdRng) {
+        if self.is_dropped {
+            return;
+        }
+        let (tid, pid) = (self.tid, random.random_range(0..PARTITIONS));
+        if !matches!(event, Event::Restart(_)) {
+            self.finish_loading();
+        }
+        match event {
+            Event::Write => (0..random.random_range(1..80)).for_each(|_| self.write(random)),
+            Event::Restart(lost) => self.is_lossy |= self.leader(pid).crash(tid, pid, lost) > 0,
+            Event::ChangeLeader(lost) => {
+                let (leader, terms) = &mut self.partitions[pid as usize];
+                let (old, new) = (&self.tablets[*leader], &self.tablets[1 - *leader]);
+                let first = old.change_leader(new, tid, pid, lost) + 1;
+                let term = terms.len() as u64 + 1;
+                new.set_term(tid, pid, term);
+                terms.push(Term { term, first });
+                *leader = 1 - *leader;
+                self.is_lossy |= lost > 0;
+            }
+            Event::Snapshot => {
+                let leader = self.leader(pid);
+                let is_unprotected = leader.replicas(tid, pid).is_empty();
+                if !leader.is_paused(tid, pid) {
+                    leader.trim(tid, pid);
+                    self.is_lossy |= is_unprotected;
+                }
+            }
+            Event::ToggleIndex => {
+                self.has_second_index = !self.has_second_index;
+                if self.has_second_index {
+                    self.indexes_built += 1;
+                    (0..PARTITIONS)
+                        .for_each(|pid| self.leader(pid).build_index(tid, pid, self.indexes_built));
+                }
+            }
+            Event::Truncate => {
+                (0..PARTITIONS).for_each(|pid| self.leader(pid).truncate(tid, pid));
+                self.is_lossy = true;
+            }
+            Event::DropTable => {
+                for tablet in &self.tablets {
+                    (0..PARTITIONS).for_each(|pid| tablet.drop_partition(tid, pid));
+                }
+                (self.is_dropped, self.is_lossy) = (true, true);
+            }
+        }
+        self.publish();
+    }
+
+    /// Puts a row, or deletes those of a key.
+    fn write(&mut self, random: &mut StdRng) {
+        let key = random.random_range(0..KEYS);
+        let (pid, text) = (key % PARTITIONS, format!("key{key}"));
+        if random.random_ratio(1, 15) {
+            self.leader(pid).delete(self.tid, pid, (0, &text));
+            return;
+        }
+        let header = [1, 1, 16 + text.len() as u8, 0, 0, 0, 0b1111_1100];
+        let row = [&header[..], &self.next_number.to_le_bytes(), &[16], text.as_bytes()].concat();
+        self.leader(pid).put(self.tid, pid, wall_ms(), &[(0, &text)], &row);
+        self.next_number += 1;
+    }
+
+    pub(super) fn finish_loading(&self) {
+        (0..PARTITIONS)
+            .filter(|_| !self.is_dropped)
+            .for_each(|pid| self.leader(pid).finish_loading(self.tid, pid));
+    }
+
+    pub(super) fn collect_garbage(&self) {
+        (0..PARTITIONS)
+            .filter(|_| !self.is_dropped)
+            .for_each(|pid| self.leader(pid).collect_garbage(self.tid, pid));
+    }
+
+    /// Waits until a replica has acknowledged every log.
+    pub(super) async fn caught_up(&self) {
+        for pid in (0..PARTITIONS).filter(|_| !self.is_dropped) {
+            self.leader(pid).caught_up(self.tid, pid).await;
+        }
+    }
+
+    /// Writes the data directories of the leaders.
+    pub(super) fn copy(&self, to: &Path) -> Result<()> {
+        for pid in 0..PARTITIONS {
+            let dir = to.join(format!("{}_{pid}", self.tid));
+            fs::create_dir_all(&fs::Disk::real(), dir.join("binlog"))?;
+            fs::open_append(dir.join("table_meta.txt"))?.write_all(self.meta(pid).as_bytes())?;
+            fs::open_append(dir.join("binlog/00000000.log"))?
+                .write_all(&binlog(&self.leader(pid).log(self.tid, pid)))?;
+        }
+        Ok(())
+    }
+
+    /// The numbers of the rows that the table has.
+    pub(super) fn rows(&self) -> BTreeSet<i64> {
+        let puts = (0..PARTITIONS)
+            .filter(|_| !self.is_dropped)
+            .flat_map(|pid| self.leader(pid).rows(self.tid, pid));
+        puts.filter_map(|put| Some(i64::from_le_bytes(*put.value.get(NUMBER_AT..)?.first_chunk()?)))
+            .collect()
+    }
+
+    pub(super) fn keeps_logs(&self) -> bool {
+        self.tablets.iter().any(Tablet::keeps_logs)
+    }
+}
