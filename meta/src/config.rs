@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use stela_common::fs::Disk;
 use stela_common::guard::Guard;
 use stela_types::endpoint;
 
@@ -39,6 +40,8 @@ pub struct Config {
     pub guard: Arc<Guard>,
     /// The fewest characters of a new password; 0: any.
     pub min_password: usize,
+    /// The disk of the Raft log and its snapshots. Tests replace it with one that they can slow down.
+    pub log_disk: Disk,
 }
 
 /// Timing and sizes of the Raft group.
@@ -151,6 +154,7 @@ impl Config {
             drop_keep_ms: 24 * 3_600_000,
             raft: RaftConfig::default(),
             min_password: 0,
+            log_disk: Disk::real(),
             guard: Arc::default(),
         }
     }

@@ -38,6 +38,7 @@ mod reach;
 pub mod recovery;
 pub mod retain;
 pub mod service;
+mod slow_sync;
 pub mod snapshot;
 pub mod stored;
 pub mod types;

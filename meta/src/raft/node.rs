@@ -18,7 +18,6 @@ use std::time::Duration;
 use openraft::SnapshotPolicy;
 
 use parking_lot::Mutex;
-use stela_common::fs::Disk;
 use stela_common::version;
 use stela_meta_state::command::{Proposal, Reply};
 use stela_types::ids::NodeId;
@@ -44,6 +43,7 @@ use super::membership::Leadership;
 use super::network::{Network, Speaker};
 use super::propose::{Limits, Proposer};
 use super::retain;
+use super::slow_sync;
 use super::stored;
 use super::types::{Image, Metrics, Peer, Raft, SnapshotMeta};
 use super::voters;
@@ -117,8 +117,14 @@ impl RaftNode {
         on_fatal: impl Fn(io::Error) + Send + Sync + 'static,
     ) -> Result<Self, StartError> {
         let segment = config.raft.segment_bytes;
-        let (log, machine) =
-            stored::open(Disk::real(), &config.dir, segment, owner.clone(), keep, on_fatal)?;
+        let (log, machine) = stored::open(
+            config.log_disk.clone(),
+            &config.dir,
+            segment,
+            owner.clone(),
+            keep,
+            on_fatal,
+        )?;
         Ok(Self {
             config: config.clone(),
             dir_uuid: owner.get().dir_uuid,
@@ -215,6 +221,8 @@ impl RaftNode {
         tokio::spawn(addresses::run(Arc::downgrade(self)));
         tokio::spawn(voters::run(Arc::downgrade(self)));
         tokio::spawn(witnesses::run(Arc::downgrade(self)));
+        let heartbeat = Duration::from_millis(self.config.raft.heartbeat_ms);
+        tokio::spawn(slow_sync::run(Arc::downgrade(self), self.log.watch_appending(), heartbeat));
         Ok(())
     }
 

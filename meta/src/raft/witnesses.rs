@@ -154,12 +154,19 @@ pub(super) struct Witnesses {
     started: Instant,
     /// When a leader's message was last accepted.
     heard: Mutex<Option<Instant>>,
+    /// The member does not stand for election before this time.
+    postponed_until: Mutex<Instant>,
     known: Mutex<Known>,
 }
 
 impl Default for Witnesses {
     fn default() -> Self {
-        Self { started: Instant::now(), heard: Mutex::default(), known: Mutex::default() }
+        Self {
+            started: Instant::now(),
+            heard: Mutex::default(),
+            postponed_until: Mutex::new(Instant::now()),
+            known: Mutex::default(),
+        }
     }
 }
 
@@ -177,8 +184,11 @@ pub(super) async fn run(node: Weak<RaftNode>) {
             if objection.is_none() && !std::mem::replace(&mut begun, true) {
                 node.begin_terms(member).await;
             }
-            member.raft.runtime_config().elect(objection.is_none());
-            let pause = if objection.is_none() { CALM } else { LOOK };
+            let postponed_until = node.witnesses().postponed_until.lock();
+            let may_stand = objection.is_none() && *postponed_until <= Instant::now();
+            member.raft.runtime_config().elect(may_stand);
+            drop(postponed_until);
+            let pause = if may_stand { CALM } else { LOOK };
             node.tell(objection);
             pause
         };
@@ -203,6 +213,15 @@ impl RaftNode {
                 last,
                 "a tablet knows later decisions than the nameservers, and obeys none until they reach that index: the nameservers have lost metadata, or the tablet belongs to an earlier cluster"
             );
+        }
+    }
+
+    /// Keeps this member from standing for election for at least this long.
+    pub(super) fn postpone_election(&self, delay: Duration) {
+        let mut postponed_until = self.witnesses().postponed_until.lock();
+        *postponed_until = Instant::now() + delay;
+        if let Some(member) = self.member() {
+            member.raft.runtime_config().elect(false);
         }
     }
 

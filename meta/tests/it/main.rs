@@ -14,5 +14,6 @@ mod members;
 mod nodes;
 mod refusing;
 mod restored;
+mod slow_disks;
 mod telling;
 mod waiting;

@@ -39,6 +39,7 @@ use stela_common::log::{Kind, Log, NewRecord, Options, Position};
 use stela_meta_state::command::Batch;
 use stela_proto::raft as pb;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
+use tokio::sync::watch;
 
 use super::codec;
 use super::snapshot::Covered;
@@ -65,6 +66,8 @@ struct Inner {
     covered: Covered,
     /// A purge that waits for the snapshot that covers it.
     owed: Mutex<Option<LogId>>,
+    /// Whether the library waits for the sync of an append.
+    is_appending: watch::Sender<bool>,
     /// The lock of the directory, which is dropped after the log.
     _keep: Arc<dyn Any + Send + Sync>,
 }
@@ -135,12 +138,26 @@ impl LogStore {
         let ends_before = |snapshot: &LogId| !tail.is_pristine() && tail.last() < Some(*snapshot);
         let behind = (*covered.borrow()).filter(ends_before);
         let (tail, owed) = (Mutex::new(tail), Mutex::new(None));
-        let opened =
-            Self { inner: Arc::new(Inner { log, batch, tail, covered, owed, _keep: keep }) };
+        let opened = Self {
+            inner: Arc::new(Inner {
+                log,
+                batch,
+                tail,
+                covered,
+                owed,
+                is_appending: watch::Sender::new(false),
+                _keep: keep,
+            }),
+        };
         if let Some(snapshot) = behind {
             opened.write_purge(snapshot).map_err(StartError::io(dir))?;
         }
         Ok(opened)
+    }
+
+    /// Whether the library waits for the sync of an append.
+    pub(super) fn watch_appending(&self) -> watch::Receiver<bool> {
+        self.inner.is_appending.subscribe()
     }
 
     /// A process that starts leads nothing, even if the process before it on this disk led. Otherwise the library would
@@ -478,7 +495,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.settle().await.map_err(|e| StorageIOError::write_logs(&e))?;
         self.append_entries(entries).map_err(|e| StorageIOError::write_logs(&e))?;
         // The core awaits the callback inline (O1), so another task would not make this faster.
-        callback.log_io_completed(self.synced().await);
+        self.inner.is_appending.send_replace(true);
+        let synced = self.synced().await;
+        self.inner.is_appending.send_replace(false);
+        callback.log_io_completed(synced);
         Ok(())
     }
 

@@ -1,0 +1,61 @@
+//! Nameservers whose syncs take longer than an election timeout.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use stela_common::fs::{Disk, Recorder};
+use stela_meta::RaftConfig;
+
+use crate::nodes::{Nodes, create, until};
+
+/// The duration of a slow sync. An election begins at most 0.9 s after the last heartbeat.
+const SLOW_SYNC: Duration = Duration::from_millis(1300);
+
+fn start() -> (Nodes, [Arc<Recorder>; 3]) {
+    let mut nodes = Nodes::new(3, RaftConfig::default());
+    let disks = [(); 3].map(|()| Arc::new(Recorder::new().without_physical_sync()));
+    for (config, disk) in nodes.configs.iter_mut().zip(&disks) {
+        config.log_disk = Disk::recording(disk.clone());
+    }
+    nodes.start_all();
+    (nodes, disks)
+}
+
+#[test]
+fn slow_syncs_cause_no_election_and_do_not_delay_the_confirmation_of_leadership() {
+    let (nodes, disks) = start();
+    let leader = nodes.leader();
+    let node = nodes.node(leader);
+    let term = node.leadership().term;
+    disks.iter().for_each(|disk| disk.slow(true));
+    let group = node.group.clone();
+    let proposal = node.handle().spawn(async move { group.propose(create("shop"), None).await });
+
+    // The leader syncs first, and then the followers do.
+    let mut confirmations = Vec::new();
+    for released in [&disks[leader..=leader], &disks[..]] {
+        let started = Instant::now();
+        while started.elapsed() < SLOW_SYNC {
+            let delay = async { tokio::time::sleep(SLOW_SYNC / 10).await };
+            confirmations.push(node.run(async { tokio::join!(node.group.confirm(), delay).0 }));
+        }
+        released.iter().for_each(|disk| disk.slow(false));
+    }
+    node.run(proposal).unwrap().unwrap();
+    assert!(confirmations.iter().all(Result::is_ok), "{confirmations:?}");
+    until("all members have the entry", || (0..3).all(|n| nodes.node(n).databases() == ["shop"]));
+    assert_eq!([0, 1, 2].map(|n| nodes.node(n).leadership().term), [term; 3]);
+}
+
+#[test]
+fn a_leader_whose_disk_hangs_is_replaced() {
+    let (nodes, disks) = start();
+    let leader = nodes.leader();
+    disks[leader].slow(true);
+    let group = nodes.node(leader).group.clone();
+    nodes.node(leader).handle().spawn(async move { group.propose(create("shop"), None).await });
+    until("another member leads", || {
+        (0..3).any(|n| n != leader && nodes.node(n).leadership().here)
+    });
+    disks[leader].slow(false);
+}
