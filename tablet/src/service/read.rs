@@ -30,6 +30,9 @@ use crate::write::code_of;
 /// How long a read waits for a permit, or for the leader to serve.
 const PARKED: Duration = Duration::from_secs(1);
 
+/// A query of at most this many rows neither queues behind long ones nor runs at their low priority.
+const SHORT_QUERY_ROWS: usize = 256;
+
 /// What a reply has besides its result.
 #[derive(Default)]
 pub(super) struct About {
@@ -72,6 +75,10 @@ pub(super) trait Read {
         false
     }
 
+    /// An upper bound of the rows that a [long](Self::is_long) read examines, if that is cheap to find.
+    fn max_rows(&self, _partition: &LocalReplica) -> Option<usize> {
+        None
+    }
     /// For how many reads it counts among those that wait. The reply to a long one may be large.
     fn weight(&self) -> u32 {
         if self.is_long() { 16 } else { 1 }
@@ -112,14 +119,14 @@ pub(super) async fn served<R: Read>(
         if let Err(busy) = account.admit().await {
             return R::reply(Err(busy), About::default());
         }
-        let mut turn = if request.is_long() { Some(Turn::next().await) } else { None };
+        let mut turn = if needs_worker(node, request) { Some(Turn::next().await) } else { None };
         if turn.is_some() && !account.has_room(0) {
             continue;
         }
         let mut look = look(node, request, since);
         if let Look::Read(found, epoch, about) = look {
             // Many reads can be on other threads at a time, so they are charged in advance.
-            let is_deferred = turn.is_some() || node.cold.load(Ordering::Relaxed);
+            let is_deferred = request.is_long() || node.cold.load(Ordering::Relaxed);
             let _estimate = is_deferred.then(|| account.charge(R::REPLY_BYTES));
             let work = move || R::read(found);
             let read = match turn.take() {
@@ -144,6 +151,12 @@ pub(super) async fn served<R: Read>(
             return R::reply(Err(refusal), about);
         }
     }
+}
+
+fn needs_worker<R: Read>(node: &Node, request: &R) -> bool {
+    let key = key_of(request.target());
+    let max_rows = || request.max_rows(node.shard(key).partitions.get(&key)?);
+    request.is_long() && max_rows().is_none_or(|rows| rows > SHORT_QUERY_ROWS)
 }
 
 /// Serves a read that arrived at `since`, if that needs no waiting.

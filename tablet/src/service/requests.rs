@@ -107,6 +107,10 @@ impl Read for pb::ScanRequest {
         self.filter.is_some()
     }
 
+    fn max_rows(&self, p: &LocalReplica) -> Option<usize> {
+        p.store.rows_between(self.index, &self.key, 0, None)
+    }
+
     fn find(&self, node: &Node, p: &LocalReplica) -> Result<Self::Found, Refusal> {
         check_key(p, self.target(), self.index, &self.key)?;
         let mut range = Range {
@@ -284,6 +288,10 @@ impl Read for pb::AggregateRequest {
 
     fn is_long(&self) -> bool {
         true
+    }
+
+    fn max_rows(&self, p: &LocalReplica) -> Option<usize> {
+        p.store.rows_between(self.index, self.key.as_deref()?, self.start, self.end)
     }
 
     fn find(&self, node: &Node, p: &LocalReplica) -> Result<Self::Found, Refusal> {

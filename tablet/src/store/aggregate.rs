@@ -73,6 +73,21 @@ impl Store {
         RowFilter::read(sent, self.table.clone()).map(Some)
     }
 
+    /// The number of rows of a key from `start` up to but excluding `end`, including expired ones. Returns `None` if the index
+    /// does not exist.
+    #[must_use]
+    pub fn rows_between(
+        &self,
+        index: u32,
+        key: &[u8],
+        start: u64,
+        end: Option<u64>,
+    ) -> Option<usize> {
+        let Some(list) = self.index(index).ok()?.0.get(key) else { return Some(0) };
+        let newer = end.map_or(0, |end| list.not_older_than(end));
+        Some(list.not_older_than(start).saturating_sub(newer))
+    }
+
     /// Finds some of the rows that a question is about.
     ///
     /// # Errors

@@ -46,6 +46,16 @@ fn a_question_goes_on_among_rows_of_one_time() {
         scene.entry(1, 0, writer.finish());
     }
     let store = scene.store(with_times());
+    let between = |key, start, end| store.rows_between(0, key, start, end);
+    assert_eq!(
+        [
+            between(b"a", 0, None),
+            between(b"a", 3, Some(5)),
+            between(b"a", 5, Some(3)),
+            between(b"c", 0, None)
+        ],
+        [150, 6, 0, 0].map(Some)
+    );
     let times =
         |times: std::ops::RangeInclusive<u64>| times.map(|time| (time, 3)).collect::<Vec<_>>();
     assert_eq!(ask(&store, &scene.log, Some(b"a")), (times(1..=50), 2));
