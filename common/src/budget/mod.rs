@@ -6,8 +6,8 @@
 //! * A user has room only while it holds less than what is left for the others. One user therefore gets about half of the
 //!   budget, and a second greedy user a quarter. A single request that needs more runs alone, and counts as half.
 //! * Large reservations leave an eighth of the budget to small requests, and the two kinds wait in separate queues.
-//! * While work waits, connections that hold bytes and transfer nothing are closed. Work that only waits is never cut off:
-//!   after 20 s it gets an error response.
+//! * A connection that holds bytes and transfers nothing is closed if a request of another connection waits. Work that only
+//!   waits is never cut off: after 20 s it gets an error response.
 
 mod allocator;
 mod request;
@@ -48,7 +48,7 @@ pub struct Budget {
     used: AtomicUsize,
     /// The sum of what users hold beyond half of the limit.
     excess: AtomicUsize,
-    /// The number of queues whose first entry waits for room.
+    /// The number of requests that wait for room.
     waiting: AtomicUsize,
     released: Notify,
     rejected: AtomicU64,
@@ -147,8 +147,10 @@ impl Budget {
         }
         let connections: Vec<_> =
             self.connections.lock().iter().filter_map(Weak::upgrade).collect();
-        let stalled =
-            connections.iter().filter(|connection| connection.stalled_for(now) > STALL_TIMEOUT);
+        let waiting = self.waiting.load(SeqCst);
+        let stalled = connections.iter().filter(|connection| {
+            connection.stalled_for(now) > STALL_TIMEOUT && connection.waiting.load(SeqCst) < waiting
+        });
         let closed = stalled.map(|connection| connection.close()).count();
         if closed > 0 {
             self.closed.fetch_add(closed as u64, Relaxed);
@@ -213,8 +215,8 @@ impl Account {
         }
         let budget = &self.user.budget;
         let wait = Box::pin(async {
+            let _waiting = Waiting::begin(self);
             let _first = queue.lock().await;
-            let _waiting = Waiting::begin(budget);
             loop {
                 let released = budget.released.notified();
                 if self.has_room(bytes) {
@@ -257,20 +259,26 @@ impl Account {
     }
 }
 
-/// Counts a queue as waiting for as long as it exists.
-struct Waiting<'a>(&'a Budget);
+/// Counts a request as waiting for as long as it exists.
+struct Waiting<'a>(&'a Account);
 
 impl<'a> Waiting<'a> {
-    fn begin(budget: &'a Budget) -> Self {
+    fn begin(account: &'a Account) -> Self {
         allocator::note_wait();
-        budget.waiting.fetch_add(1, SeqCst);
-        Self(budget)
+        let waiting = Self(account);
+        waiting.counters().for_each(|counter| _ = counter.fetch_add(1, SeqCst));
+        waiting
+    }
+
+    fn counters(&self) -> impl Iterator<Item = &AtomicUsize> {
+        let connection = self.0.connection.iter().map(|connection| &connection.waiting);
+        connection.chain([&self.0.user.budget.waiting])
     }
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        self.0.waiting.fetch_sub(1, SeqCst);
+        self.counters().for_each(|counter| _ = counter.fetch_sub(1, SeqCst));
     }
 }
 

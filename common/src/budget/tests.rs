@@ -34,6 +34,20 @@ async fn greedy_users_leave_room_for_others_and_for_their_own_small_requests() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stalled_connection_that_delays_only_itself_stays_open() {
+    let budget = budget();
+    let [stalled, other] = [(); 2].map(|()| budget.account("ada", Some(budget.connected())));
+    stalled.connection.as_ref().unwrap().awaits_write.store(true, SeqCst);
+    let _unread = stalled.charge(30 * MIB).in_transfer(true);
+    assert_eq!(stalled.reserve(MIB).await.unwrap_err().code, Code::Busy);
+    assert_eq!(budget.closed(), 0);
+
+    // The other connection's request is not the first in the queue.
+    let _rejected = tokio::join!(stalled.reserve(MIB), other.reserve(MIB));
+    assert!(budget.closed() > 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn waiting_closes_a_stalled_connection_but_not_one_that_waits_or_reads() {
     let budget = budget();
     let [stalled, waiting, reading] = [(); 3].map(|()| budget.connected());

@@ -16,6 +16,8 @@ const MIN_PROGRESS_BYTES: u64 = 1024;
 pub struct Activity {
     /// The charged bytes that wait for the client to read or to send them.
     pub(crate) in_transfer: AtomicUsize,
+    /// The number of its requests that wait for the budget.
+    pub(crate) waiting: AtomicUsize,
     received: AtomicU64,
     sent: AtomicU64,
     /// The bytes that had been transferred when progress was last observed, and the time of that.
