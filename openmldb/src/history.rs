@@ -6,6 +6,9 @@
 use crate::files::Files;
 use crate::survey::Copy;
 
+/// How far the comparison looks back for an entry that both copies have.
+const MAX_UNKNOWN_ENTRIES: usize = 64;
+
 /// A copy that is not read, although it differs from the one that is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PassedOver {
@@ -62,14 +65,32 @@ fn compare(first: &Copy, second: &Copy) -> Comparison {
     let both = |index| files[0].entry_at(index).zip(files[1].entry_at(index));
     // An entry that only a snapshot covers counts as shared.
     let differs = |index| index > 0 && both(index).is_some_and(|(one, other)| one != other);
-    let mut diverged = first.last.min(second.last);
-    if !differs(diverged) {
-        return Comparison {
-            first_is_later: first.last >= second.last,
-            diverges_at: None,
-            is_ambiguous: false,
+    let end = first.last.min(second.last);
+    // A snapshot omits deletions and expired rows, so the last entries of a copy may be unknown.
+    let comparable = (1..=end).rev().take(MAX_UNKNOWN_ENTRIES).find(|index| both(*index).is_some());
+    let Some(mut diverged) = comparable.filter(|index| differs(*index)) else {
+        // A snapshot from a later term than the other copy's entries shows an election that the other copy has missed.
+        let has_later_snapshot = |one: usize, other: &Copy| {
+            files[one].manifest.as_ref().is_some_and(|manifest| {
+                comparable < Some(manifest.offset)
+                    && files[1 - one]
+                        .entry_at(manifest.offset)
+                        .is_some_and(|entry| manifest.term > entry.term.max(other.term))
+            })
         };
-    }
+        let (first_was_elected, second_was_elected) =
+            (has_later_snapshot(0, second), has_later_snapshot(1, first));
+        let is_ambiguous = first_was_elected != second_was_elected;
+        return Comparison {
+            first_is_later: if is_ambiguous {
+                first_was_elected
+            } else {
+                first.last >= second.last
+            },
+            diverges_at: is_ambiguous.then(|| comparable.map_or(end, |shared| shared + 1)),
+            is_ambiguous,
+        };
+    };
     // Diverged tails are short, so the search gallops backwards before it bisects.
     let mut step = 1;
     while differs(diverged.saturating_sub(step)) {

@@ -11,6 +11,11 @@ type Log<'a> = &'a [(u64, u64, &'static str)];
 
 /// The position of the copy that is read, and whether each copy that is passed over is ambiguous.
 fn choose(logs: &[Log<'_>]) -> (usize, Vec<bool>) {
+    choose_with_snapshot(logs, None)
+}
+
+/// The same, where the log of the last copy is a snapshot with this offset and term.
+fn choose_with_snapshot(logs: &[Log<'_>], snapshot: Option<(u64, u64)>) -> (usize, Vec<bool>) {
     let root = tempfile::tempdir().unwrap();
     for (at, runs) in logs.iter().enumerate() {
         let dir = root.path().join(format!("tablet{at}/4_0"));
@@ -28,11 +33,16 @@ fn choose(logs: &[Log<'_>]) -> (usize, Vec<bool>) {
             value: value.into(),
             ..Entry::default()
         };
-        fs::write(
-            dir.join("binlog/00000000.log"),
-            binlog(&each.zip(1..).map(entry).collect::<Vec<_>>()),
-        )
-        .unwrap();
+        let entries: Vec<Entry> = each.zip(1..).map(entry).collect();
+        let Some((offset, term)) = snapshot.filter(|_| at + 1 == logs.len()) else {
+            fs::write(dir.join("binlog/00000000.log"), binlog(&entries)).unwrap();
+            continue;
+        };
+        let manifest =
+            format!("offset: {offset} name: \"1.sdb\" count: {} term: {term}", entries.len());
+        fs::create_dir_all(dir.join("snapshot")).unwrap();
+        fs::write(dir.join("snapshot/1.sdb"), binlog(&entries)).unwrap();
+        fs::write(dir.join("snapshot/MANIFEST"), manifest).unwrap();
     }
     let roots: Vec<_> = (0..logs.len()).map(|at| root.path().join(format!("tablet{at}"))).collect();
     let part = survey(&roots).unwrap().tables.remove(0).parts.remove(0);
@@ -60,4 +70,21 @@ fn an_election_replaces_the_longer_tail_of_the_old_leader() {
 fn a_divergence_without_an_election_is_ambiguous() {
     assert_eq!(choose(&[&[(7, 40, "a")], &[(7, 35, "a"), (0, 100, "b")]]), (1, vec![true]));
     assert_eq!(choose(&[&[(0, 40, "a")], &[(0, 35, "a"), (0, 5, "b")]]), (0, vec![true]));
+}
+
+#[test]
+fn a_snapshot_that_omits_its_last_entries_still_shows_an_election() {
+    let old_leader = [(2, 70, "a")];
+    assert_eq!(
+        choose_with_snapshot(&[&old_leader, &[(2, 50, "a"), (4, 8, "b")]], Some((60, 4))),
+        (1, vec![false])
+    );
+    assert_eq!(
+        choose_with_snapshot(&[&old_leader, &[(2, 50, "a")]], Some((60, 4))),
+        (1, vec![true])
+    );
+    assert_eq!(
+        choose_with_snapshot(&[&old_leader, &[(2, 50, "a")]], Some((60, 2))),
+        (0, vec![false])
+    );
 }
