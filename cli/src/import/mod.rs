@@ -114,6 +114,9 @@ pub struct Args {
     /// What numbers are as times (default: what the column shows)
     #[arg(long, value_name = "UNIT")]
     time_unit: Option<Unit>,
+    /// Read numbers as milliseconds in every time column, as OpenMLDB exports them, instead of recognizing their unit
+    #[arg(long, conflicts_with_all = ["time_unit", "time_format"])]
+    raw_times: bool,
     /// How times are written: day-first, month-first, interval (of which the beginning counts), offset, or a pattern such
     /// as '%d.%m.%y %H:%M'
     #[arg(long, value_name = "FORMAT")]
@@ -157,7 +160,11 @@ fn delimiter(text: &str) -> Result<Delimiter, String> {
 impl Args {
     /// What the flags say of the files. `delimiter_given`: the delimiter is not the default.
     fn flags(&self, delimiter_given: bool) -> Result<Flags> {
-        let times = Reading::given(self.time_unit, self.time_format.as_deref());
+        let times = if self.raw_times {
+            Ok(Some(Reading::raw()))
+        } else {
+            Reading::given(self.time_unit, self.time_format.as_deref())
+        };
         let start = self.time_start.as_deref().map(|start| {
             let moment = Reading::default().in_zone(self.time_zone).parse(start);
             moment.map_err(|e| anyhow!("--time-start: {e}"))

@@ -77,6 +77,11 @@ struct Wanted {
 }
 
 impl Wanted {
+    /// Whether the flags name a database or a table.
+    fn is_restricted(&self) -> bool {
+        self.db.is_some() || self.table.is_some()
+    }
+
     /// Whether this table is wanted.
     fn has(&self, db: &str, name: &str) -> bool {
         self.db.as_ref().is_none_or(|wanted| wanted == db)
@@ -179,7 +184,7 @@ fn best(part: &Part) -> Option<&stela_openmldb::survey::Copy> {
 fn by_sql(table: &Table) -> String {
     let of = if table.db.is_empty() { String::new() } else { format!("{}.", table.db) };
     format!(
-        r#"export it in OpenMLDB with SET @@execute_mode='online'; SELECT * FROM {of}{0} INTO OUTFILE '/tmp/{0}.csv' OPTIONS(null_value='\\N', quote='"'); then create the table and use stela import (docs/from-openmldb.md#disk-tables lists what changes)"#,
+        r#"export it in OpenMLDB with SET @@execute_mode='online'; SELECT * FROM {of}{0} INTO OUTFILE '/tmp/{0}.csv' OPTIONS(null_value='\\N', quote='"'); then create the table and use stela import --raw-times (docs/from-openmldb.md#disk-tables lists what changes)"#,
         table.name
     )
 }

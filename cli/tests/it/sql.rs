@@ -15,7 +15,7 @@ const DEFINITIONS: [(&str, &str); 20] = [
         "`bay` varchar NOT NULL, `n` int,",
     ),
     (
-        "CREATE TABLE t (bay STRING DEFAULT 'a;b' NOT NULL, w float default -1.5)",
+        "CREATE TABLE t (bay STRING DEFAULT 'a;b' NOT NULL, w float default cast(-1.5 as float))",
         "`bay` varchar NOT NULL, `w` float,",
     ),
     (
@@ -142,4 +142,24 @@ fn statements_show_the_cluster_with_the_headers_of_openmldb() {
     assert_eq!(run(&cluster, "drop database depot").status, 1);
     succeed(&cluster, "drop table depot.vans; drop database depot; drop database if exists depot");
     cluster.http("POST", "/refresh", "");
+}
+
+#[test]
+fn a_csv_export_of_openmldb_keeps_its_times() {
+    let cluster = Cluster::start(1);
+    succeed(
+        &cluster,
+        "create table vans (plate string, at bigint, built timestamp, index(key=plate, ts=at));",
+    );
+    let nameservers = format!("--nameservers={}", cluster.nameserver_endpoint());
+    let imported = pipe(
+        &["import", "--raw-times", "--table=vans", "-", &nameservers],
+        "plate,at,built\nw1,1600000000,1500000000\n",
+    );
+    assert_eq!(imported.status, 0, "{imported:?}");
+    let rows = cluster.http("GET", "/tables/vans/rows?plate=w1", "").to_string();
+    assert!(
+        rows.contains("\"at\":1600000000,") && rows.contains("\"built\":1500000000,"),
+        "{rows}"
+    );
 }

@@ -353,17 +353,21 @@ impl Mapping {
                 && !moment.is_day
                 && let Some(short) = super::time::zones::abbreviation_in_header(&name)
             {
-                notes.push(format!("column {name} mentions {short}, but times without an offset are read as UTC: give --time-zone"));
+                notes.push(format!(
+                    "column {name} mentions {short}, but times without an offset are read as UTC: give --time-zone"
+                ));
             }
             if moment.is_truncated {
-                notes.push(format!("the timestamps of column {name} are imported with a precision of ms: convert them to integers to keep all digits"));
+                notes.push(format!(
+                    "the timestamps of column {name} are imported with a precision of ms: convert them to integers to keep all digits"
+                ));
             }
             let zone = zone.or(of_header).filter(|_| !moment.is_day);
             let (learned, doubtful) = (moment.column.reading(), moment.column.doubtful());
             let given = given.map(|given| given.clone().in_zone(zone));
             let is_meant = at == own || alone || moment.is_number;
             if let Some(given) = &given
-                && (is_meant || learned.is_err() || doubtful.is_some())
+                && (is_meant || given.is_for_all_columns || learned.is_err() || doubtful.is_some())
             {
                 (moment.reading, moment.is_given) = (given.clone(), true);
                 continue;

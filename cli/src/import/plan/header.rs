@@ -38,13 +38,17 @@ pub(super) fn find(
     table: &Table,
     flags: &Flags,
 ) -> Result<Header> {
-    let mut wrong = None;
+    // The errors of the first record that names a column of the table, and of the last other one.
+    let (mut named, mut wrong) = (None, None);
     for row in rows.iter().take(TITLES).filter(|(_, row)| Some(row.len()) == width) {
         match header(row, table, flags) {
             Ok(found) if found.is_row => return Ok(with_short_rows(found, rows, flags)),
             Ok(found) => return Ok(found),
             // Nothing below the first row is a header.
             Err(_) if has_time(&row.1) => break,
+            Err(error) if row.1.texts().iter().any(|name| table.column(name).is_some()) => {
+                named = named.or(Some(error))
+            }
             // The lowest one is the header, if any is.
             Err(error) => wrong = Some(error),
         }
@@ -63,7 +67,7 @@ pub(super) fn find(
                 "the file seems to have no header: name its columns with --columns, or by their numbers",
             );
         }
-        wrong.unwrap_or(error)
+        named.or(wrong).unwrap_or(error)
     })
 }
 

@@ -36,6 +36,8 @@ pub(crate) struct Reading {
     zone: Option<Tz>,
     /// The moment that numbers count from; `None`: that of their unit.
     start: Option<i64>,
+    /// Whether it applies to all time columns, not only to the time of the row.
+    pub(super) is_for_all_columns: bool,
 }
 
 impl Reading {
@@ -55,6 +57,11 @@ impl Reading {
             Some(pattern) => reading.pattern = Some(Pattern::new(pattern)?),
         }
         Ok(Some(reading))
+    }
+
+    /// Reads numbers as milliseconds in every time column.
+    pub(super) fn raw() -> Self {
+        Self { unit: Unit::Millis, is_for_all_columns: true, ..Self::default() }
     }
 
     /// Sets the zone of times that do not name one.
