@@ -99,14 +99,24 @@ impl NewTable {
                 "TTL_TYPE" => {
                     let word = at.text("a TTL_TYPE")?;
                     let kind = TTL_TYPES.iter().find(|(name, _)| name.eq_ignore_ascii_case(&word));
-                    let invalid = || format!("invalid TTL_TYPE {word}: use ABSOLUTE, LATEST, ABSANDLAT or ABSORLAT");
+                    let invalid = || {
+                        format!(
+                            "invalid TTL_TYPE {word}: use ABSOLUTE, LATEST, ABSANDLAT or ABSORLAT"
+                        )
+                    };
                     index.ttl.kind = kind.ok_or_else(invalid)?.1;
                 }
                 "TIME_UNIT" => index.time_unit = Some(at.text("a unit")?.to_lowercase().parse()?),
                 "CKEY" | "SKEY" => {
-                    return Err(format!("{option} is not supported: use KEY, and OPTIONS(REPLACE='time') for rows that replace each other"));
+                    return Err(format!(
+                        "{option} is not supported: use KEY, and OPTIONS(REPLACE='time') for rows that replace each other"
+                    ));
                 }
-                _ => return Err(format!("unknown option {option} of an index: use KEY, TS, TTL, TTL_TYPE or TIME_UNIT")),
+                _ => {
+                    return Err(format!(
+                        "unknown option {option} of an index: use KEY, TS, TTL, TTL_TYPE or TIME_UNIT"
+                    ));
+                }
             }
             given.push(option);
             Ok(())
@@ -179,6 +189,17 @@ fn skip_literal(at: &mut Cursor<'_>) -> Result<(), String> {
     loop {
         while at.symbol('-') || at.symbol('+') || at.symbol('.') {}
         at.text("a default value")?;
+        // The operand of a cast.
+        let mut depth = usize::from(at.symbol('('));
+        while depth > 0 {
+            let Some((token, rest)) = at.0.split_first() else { return Err(at.error("')'")) };
+            depth = match token {
+                Token::Symbol('(') => depth + 1,
+                Token::Symbol(')') => depth - 1,
+                _ => depth,
+            };
+            at.0 = rest;
+        }
         if !matches!(at.0.first(), Some(Token::Symbol('-' | '+' | '.'))) {
             return Ok(());
         }
@@ -206,7 +227,8 @@ fn ttl(kind: TtlKind, limits: &[String]) -> Result<Ttl, String> {
         }
         _ => None,
     };
-    let (abs, lat) = limits.ok_or("the TTL does not fit the TTL_TYPE: write TTL=30d for ABSOLUTE (the default), TTL=10 for LATEST, and TTL=(30d, 10) for ABSANDLAT and ABSORLAT")?;
+    let (abs, lat) =
+        limits.ok_or("the TTL does not fit the TTL_TYPE: write TTL=30d for ABSOLUTE (the default), TTL=10 for LATEST, and TTL=(30d, 10) for ABSANDLAT and ABSORLAT")?;
     Ok(Ttl { kind, abs, lat })
 }
 

@@ -56,13 +56,18 @@ struct Session {
     json: bool,
 }
 
-/// Whether more lines belong to this text. Without a semicolon, a line is a statement unless it has an open parenthesis or is
-/// a `CREATE TABLE`, whose options may follow.
+/// Whether more lines belong to this text. Without a semicolon, a line is a statement unless it has an open parenthesis, lacks
+/// its end, or creates or drops something.
 fn is_incomplete(text: &str) -> bool {
     let Ok(tokens) = tokenize(text) else { return true };
     let last = tokens.rsplit(|token| *token == Token::Symbol(';')).next().unwrap_or_default();
     let count = |symbol| last.iter().filter(|token| **token == Token::Symbol(symbol)).count();
-    count('(') > count(')') || Cursor(last).keywords("create table")
+    let lacks_end = || {
+        !last.is_empty() && statement::parse(last).is_err_and(|error| error.ends_with(tokens::END))
+    };
+    count('(') > count(')')
+        || ["create", "drop"].iter().any(|word| Cursor(last).keywords(word))
+        || lacks_end()
 }
 
 impl Session {

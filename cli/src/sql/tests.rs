@@ -48,6 +48,8 @@ fn a_definition_continues_until_its_semicolon() {
         "create table t (a int)",
         "use d; CREATE TABLE t",
         "desc `a;",
+        "drop table t",
+        "desc",
         "/* a; */ create table t (a int) -- b;",
     ] {
         assert!(is_incomplete(text), "{text}");

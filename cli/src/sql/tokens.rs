@@ -1,5 +1,7 @@
 //! Splits SQL into statements and tokens.
 
+/// Ends the error of a statement that stops too early.
+pub(super) const END: &str = "the end of the statement";
 /// A token. Words keep their case, because names are case-sensitive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Token {
@@ -117,7 +119,7 @@ impl Cursor<'_> {
 
     pub(super) fn error(&self, expected: &str) -> String {
         let found = match self.0.first() {
-            None => "the end of the statement".into(),
+            None => END.into(),
             Some(Token::Symbol(symbol)) => format!("'{symbol}'"),
             Some(Token::Word(text) | Token::Name(text) | Token::String(text)) => {
                 format!("'{}'", crate::print::quoted(text, 60))
