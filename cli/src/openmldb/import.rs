@@ -187,6 +187,7 @@ impl One<'_> {
             (true, 0) if super::is_ambiguous(&self.table) => {
                 "from one of several diverged copies".to_owned()
             }
+            (true, 0) if self.then == State::Follows => "from its files".to_owned(),
             (true, 0) => "complete".to_owned(),
             (_, 0) => "what is left of it".to_owned(),
             (_, refused) => format!("and {refused} were not taken"),

@@ -3,6 +3,7 @@
 //! A mark may be behind what is stored by a few seconds. The requests since then are repeated with the same ids, and the
 //! cluster knows them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
@@ -145,24 +146,29 @@ impl Marks {
         self.client.table("", TABLE).await.is_err_and(|e| e.code == Code::TableNotFound)
     }
 
-    /// Removes the marks if every table that has one is complete.
-    pub(super) async fn end(&self) -> Result<()> {
-        let mut cursor = bytes::Bytes::new();
-        loop {
+    /// The names of the tables whose migration has begun and is not complete.
+    pub(super) async fn incomplete_tables(&self) -> Result<BTreeSet<String>> {
+        let (mut tables, mut cursor) = (BTreeSet::new(), Some(bytes::Bytes::new()));
+        while let Some(start) = cursor {
             let index = self.table.first_index();
-            let page = self.client.traverse(&self.table, 0, index, 1000, cursor).await?;
+            let page = self.client.traverse(&self.table, 0, index, 1000, start).await?;
             for (key, ..) in &page.rows {
                 let table = str::from_utf8(key).ok().and_then(|key| key.strip_prefix("table "));
                 if let Some(table) = table
                     && self.state(table).await? != Some(State::Complete)
                 {
-                    return Ok(());
+                    tables.insert(table.to_owned());
                 }
             }
-            match page.next {
-                Some(next) => cursor = next,
-                None => break,
-            }
+            cursor = page.next;
+        }
+        Ok(tables)
+    }
+
+    /// Removes the marks if every table that has one is complete.
+    pub(super) async fn end(&self) -> Result<()> {
+        if !self.incomplete_tables().await?.is_empty() {
+            return Ok(());
         }
         match self.client.drop_table("", TABLE).await {
             Err(e) if e.code != Code::TableNotFound => Err(e.into()),

@@ -20,6 +20,7 @@ use super::round::Follow;
 const AT_ONCE: usize = 4;
 const FETCH_ATTEMPTS: u32 = 5;
 const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Imports the tables in the directories, except those that were imported before.
 pub(super) async fn import(follow: &mut Follow<'_>) -> Result<()> {
@@ -118,7 +119,18 @@ async fn fetch_one(
         follow.marks.set_fetched_in(info.tid, pid, term).await?;
         let fetched = match partition.leader().map(|leader| follow.from.tablet(leader)) {
             Some(leader) => {
-                follow.store.fetch.snapshot((info.tid, pid), &leader, follow.listen, &part).await
+                let fetch =
+                    follow.store.fetch.snapshot((info.tid, pid), &leader, follow.listen, &part);
+                let mut fetch = std::pin::pin!(fetch);
+                loop {
+                    if let Ok(fetched) = tokio::time::timeout(PROGRESS_INTERVAL, &mut fetch).await {
+                        break fetched;
+                    }
+                    crate::tell(&format!(
+                        "{}: waiting for the snapshot of partition {pid}: its leader is loading it, or is still sending",
+                        name(&info.table())
+                    ));
+                }
             }
             None => Err(Error::NotLeader),
         };

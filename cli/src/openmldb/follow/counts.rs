@@ -59,6 +59,23 @@ impl Follow<'_> {
     }
 }
 
+/// Whether a partition had no rows in OpenMLDB at some point, and the counts do not show that expiry was the cause. The table
+/// must have its ttl.
+pub(super) async fn may_be_truncated(target: &Target, to: &TableHandle) -> Result<bool> {
+    if target.parts.iter().all(|part| part.seen.lock().emptied_at().is_none()) {
+        return Ok(false);
+    }
+    let deadline = Instant::now() + TTL_TIMEOUT;
+    while Instant::now() < deadline {
+        let unexpired = compare::count(to).await?;
+        if unexpired.is_some_and(|rows| rows == 0 || Some(rows) == target.source_rows()) {
+            return Ok(false);
+        }
+        tokio::time::sleep(TTL_POLL_INTERVAL).await;
+    }
+    Ok(true)
+}
+
 /// Compares the counts at the end of a migration, when the table has its ttl.
 pub(super) async fn compare_with_source(target: &Target, to: &TableHandle) -> Result<()> {
     let (name, mut stored) = (target.name(), received(target).rows);

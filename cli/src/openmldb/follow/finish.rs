@@ -66,8 +66,17 @@ impl Follow<'_> {
             self.give_up(tid, &to, &format!("{error:#}")).await;
             return Ok(());
         }
+        let may_be_truncated = match target.to.get() {
+            Some(handle) => counts::may_be_truncated(target, handle).await?,
+            None => false,
+        };
         marks.set_state(&to, State::Complete).await?;
         let state = match refused {
+            0 if may_be_truncated => {
+                self.status = self.status.max(super::super::PARTLY);
+                "but OpenMLDB may have truncated some of them (compare with SELECT COUNT(*) there)"
+                    .into()
+            }
             0 => "complete".into(),
             _ => {
                 self.status = self.status.max(super::super::PARTLY);

@@ -184,6 +184,8 @@ async fn follow(args: Args) -> Result<ExitCode> {
         seek_timeout: Duration::from_secs(args.seek_timeout),
         told: HashSet::new(),
         left_out: BTreeSet::new(),
+        inherited: marks.incomplete_tables().await?,
+        has_found_tables: false,
         status: 0,
     };
     let ended = tokio::select! {
@@ -266,6 +268,12 @@ async fn go_on(follow: &mut Follow<'_>, lease: &Lease, finish: bool) -> Result<u
         let finishes = finish || wish == Wish::Finish;
         match wish {
             _ if finishes && !all_stored => {}
+            _ if finishes
+                && !follow.has_found_tables
+                && follow.args.source.wanted.is_restricted() =>
+            {
+                bail!("OpenMLDB has no table that matches --db and --table: check their spelling");
+            }
             _ if finishes => {
                 if follow.finish().await? {
                     return Ok(follow.status);

@@ -45,6 +45,10 @@ pub(super) struct Follow<'a> {
     pub(super) told: HashSet<String>,
     /// The tables that are not followed, by their numbers in OpenMLDB.
     pub(super) left_out: BTreeSet<u32>,
+    /// The tables that earlier commands have left incomplete, until they are compared with those of OpenMLDB.
+    pub(super) inherited: BTreeSet<String>,
+    /// Whether OpenMLDB has listed any wanted table.
+    pub(super) has_found_tables: bool,
     /// The status with which the command ends.
     pub(super) status: u8,
 }
@@ -79,14 +83,22 @@ impl Follow<'_> {
                 }
             }
         }
+        for table in std::mem::take(&mut self.inherited) {
+            let (db, table_name) = table.split_once('/').unwrap_or(("", &table));
+            if self.args.source.wanted.has(db, table_name)
+                && infos.iter().all(|info| name(&info.table()) != table)
+                && self.client.table(db, table_name).await.is_ok()
+            {
+                self.report_dropped(&table);
+            }
+        }
         if infos.is_empty() {
             self.tell_once("there are no such tables in OpenMLDB yet".into());
         }
+        self.has_found_tables |= !infos.is_empty();
         for (tid, target) in self.store.all() {
             if !infos.iter().any(|info| info.tid == tid) {
-                let gone = format!("{}: it was dropped in OpenMLDB, and stays here", target.name());
-                self.tell_once(gone);
-                self.status = if self.status == 0 { PARTLY } else { self.status };
+                self.report_dropped(&target.name());
                 self.store.targets.write().remove(&tid);
             }
         }
@@ -106,6 +118,11 @@ impl Follow<'_> {
                 })
         };
         Ok(infos.iter().all(stored))
+    }
+
+    fn report_dropped(&mut self, table: &str) {
+        self.tell_once(format!("{table}: it was dropped in OpenMLDB, and stays here"));
+        self.status = if self.status == 0 { PARTLY } else { self.status };
     }
 
     /// The wanted tables of OpenMLDB. Their tablets may connect from now on.

@@ -14,6 +14,8 @@ use super::part::PartProgress;
 
 /// A leader reports that it serves a moment before it reports its offset, so a short log counts after this time.
 const SHORT_LOG_TIMEOUT: Duration = Duration::from_secs(3);
+/// A leader that reports offset 0 and no state may be loading, so its log counts as empty only after this time.
+const EMPTY_LOG_TIMEOUT: Duration = Duration::from_secs(10);
 /// A leader finds its first entry without seeking.
 const FIRST_ENTRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// After this time without entries, the progress line names what the leader is looking for.
@@ -49,6 +51,9 @@ pub(super) struct Seen {
     pub(super) silent: Option<Instant>,
     /// Since when the leader's log has ended before the entries that are stored.
     short: Option<Instant>,
+    /// Since when the leader has reported offset 0 and no state.
+    unclear_since: Option<Instant>,
+    may_be_loading: bool,
     /// The leader has sent the last stored entry again since it added the receiver.
     is_verified: bool,
     /// The leader has another entry at this stored log index.
@@ -89,6 +94,10 @@ impl Seen {
         self.is_verified &= report.acknowledged.is_some();
         // A receiver that a killed command has added is past the entry that has to be verified.
         self.again |= self.needs_verification() && report.acknowledged >= Some(self.progress.last);
+        let is_unclear = report.offset == 0 && report.is_loading.is_none();
+        self.unclear_since = is_unclear.then(|| self.unclear_since.unwrap_or(now));
+        self.may_be_loading =
+            self.unclear_since.is_some_and(|since| now - since <= EMPTY_LOG_TIMEOUT);
         self.report = Some(report);
         let end = self.end();
         self.short = end.filter(|end| *end < reach).map(|_| self.short.unwrap_or(now));
@@ -146,6 +155,7 @@ impl Seen {
         };
         self.serving().is_some_and(|report| report.offset == last && is_acknowledged(report))
             && self.progress.reach() == last
+            && !self.may_be_loading
             && !self.needs_verification()
             && self.replaced_entry().is_none()
     }
@@ -287,6 +297,15 @@ mod tests {
             let snapshot = Some(Manifest { offset, count: Some(0), name: "1.sdb".into() });
             seen.note(Report { snapshot, ..report(100, 0) }, 80, Instant::now());
             assert_eq!(seen.emptied_at(), emptied);
+        }
+    }
+
+    #[test]
+    fn offset_0_without_a_state_counts_as_an_empty_log_only_after_a_while() {
+        let (mut seen, now) = (Seen::default(), Instant::now());
+        for (at, is_up_to_date) in [(now, false), (now + MINUTE, true)] {
+            seen.note(Report { is_loading: None, ..report(0, 0) }, 0, at);
+            assert_eq!(seen.is_up_to_date(), is_up_to_date);
         }
     }
 }

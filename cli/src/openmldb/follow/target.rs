@@ -101,9 +101,11 @@ impl Target {
         to.refresh().await?;
         for name in outdated(to.schema(), there, imported) {
             match to.drop_index(name).await {
-                Err(refusal) if refusal.code == Code::IndexIsNeeded => bail!(
-                    "OpenMLDB has dropped the first index, {name}: drop the table in Stela, and begin again"
-                ),
+                Err(refusal) if refusal.code == Code::IndexIsNeeded => {
+                    bail!(
+                        "OpenMLDB has dropped the first index, {name}: drop the table in Stela, and begin again"
+                    )
+                }
                 dropped => dropped.with_context(|| format!("index {name}"))?,
             }
             crate::tell(&format!("{}: index {name} is dropped, as in OpenMLDB", self.name()));
