@@ -657,8 +657,7 @@ mod tests {
             r#type: String,
             value: serde_json::Value,
         }
-        let vectors: Vectors =
-            serde_json::from_str(include_str!("../../proto/vectors.json")).unwrap();
+        let vectors: Vectors = serde_json::from_str(include_str!("../../vectors.json")).unwrap();
         assert!(vectors.partitions.len() > 5 && vectors.rows.len() > 3);
         for Key { key, of_8, of_1000 } in vectors.partitions {
             let of = |count| crate::route::partition_of(key.as_bytes(), count).0;
