@@ -17,7 +17,7 @@ use tokio::process::Command;
 
 use crate::cluster::{Cluster, stela};
 
-const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../openmldb/tests/data");
+const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/openmldb/tests/data");
 /// Where the rows of a directory are described that has no description of its own.
 const SAME_ROWS: &str = "events";
 /// The status of an import that leaves out what is damaged or torn.
