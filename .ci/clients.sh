@@ -6,13 +6,13 @@ need_python
 need_program javac default-jdk-headless
 need_program chromium chromium
 need_program chromedriver chromium-driver
-need_debian_for java/test proto/example/run
+need_debian_for client/java/test proto/example/run
 need_object_stores
 
 step compiling
 build_debug
 
-part in_memory java/test
+part in_memory client/java/test
 part in_memory with_clippy python/feast_tests/run
 part in_memory .ci/with-cluster proto/example/test
 part in_memory target/debug/stela-tests drill backup-s3 --untimed --rounds 2
