@@ -17,6 +17,6 @@ part in_memory with_clippy python/feast_tests/run
 part in_memory .ci/with-cluster proto/example/test
 part in_memory target/debug/stela-tests drill backup-s3 --untimed --rounds 2
 part in_memory target/debug/stela-tests drill backup-azure --untimed --rounds 2
-part meta/src/console/browser/run
-part in_memory .ci/with-cluster meta/src/console/browser/run
+part tests/console/run
+part in_memory .ci/with-cluster tests/console/run
 check_parts

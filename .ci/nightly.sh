@@ -21,14 +21,14 @@ long_storage_tests() {
 
 fuzzing() {
     need_program c++ g++
-    fuzz/run
+    tests/fuzz/run
 }
 
 instruction_budget() {
     need_program python3 python3
     need_program valgrind valgrind
     build_debug
-    tests/peers/cost --check
+    tests/bench/cost --check
 }
 
 long_package_test() {

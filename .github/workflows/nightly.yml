@@ -32,5 +32,5 @@ jobs:
         uses: actions/upload-artifact@v4
         with:
           name: fuzz-failures
-          path: fuzz/found
+          path: tests/fuzz/found
           if-no-files-found: ignore

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 use crate::fs::{self, Disk};
 
-/// A line of `released/releases.txt`.
+/// A line of `tests/released/releases.txt`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Release {
     /// The highest format level that the release writes.
@@ -57,7 +57,7 @@ pub fn levels() -> Vec<u32> {
 /// The path of a golden file.
 #[must_use]
 pub fn path(file: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../released").join(file)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/released").join(file)
 }
 
 /// Reads a golden file. A missing one is first written with `text`, if `STELA_GOLDEN` asks for it.
@@ -69,7 +69,7 @@ pub fn path(file: &str) -> PathBuf {
 pub fn text(file: &str, text: impl FnOnce() -> String) -> String {
     let path = path(file);
     if !fs::exists(&path) {
-        assert!(writes(), "{file} is missing: released/freeze records it");
+        assert!(writes(), "{file} is missing: tests/released/freeze records it");
         write(&path, &text());
     }
     fs::read_to_string(&path).unwrap_or_else(|e| panic!("{file}: {e}"))
@@ -124,7 +124,7 @@ fn section(file: &str, kind: &str, made: impl FnOnce() -> String) -> BTreeMap<St
     if !all.lines().any(|line| ours(&line)) {
         let made = made();
         if !made.is_empty() {
-            assert!(writes(), "{file} has no {kind}: released/freeze records it");
+            assert!(writes(), "{file} has no {kind}: tests/released/freeze records it");
             all += &made;
             write(&path(file), &all);
         }

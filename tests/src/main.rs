@@ -77,12 +77,12 @@ enum Command {
     Suite(suite::Args),
     /// Every drill and the simulation with many seeds; goes on where it was interrupted, and ends with a table
     Nightly(nightly::Args),
-    /// Puts through the code of a leader and a follower, in one thread and without a network, for tests/peers/cost
+    /// Puts through the code of a leader and a follower, in one thread and without a network, for tests/bench/cost
     Put {
         /// How many
         puts: u64,
     },
-    /// Load on a peer of Stela, for tests/peers/compare; prints the requests per second
+    /// Load on a peer of Stela, for tests/bench/compare; prints the requests per second
     #[command(subcommand)]
     Peer(peers::Peer),
 }

@@ -1,4 +1,4 @@
-//! Load on the peers that `tests/peers/compare` measures beside Stela, where their own tools cannot produce it: Redis
+//! Load on the peers that `tests/bench/compare` measures beside Stela, where their own tools cannot produce it: Redis
 //! with an acknowledgement of its replicas, and etcd.
 
 use std::time::{Duration, Instant};

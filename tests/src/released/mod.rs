@@ -56,7 +56,7 @@ fn listing(level: Level) -> PathBuf {
 pub async fn run() -> Result<Outcome> {
     for level in levels().into_iter().filter(|level| !fs::exists(listing(*level))) {
         let name = level.name();
-        ensure!(golden::writes(), "{name} has no data: released/freeze records it");
+        ensure!(golden::writes(), "{name} has no data: tests/released/freeze records it");
         Box::pin(make::make(level)).await?;
     }
     let directories = levels().into_iter().map(async |level| {

@@ -6,16 +6,16 @@ use std::cell::OnceCell;
 
 use bytes::BytesMut;
 use prost::Message as _;
+use stela_common::http;
+use stela_fuzz::http::Http;
+use stela_proto::{common, heartbeat, replication, tablet};
 use stela_shard::frame;
+use stela_tablet::fuzz::Place;
+use stela_tablet::told::Definitions;
 use stela_types::row::{self, Value};
 use stela_types::schema::{Column, ColumnType, Table};
 use stela_types::wire::View;
-use stela_common::http;
 use stela_types::{endpoint, route};
-use stela_fuzz::http::Http;
-use stela_proto::{common, heartbeat, replication, tablet};
-use stela_tablet::fuzz::Place;
-use stela_tablet::told::Definitions;
 
 thread_local! {
     static PLACE: OnceCell<Place> = const { OnceCell::new() };

@@ -7,11 +7,11 @@ use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
 use stela_client::Options;
-use stela_types::schema::{Column, ColumnType, Index, Table};
-use stela_types::wire;
 use stela_proto::tablet as pb;
 use stela_rest::Gateway;
 use stela_test_support::{Act, Metadata, Nameserver, Tablet, put_reply, table_row};
+use stela_types::schema::{Column, ColumnType, Index, Table};
+use stela_types::wire;
 use tokio::runtime::Runtime;
 use tower::ServiceExt as _;
 

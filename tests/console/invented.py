@@ -8,7 +8,7 @@ from pathlib import Path
 from threading import Thread
 from typing import Any
 
-CONSOLE = Path(__file__).parent.parent
+CONSOLE = Path(__file__).parents[2] / "meta/src/console"
 KINDS = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 TABLETS = [f"127.0.0.{n}:9527" for n in range(1, 7)]
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Compares the start times of Stela and Redis with the same number of records:
 
-    tests/peers/restart.py [RECORDS]
+    tests/bench/restart.py [RECORDS]
 
 Redis (redis-server in PATH) gets a sorted set for each key, 100 members of 100 bytes each, one ZADD per member, and is
 started from its append-only file and from its RDB file; the storage engine is measured by its own benchmark. Times run
