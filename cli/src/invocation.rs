@@ -336,7 +336,7 @@ fn run_own(name: &str, args: &[OsString]) -> Option<ExitCode> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use stela_common::golden;
+    use stela_golden as golden;
 
     use super::*;
 

@@ -8,7 +8,6 @@ pub mod clock;
 pub mod discovery;
 pub mod failpoint;
 pub mod fs;
-pub mod golden;
 pub mod guard;
 pub mod http;
 pub mod infinite;

@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use stela_common::fs::{self, Disk};
-use stela_common::golden::{alike, since};
 use stela_common::log::Position;
-use stela_common::variants;
+use stela_golden::variants;
+use stela_golden::{alike, since};
 use stela_proto::tablet as pb;
 use stela_types::history::{Before, IndexBefore};
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId};

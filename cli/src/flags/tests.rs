@@ -1,4 +1,4 @@
-use stela_common::golden;
+use stela_golden as golden;
 
 use super::*;
 

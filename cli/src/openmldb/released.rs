@@ -5,8 +5,8 @@ use std::fmt::Debug;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use stela_common::golden::{alike, since};
-use stela_common::variants;
+use stela_golden::variants;
+use stela_golden::{alike, since};
 
 use super::marks::{Mark, State};
 

@@ -4,7 +4,7 @@
 use std::io::Write as _;
 
 use stela_common::fs::{self, Disk};
-use stela_common::golden::{alike, since};
+use stela_golden::{alike, since};
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 use tempfile::TempDir;

@@ -303,7 +303,7 @@ fn named(found: Option<&FoundSnapshots>, id: u64) -> Option<Arc<Snapshot>> {
 
 #[cfg(test)]
 mod tests {
-    use stela_common::golden::alike;
+    use stela_golden::alike;
 
     use super::*;
     use crate::released::requests;

@@ -3,7 +3,8 @@
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use stela_common::{fs, golden};
+use stela_common::fs;
+use stela_golden as golden;
 
 use super::commands::Runner;
 use super::level::Level;

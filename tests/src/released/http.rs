@@ -9,7 +9,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use stela_client::secure::{Credentials, Security};
-use stela_common::golden;
+use stela_golden as golden;
 use tonic::codegen::http::Request;
 
 use super::commands::fields;

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use stela_client::{Client, ConnectError};
-use stela_common::{fs, golden};
+use stela_common::fs;
+use stela_golden as golden;
 
 use super::{LIMIT, level_1, level_2, level_3};
 use crate::cluster::{Cluster, Role, Setup};

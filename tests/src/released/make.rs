@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use stela_client::{Client, ReadFrom, TableHandle};
 use stela_common::clock::wall_ms;
 use stela_common::fs::{self, Disk};
-use stela_common::golden;
+use stela_golden as golden;
 use stela_proto::common::Index;
 use stela_proto::nameserver::alter_table_request::Change;
 use stela_proto::nameserver::{ChangeUserRequest, TableName};

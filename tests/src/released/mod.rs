@@ -27,7 +27,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::join_all;
-use stela_common::{fs, golden};
+use stela_common::fs;
+use stela_golden as golden;
 
 use self::commands::Runner;
 use self::level::{Level, levels};

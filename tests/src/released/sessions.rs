@@ -10,7 +10,7 @@ use std::iter::zip;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
-use stela_common::golden;
+use stela_golden as golden;
 
 use super::commands::is_kind;
 

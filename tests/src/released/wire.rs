@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use prost::Message as _;
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
-use stela_common::golden;
+use stela_golden as golden;
 
 use super::level::levels;
 

@@ -184,7 +184,7 @@ async fn pass_on_wishes(marks: &Marks, follower: u64, tell: &watch::Sender<Wish>
 #[cfg(test)]
 mod released {
     use serde_json::{from_value, to_value};
-    use stela_common::variants;
+    use stela_golden::variants;
 
     use super::{Answer, Follower, Request, Wish};
     use crate::openmldb::released::compare;

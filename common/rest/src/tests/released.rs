@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use stela_common::golden;
+use stela_golden as golden;
 
 use super::super::OPENAPI;
 

@@ -1,13 +1,13 @@
 //! Segments of released versions are read, and written, in the same way (`docs/compatibility.md`).
 
 use super::*;
-use crate::golden::{Variants, alike};
 use crate::log::LogId;
 use crate::log::batch::{self, BATCH_HEADER, Seed};
 use crate::log::ends::{End, Ends};
 use crate::log::record::{CHECKPOINT, CLEAN, check, encode, stored_crc};
 use crate::log::segment::{FoundHeader, Header};
-use crate::variants;
+use stela_golden::variants;
+use stela_golden::{Variants, alike};
 
 const FILE: &str = "log.txt";
 const ID: LogId = LogId(*b"0123456789abcdef");

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use openraft::EntryPayload;
 use openraft::storage::RaftLogStorageExt as _;
 use openraft::testing::log_id;
-use stela_common::golden;
 use stela_common::log::parse;
+use stela_golden as golden;
 use stela_meta_state::command::{Command, Proposal};
 use stela_types::level::Level;
 

@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use stela_common::fs::{self, Disk};
-use stela_common::golden;
+use stela_golden as golden;
 
 /// The commits of all releases, oldest first.
 pub fn releases() -> Vec<String> {

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
-use stela_common::golden::{self, Variants};
+use stela_golden::{self as golden, Variants};
 use stela_types::ids::PartitionKey;
 use stela_types::level::Level;
 use stela_types::route::murmur64;

@@ -6,14 +6,13 @@
 //! ```
 //!
 //! The files belong to the release that first wrote that level, and never change afterwards (`docs/compatibility.md`).
-//! With `STELA_GOLDEN=write` in the environment, a test creates missing files; existing ones are never overwritten. For
-//! tests only: released code does not call it.
+//! With `STELA_GOLDEN=write` in the environment, a test creates missing files; existing ones are never overwritten.
+#![allow(clippy::disallowed_methods, reason = "these files are not part of any crash test")]
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
+use std::fs;
 use std::path::{Path, PathBuf};
-
-use crate::fs::{self, Disk};
 
 /// A line of `tests/released/releases.txt`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -57,7 +56,7 @@ pub fn levels() -> Vec<u32> {
 /// The path of a golden file.
 #[must_use]
 pub fn path(file: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/released").join(file)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(file)
 }
 
 /// Reads a golden file. A missing one is first written with `text`, if `STELA_GOLDEN` asks for it.
@@ -68,7 +67,7 @@ pub fn path(file: &str) -> PathBuf {
 #[must_use]
 pub fn text(file: &str, text: impl FnOnce() -> String) -> String {
     let path = path(file);
-    if !fs::exists(&path) {
+    if !path.exists() {
         assert!(writes(), "{file} is missing: tests/released/freeze records it");
         write(&path, &text());
     }
@@ -90,7 +89,7 @@ pub fn alike<T: PartialEq + Debug, E: Display>(
 ) {
     for level in levels() {
         let (file, samples) = (format!("level-{level}/{file}"), samples(level));
-        if samples.is_empty() && !fs::exists(path(&file)) {
+        if samples.is_empty() && !path(&file).exists() {
             continue;
         }
         let name = |name: &str| format!("{kind}::{name}");
@@ -145,8 +144,7 @@ pub fn writes() -> bool {
 
 fn write(path: &Path, text: &str) {
     let dir = path.parent().unwrap_or(path);
-    let made =
-        fs::create_dir_all(&Disk::real(), dir).and_then(|()| fs::write(path, text.as_bytes()));
+    let made = fs::create_dir_all(dir).and_then(|()| fs::write(path, text.as_bytes()));
     made.unwrap_or_else(|e| panic!("{}: {e}", path.display()));
 }
 
@@ -188,7 +186,7 @@ pub fn unescaped(text: &str) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// The variants of an enum with the level of each: see [`variants!`](crate::variants).
+/// The variants of an enum with the level of each: see [`variants!`](stela_golden::variants).
 pub struct Variants<T> {
     /// The name of the enum.
     pub kind: &'static str,
@@ -234,7 +232,7 @@ macro_rules! variants {
     (@stored $variant:ident) => { stringify!($variant) };
     (@stored $variant:ident $stored:ident) => { stringify!($stored) };
     ($kind:ident { $($level:literal: $($variant:ident $(= $stored:ident)?)+;)+ }) => {
-        $crate::golden::Variants::<$kind> {
+        $crate::Variants::<$kind> {
             kind: stringify!($kind),
             all: &[$($(($level, $crate::variants!(@stored $variant $($stored)?)),)+)+],
             of: |it| match it { $($($kind::$variant { .. } => $crate::variants!(@stored $variant $($stored)?),)+)+ },
