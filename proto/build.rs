@@ -11,9 +11,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let set = protox::compile(files, ["proto"])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptor.bin"), set.encode_to_vec())?;
+    let has_transport = std::env::var_os("CARGO_FEATURE_TRANSPORT").is_some();
     // Allows test services that implement only some calls. Tests on real processes cover each call of the servers.
     // The frames of sessions are types of this crate (`src/session.rs`).
     tonic_prost_build::configure()
+        .build_client(has_transport)
+        .build_server(has_transport)
         .generate_default_stubs(true)
         .bytes(".")
         // These are large and rare, and every call of a session is as large as the largest.

@@ -9,7 +9,7 @@ mod session;
 macro_rules! package {
     ($name:ident, $package:literal $(, $own:path)*) => {
         pub mod $name {
-            tonic::include_proto!($package);
+            include!(concat!(env!("OUT_DIR"), "/", $package, ".rs"));
             $(pub use $own;)*
         }
     };

@@ -10,13 +10,13 @@ use base64::engine::general_purpose::STANDARD;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::access::{Access, Role, User};
 use super::certificate::{Named, Shown};
 use super::passwords::token_hash;
 use super::turns::Asker;
 use super::{Guard, Known, Origin};
 use crate::clock::wall_ms;
 use crate::code::{Code, Refusal};
+use stela_types::access::{Access, Role, User};
 
 /// What proved who the caller is.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -13,7 +13,6 @@ use axum::response::Response;
 use parking_lot::Mutex;
 use tonic::transport::server::TcpConnectInfo;
 
-use super::access::Role;
 use super::caller::ANYBODY;
 use super::connection::Proven;
 use super::methods::{self, Need};
@@ -22,6 +21,7 @@ use crate::budget::{self, Account, BodyError, Charge};
 use crate::code::{Code, Refusal};
 use crate::http::{self, Rejected, rejected};
 use crate::listen::Activity;
+use stela_types::access::Role;
 
 /// A request with this header is told who the server takes its sender for.
 pub const WHO: &str = "stela-who";

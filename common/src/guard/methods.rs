@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
-use super::access::Role::{self, Admin, Operator, Reader, Writer};
+use stela_types::access::Role::{self, Admin, Operator, Reader, Writer};
 
 /// Calls that go on: how long they take says nothing.
 const STREAMS: [&str; 9] = [

@@ -11,7 +11,6 @@
 //! * A server that may belong to a closed cluster lets in only servers until it has been told the rules.
 //! * Guessing passwords is slow, and cannot take all processors or all memory, or the turn of others.
 
-mod access;
 mod audit;
 mod browser;
 mod caller;
@@ -42,12 +41,12 @@ use rustls::server::WebPkiClientVerifier;
 use stela_client::secure::{self, Reloaded};
 use tokio::sync::watch;
 
-pub use self::access::{ALL, Access, Role, Token, User};
 pub use self::caller::{Caller, PEER, Rights, may_read};
 pub use self::certificate::{Named, server_uri, user_uri};
 pub use self::connection::Proven;
 pub use self::layer::{Origin, UNKNOWN, WHO, check};
 pub use self::passwords::{hashed, new_token, token_hash};
+pub use stela_types::access::{ALL, Access, Role, Token, User};
 
 use self::browser::Browsers;
 use self::certificate::Revoked;

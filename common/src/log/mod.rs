@@ -31,11 +31,11 @@ mod files;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 mod handle;
+mod id;
 mod inspect;
 mod map;
 mod open;
 mod options;
-mod position;
 mod preallocate;
 mod record;
 mod recovery_plan;
@@ -56,13 +56,14 @@ pub use checksum::checksum;
 pub use ends::End;
 pub use error::{AppendError, Fatal, OpenError, ReadError};
 pub use handle::{Log, LogSize};
+pub use id::LogId;
 pub use inspect::{Inspection, inspect};
 pub use map::{Map, prefetch};
 pub use open::Recovery;
 pub use options::Options;
-pub use position::{LogId, Position};
 pub use record::{Kind, Malformed, NewRecord, Parse, RECORD_HEADER, Record, parse};
 pub use recovery_plan::{Damage, Torn};
+pub use stela_types::position::Position;
 pub use verify::Verified;
 pub use walk::{RecordRef, SegmentRef, Walk};
 

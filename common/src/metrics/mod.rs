@@ -4,7 +4,6 @@
 //!
 //! **Invariant**: a label has few values. Nothing that users choose is one.
 
-mod histogram;
 mod process;
 
 use std::collections::BTreeMap;
@@ -16,7 +15,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse as _, Response};
 use parking_lot::Mutex;
 
-pub use self::histogram::Histogram;
+pub use stela_types::histogram::Histogram;
 
 const PLAIN: &str = "text/plain; version=0.0.4; charset=utf-8";
 const OPEN: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use stela_common::guard::{Role, Token, User};
-use stela_common::log::Position;
+use stela_types::access::{Role, Token, User};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{
     Epoch, Incarnation, JobId, NodeId, Offset, OpId, PartitionKey, TableId, TabletId, Version,
 };
 use stela_types::level::Level;
+use stela_types::position::Position;
 use stela_types::schema::{OptionChanges, Options, Table};
 use stela_types::wire::Member;
 

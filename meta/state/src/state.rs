@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use stela_common::log::Position;
 use stela_types::ids::{
     Epoch, Incarnation, JobId, NodeId, Offset, OpId, PartitionId, PartitionKey, TableId, TabletId,
     Version,
 };
 use stela_types::level::Level;
+use stela_types::position::Position;
 use stela_types::schema::Table;
 use stela_types::wire::{Member, View};
 

@@ -25,6 +25,7 @@ impl From<Malformed> for Refusal {
     }
 }
 
+#[cfg(feature = "transport")]
 impl From<Malformed> for tonic::Status {
     fn from(e: Malformed) -> Self {
         Self::invalid_argument(e.to_string())
@@ -77,6 +78,7 @@ pub fn add_tables(all: &mut ns::ShowTableReply, next: ns::ShowTableReply) -> Opt
 }
 
 /// Whether a call failed because the connection was refused. Then certainly nothing of it was received.
+#[cfg(feature = "transport")]
 #[must_use]
 pub fn connection_refused(status: &tonic::Status) -> bool {
     let mut cause = std::error::Error::source(status);

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use stela_common::clock::Millis;
+use stela_types::clock::Millis;
 use stela_types::ids::TabletId;
 
 use crate::message::{Conn, Timing};
@@ -154,7 +154,7 @@ impl Given {
 
 #[cfg(test)]
 mod tests {
-    use stela_common::clock::ms;
+    use stela_types::clock::ms;
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use stela_common::clock::{Millis, ms};
+use stela_types::clock::{Millis, ms};
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId, Version};
 use stela_types::schema::Options;
 use stela_types::wire::{Member, View};

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use stela_common::clock::{Millis, ms};
+use stela_types::clock::{Millis, ms};
 use stela_types::ids::{Offset, PartitionKey, TabletId};
 
 use crate::message::Timing;

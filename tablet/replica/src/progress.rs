@@ -5,7 +5,7 @@
 //! kept separately, to check its next joining (R6). After the follower has sent `Left`, its joining does not count any
 //! more (R11).
 
-use stela_common::clock::Millis;
+use stela_types::clock::Millis;
 use stela_types::ids::{Incarnation, Offset, TabletId};
 use stela_types::wire::Member;
 

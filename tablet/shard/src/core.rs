@@ -1,11 +1,11 @@
 //! The decisions of a replica, as those who carry them out need them: with the rules that ship, or in a test without one of
 //! them.
 
-use stela_common::clock::Millis;
 use stela_replica::core::{Admitted, Env, Replica};
 use stela_replica::message::{Input, Output, Refusal};
 use stela_replica::mutations::Mutations;
 use stela_replica::pace::Paces;
+use stela_types::clock::Millis;
 use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
 use stela_types::schema::Ack;
 use stela_types::wire::View;

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use stela_common::clock::Millis;
+use stela_types::clock::Millis;
 use stela_types::ids::Epoch;
 use stela_types::wire::View;
 

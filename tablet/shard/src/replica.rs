@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::ops::DerefMut;
 
-use stela_common::log::Position;
 use stela_replica::message::{Conn, ToLeader};
 use stela_types::ids::{Epoch, Offset};
+use stela_types::position::Position;
 use stela_types::schema::Options;
 
 use super::core::Core;

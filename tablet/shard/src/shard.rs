@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
-use stela_common::clock::Millis;
-use stela_common::log::Position;
 use stela_replica::core::Env;
 use stela_replica::lease::{Grants, Permits};
 use stela_replica::message::{Conn, Write};
 use stela_replica::pace::Paces;
+use stela_types::clock::Millis;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId, Version};
+use stela_types::position::Position;
 use stela_types::wire::Member;
 
 use super::core::Core as _;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use stela_common::clock::Millis;
-use stela_common::log::Position;
 use stela_replica::core::Env;
 use stela_replica::message::{Input, Write};
+use stela_types::clock::Millis;
 use stela_types::ids::PartitionKey;
+use stela_types::position::Position;
 
 use super::batch::flush;
 use super::core::Core as _;

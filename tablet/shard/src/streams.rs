@@ -1,7 +1,7 @@
 //! What follows when a stream to another tablet opens, ends, or brings a message.
 
-use stela_common::clock::Millis;
 use stela_replica::message::{Conn, Input, ToLeader};
+use stela_types::clock::Millis;
 use stela_types::ids::{PartitionKey, TabletId};
 
 use super::core::Core as _;

@@ -3,7 +3,7 @@
 //! Invariants: while everybody has to log in, an admin can. (Before level 3 an ended token counts, too.) Passwords and
 //! tokens are stored as hashes.
 
-use stela_common::guard::{ALL, Access, Role, User};
+use stela_types::access::{ALL, Access, Role, User};
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 

@@ -1,9 +1,9 @@
 //! R14: a tablet returns on an older image of its disk, which was made while its last run was going on.
 
-use stela_common::log::Position;
 use stela_types::code::Code;
 use stela_types::ids::{Epoch, Offset, PartitionKey, TabletId};
 use stela_types::level::Level;
+use stela_types::position::Position;
 
 use super::operations::{alive, order, recover, settle};
 use super::planning::{all_alive, carry_out, elected};

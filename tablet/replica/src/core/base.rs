@@ -1,6 +1,6 @@
 //! The state that a replica has in either role.
 
-use stela_common::clock::Millis;
+use stela_types::clock::Millis;
 use stela_types::ids::{Epoch, Offset};
 use stela_types::wire::View;
 

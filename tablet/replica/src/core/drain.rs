@@ -4,7 +4,7 @@
 //! Invariants: after the surrender it neither reads nor acknowledges in this epoch, whatever happens. A drain that
 //! misses its deadline before is cancelled, and the leader continues.
 
-use stela_common::clock::Millis;
+use stela_types::clock::Millis;
 use stela_types::ids::Epoch;
 
 use super::base::{At, Base};

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use stela_common::clock::Millis;
+use stela_types::clock::Millis;
 use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
 
 use super::base::{At, Base};

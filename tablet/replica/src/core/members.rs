@@ -22,7 +22,7 @@
 
 use std::time::Duration;
 
-use stela_common::clock::Millis;
+use stela_types::clock::Millis;
 use stela_types::ids::{TabletId, Version};
 use stela_types::wire::{Member, View};
 

@@ -26,7 +26,7 @@ mod tests;
 use std::marker::PhantomData;
 
 pub use base::Env;
-use stela_common::clock::Millis;
+use stela_types::clock::Millis;
 use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
 use stela_types::schema::Ack;
 use stela_types::wire::View;

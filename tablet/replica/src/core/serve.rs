@@ -8,7 +8,7 @@
 //! set permits it, on the connection on which it has joined (R11). Tables with `ack=leader` (R34) are not covered by
 //! these promises: there the leader acknowledges and reads while it has a lease.
 
-use stela_common::clock::Millis;
+use stela_types::clock::Millis;
 use stela_types::ids::Offset;
 use stela_types::schema::{Ack, Read};
 

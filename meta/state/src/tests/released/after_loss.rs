@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use stela_common::guard::{ALL, Role, Token, User};
+use stela_types::access::{ALL, Role, Token, User};
 use stela_types::ids::{Epoch, PartitionKey, TableId, TabletId};
 use stela_types::schema::{Hidden, Table};
 use stela_types::wire::Member;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use stela_common::guard::{ALL, Access, Role, Token, User};
-use stela_common::ids::{OpId, PartitionKey, TabletId};
+use stela_types::access::{ALL, Access, Role, Token, User};
+use stela_types::ids::{OpId, PartitionKey, TabletId};
 
 use super::objects;
 use crate::apply::{ACCESS, BACKUP_LAST, BACKUP_SCHEDULE};

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use stela_common::guard::{ALL, Access, Role, User};
-use stela_common::log::Position;
+use stela_types::access::{ALL, Access, Role, User};
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::level::Level;
+use stela_types::position::Position;
 use stela_types::schema::{Index, Table, Ttl};
 
 use super::super::World;

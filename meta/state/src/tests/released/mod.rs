@@ -12,9 +12,9 @@ use std::fmt::Debug;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use stela_common::guard::Role;
 use stela_golden::variants;
 use stela_golden::{Variants, alike, since};
+use stela_types::access::Role;
 use stela_types::ids::{NodeId, OpId, PartitionId, PartitionKey, TableId, TabletId};
 use stela_types::schema::{Ack, ColumnType, Hidden, Read, Replace, Sync, TtlKind};
 

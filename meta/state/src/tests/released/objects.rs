@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stela_common::log::Position;
 use stela_types::history::{Before, IndexBefore};
 use stela_types::ids::{Epoch, Incarnation, JobId, Offset, OpId, TableId, Version};
 use stela_types::level::Level;
+use stela_types::position::Position;
 use stela_types::schema::{
     Ack, Added, Column, ColumnType, Hidden, Index, Options, Read, Replace, Sync, Table, Ttl,
     TtlKind,

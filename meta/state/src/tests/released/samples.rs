@@ -1,8 +1,8 @@
 //! A value of each command and reply. Every field is set, and every optional one is absent once.
 
-use stela_common::log::Position;
 use stela_types::ids::{Epoch, Incarnation, JobId, Offset, OpId, TableId, Version};
 use stela_types::level::Level;
+use stela_types::position::Position;
 use stela_types::schema::{Ack, OptionChanges, Read, Sync};
 use stela_types::wire::Member;
 

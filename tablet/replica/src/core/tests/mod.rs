@@ -14,7 +14,7 @@ mod roles;
 
 use std::time::Duration;
 
-use stela_common::clock::{Millis, ms};
+use stela_types::clock::{Millis, ms};
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId, Version};
 use stela_types::schema::{Ack, Options, Sync};
 use stela_types::wire::{Member, View};

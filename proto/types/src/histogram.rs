@@ -35,7 +35,7 @@ impl Histogram {
     }
 
     /// Writes its lines in the text format of Prometheus, in seconds. `label` is empty or one like `kind="put"`.
-    pub(super) fn write(&self, name: &str, label: &str, to: &mut String) {
+    pub fn write(&self, name: &str, label: &str, to: &mut String) {
         let limits = LIMITS.iter().map(|limit| (*limit as f64 / 1e6).to_string());
         let (more, alone) = match label {
             "" => (String::new(), String::new()),

@@ -1,0 +1,35 @@
+//! Points in time on the monotonic clock. The feature `system-clock` adds the functions that read the clocks, which the
+//! pure crates do not use.
+
+#[cfg(feature = "system-clock")]
+mod system;
+
+use std::time::Duration;
+
+#[cfg(feature = "system-clock")]
+pub use self::system::{Skew, process_time, skew, thread_time, wall_ms};
+
+/// A time of this machine's `CLOCK_BOOTTIME`, in milliseconds. Times are comparable only within one boot of one
+/// machine.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
+pub struct Millis(pub u64);
+
+impl Millis {
+    /// The time after that duration.
+    #[must_use]
+    pub fn plus(self, after: Duration) -> Self {
+        Self(self.0.saturating_add(u64::try_from(after.as_millis()).unwrap_or(u64::MAX)))
+    }
+
+    /// The time from `earlier` to this one; zero: `earlier` is later.
+    #[must_use]
+    pub fn since(self, earlier: Self) -> Duration {
+        ms(self.0.saturating_sub(earlier.0))
+    }
+}
+
+/// So many milliseconds.
+#[must_use]
+pub const fn ms(ms: u64) -> Duration {
+    Duration::from_millis(ms)
+}

@@ -1,0 +1,142 @@
+//! The two clocks: a steady one for leases, and wall time for data and people.
+//!
+//! Leases use `CLOCK_BOOTTIME`, which continues while the machine is suspended (R38). Rows and operations have wall
+//! time.
+//!
+//! If a hypervisor pauses the machine and hides that from its clock, both clocks lack the pause: the kernel derives them
+//! from one counter, and their distance changes only when somebody sets the wall time. So comparing them does not show
+//! such a pause. Tables with `read=confirm` do not depend on it.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use parking_lot::Mutex;
+use rustix::time::{ClockId, clock_gettime};
+
+use super::Millis;
+
+impl Millis {
+    /// The current time.
+    #[must_use]
+    pub fn now() -> Self {
+        let real = boot_ns();
+        Self(skewed(|skewed| skewed.boot_ns(real)).unwrap_or(real) / 1_000_000)
+    }
+}
+
+/// The processor time that this process has used.
+#[must_use]
+pub fn process_time() -> Duration {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
+}
+
+/// The processor time that this thread has used.
+#[must_use]
+pub fn thread_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
+/// The wall time, in milliseconds since 1970.
+#[must_use]
+pub fn wall_ms() -> u64 {
+    let real = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX));
+    skewed(|skewed| skewed.wall_ms(real)).unwrap_or(real)
+}
+
+fn boot_ns() -> u64 {
+    let t = clock_gettime(ClockId::Boottime);
+    t.tv_sec.unsigned_abs() * 1_000_000_000 + t.tv_nsec.unsigned_abs()
+}
+
+/// An error of this process's clocks, for tests only. See [`skew`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Skew {
+    /// The offset of wall time, in ms. The clock of leases never jumps.
+    pub offset_ms: i64,
+    /// How much faster both clocks run, in millionths.
+    pub rate_ppm: i64,
+    /// Wall time jumps forward and back by this, in ms, every `strobe_period`.
+    pub strobe_ms: i64,
+    /// The time between two jumps. Zero: no jumps.
+    pub strobe_period: Duration,
+}
+
+/// The current error, and when it began.
+struct Skewed {
+    skew: Skew,
+    /// The real and the shown time of the clock of leases at that moment, in ns.
+    since: (u64, u64),
+}
+
+static WRONG: AtomicBool = AtomicBool::new(false);
+static SKEWED: Mutex<Skewed> = Mutex::new(Skewed {
+    skew: Skew { offset_ms: 0, rate_ppm: 0, strobe_ms: 0, strobe_period: Duration::ZERO },
+    since: (0, 0),
+});
+
+/// Sets the error of this process's clocks. Released code does not call it.
+pub fn skew(skew: Skew) {
+    let mut skewed = SKEWED.lock();
+    let real = boot_ns();
+    // The clock of leases continues from the time that it has shown, and never goes back.
+    let shown = if WRONG.load(Ordering::Relaxed) { skewed.boot_ns(real) } else { real };
+    *skewed = Skewed { skew, since: (real, shown) };
+    WRONG.store(true, Ordering::Release);
+}
+
+#[inline]
+fn skewed(show: impl FnOnce(&Skewed) -> u64) -> Option<u64> {
+    WRONG.load(Ordering::Acquire).then(|| show(&SKEWED.lock()))
+}
+
+impl Skewed {
+    fn boot_ns(&self, real: u64) -> u64 {
+        let (from, shown) = self.since;
+        let passed = i128::from(real.saturating_sub(from));
+        let passed = passed + passed * i128::from(self.skew.rate_ppm) / 1_000_000;
+        shown.saturating_add(u64::try_from(passed).unwrap_or(0))
+    }
+
+    fn wall_ms(&self, real: u64) -> u64 {
+        let now = boot_ns();
+        let drift = i128::from(self.boot_ns(now)) - i128::from(now);
+        let period = self.skew.strobe_period.as_nanos();
+        let ahead = period > 0 && (u128::from(now) / period).is_multiple_of(2);
+        let strobe = if ahead { self.skew.strobe_ms } else { 0 };
+        let offset = i128::from(self.skew.offset_ms + strobe) + drift / 1_000_000;
+        u64::try_from(i128::from(real) + offset).unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const S: u64 = 1_000_000_000;
+
+    #[test]
+    fn a_skewed_clock_of_leases_goes_at_its_rate_and_never_jumps() {
+        let skew = Skew { offset_ms: 3_600_000, rate_ppm: 50_000, ..Skew::default() };
+        let fast = Skewed { skew, since: (100 * S, 130 * S) };
+        assert_eq!(fast.boot_ns(100 * S), 130 * S);
+        assert_eq!(fast.boot_ns(120 * S), 151 * S);
+        let slow = Skewed { skew: Skew { rate_ppm: -50_000, ..skew }, since: (120 * S, 151 * S) };
+        assert_eq!(slow.boot_ns(120 * S), 151 * S);
+        assert_eq!(slow.boot_ns(140 * S), 170 * S);
+    }
+
+    #[test]
+    fn skewed_wall_time_is_off_by_the_offset_and_by_what_the_rate_has_added() {
+        let now = boot_ns();
+        let skew = Skew { offset_ms: -3_600_000, ..Skew::default() };
+        let back = Skewed { skew, since: (now, now) };
+        assert_eq!(back.wall_ms(10_000_000), 6_400_000);
+        let ahead = Skewed { skew, since: (now, now + 5 * S) };
+        assert_eq!(ahead.wall_ms(10_000_000), 6_405_000);
+        assert_eq!(back.wall_ms(1000), 0, "wall time has no time before 1970");
+        let strobe = Skew { strobe_ms: 500, strobe_period: Duration::MAX, ..Skew::default() };
+        assert_eq!(Skewed { skew: strobe, since: (now, now) }.wall_ms(1000), 1500);
+    }
+}
