@@ -7,17 +7,16 @@ pub mod budget;
 pub mod clock;
 pub mod discovery;
 pub mod failpoint;
-pub mod fs;
 pub mod guard;
 pub mod http;
 pub mod infinite;
 pub mod listen;
-pub mod log;
 pub mod logging;
 pub mod metrics;
 pub mod version;
 
 pub use stela_client::secure;
+pub use stela_storage::{fs, log};
 pub use stela_types::{code, endpoint, history, ids, level, route, row, schema, table, wire};
 
 /// The former place of the client.

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use stela_common::log::{AppendError, Position};
 use stela_replica::core::Admitted;
 use stela_replica::message::{Output, Write};
+use stela_storage::log::{AppendError, Position};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::schema::Ack;
 

@@ -3,8 +3,8 @@
 //! A host is one critical section. It has the shard, and the [`Work`] that the section has gathered, which
 //! [`finish`](super::step::finish) carries out at its end.
 
-use stela_common::log::{AppendError, Appended, Position};
 use stela_replica::message::{Conn, Output, Timing, Write};
+use stela_storage::log::{AppendError, Appended, Position};
 use stela_types::clock::Millis;
 use stela_types::ids::{Offset, PartitionKey};
 

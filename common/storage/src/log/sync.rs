@@ -20,9 +20,9 @@ use tokio::sync::watch;
 use super::segment::Segment;
 use super::shared::Shared;
 use super::{Fatal, Position};
-use crate::clock::Millis;
 use crate::fs::{Disk, Why};
-use crate::metrics::Histogram;
+use stela_types::clock::Millis;
+use stela_types::histogram::Histogram;
 
 /// The time after the last sync at which an idle log writes a mark. R24 allows a second.
 const IDLE: Duration = Duration::from_millis(500);

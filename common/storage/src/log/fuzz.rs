@@ -12,7 +12,7 @@ use super::record::{self, CHECKPOINT, CLEAN, Kind, NewRecord, RECORD_HEADER};
 use super::segment::{HEADER, Header};
 use super::{Log, LogId, OpenError, Options, Position, Recovery, files, inspect, parse};
 use crate::fs::{self, Disk};
-use crate::ids::{Epoch, Offset, PartitionKey};
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 const LENGTH: u64 = Options::LEAST;
 const ID: LogId = LogId([7; 16]);

@@ -23,7 +23,7 @@ use super::spare::{Spare, Spares};
 use super::sync::Syncing;
 use super::{Log, LogId, OpenError, Options, Position};
 use crate::fs::{self, Disk, Why};
-use crate::ids::PartitionKey;
+use stela_types::ids::PartitionKey;
 
 /// The result of recovery.
 #[derive(Clone, Debug, Default)]

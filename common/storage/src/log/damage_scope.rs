@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 use super::ends::Ends;
 use super::record::{CHECKPOINT, Kind, Record};
-use crate::ids::{Offset, PartitionKey};
+use stela_types::ids::{Offset, PartitionKey};
 
 /// The partitions that one damaged place may have affected.
 #[derive(Debug, Default)]

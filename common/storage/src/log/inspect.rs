@@ -9,7 +9,7 @@ use super::recovery_plan::{self, Damage, RecoveryPlan, Torn};
 use super::segment::{HEADER, Segment};
 use super::{OpenError, Position, files, scan};
 use crate::fs::Disk;
-use crate::ids::{Offset, PartitionKey};
+use stela_types::ids::{Offset, PartitionKey};
 
 /// The content of a log's directory.
 #[derive(Debug)]

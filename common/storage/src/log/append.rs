@@ -18,7 +18,7 @@ use super::record::{self, CHECKPOINT, CLEAN, Kind, Malformed, NewRecord};
 use super::segment::{HEADER, Header, Segment};
 use super::shared::Shared;
 use super::{AppendError, LogId, Map, Position};
-use crate::ids::{Offset, PartitionKey};
+use stela_types::ids::{Offset, PartitionKey};
 
 /// One record of a batch.
 #[derive(Clone, Copy, Debug)]
@@ -92,7 +92,7 @@ impl Draft {
             kind: Kind::Ends,
             partition: PartitionKey::default(),
             offset,
-            epoch: crate::ids::Epoch(0),
+            epoch: stela_types::ids::Epoch(0),
             commit_lag: 0,
             body: &[body],
         };

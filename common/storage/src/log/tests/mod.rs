@@ -21,7 +21,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::fs::{self, Disk, Handle, Hook, Op, Recorder, Synced, Why};
-use crate::ids::{Epoch, Offset, PartitionKey};
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 /// A disk that calls a function before each operation that is no sync.
 struct Before<F>(F);

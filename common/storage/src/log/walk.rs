@@ -14,7 +14,7 @@ use super::segment::HEADER;
 use super::segments::Held;
 use super::shared::Shared;
 use super::{Position, ReadError, batch};
-use crate::ids::{Epoch, Offset, PartitionKey};
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 /// A record that keeps its segment alive.
 #[derive(Clone)]

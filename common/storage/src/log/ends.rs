@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasherDefault, Hasher};
 
 use super::record::{Kind, Record};
-use crate::ids::{Epoch, Offset, PartitionKey};
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 /// The end of one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]

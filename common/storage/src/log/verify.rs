@@ -11,7 +11,7 @@ use super::Position;
 use super::record;
 use super::segment::HEADER;
 use super::shared::Shared;
-use crate::ids::PartitionKey;
+use stela_types::ids::PartitionKey;
 
 /// The result of one step.
 #[derive(Debug)]

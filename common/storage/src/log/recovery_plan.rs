@@ -13,7 +13,7 @@ use super::ends::Ends;
 use super::scan::{FoundSegment, Scan};
 use super::segment::{HEADER, Segment};
 use super::{OpenError, Position, files};
-use crate::ids::PartitionKey;
+use stela_types::ids::PartitionKey;
 
 /// Bytes that were synced and are not readable any more. They stay as they are.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,7 +7,7 @@
 //! Numbers are little endian. `len` counts header and body. **Invariants**: the checksum covers everything but itself
 //! and is not seeded, so a record can be sent unchanged (R25). No function here panics, whatever the bytes are.
 
-use crate::ids::{Epoch, Offset, PartitionKey};
+use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 /// The length of a record's header.
 pub const RECORD_HEADER: usize = 40;

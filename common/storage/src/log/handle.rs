@@ -9,8 +9,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::clock::Millis;
-use crate::metrics::Histogram;
+use stela_types::clock::Millis;
+use stela_types::histogram::Histogram;
 
 use super::shared::Shared;
 use super::{
