@@ -19,10 +19,6 @@ mod bench;
 mod credentials;
 mod demo;
 mod export;
-#[cfg(any(test, feature = "fuzz"))]
-#[cfg_attr(not(test), allow(dead_code))] // the tests need all of it
-#[allow(clippy::unwrap_used)] // it is for tests
-mod fake;
 mod flags;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;

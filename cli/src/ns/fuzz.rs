@@ -10,9 +10,9 @@ use stela_common::fs;
 use tokio::runtime::Runtime;
 
 use super::{PreviewLimits, Session};
-use crate::fake::{self, Fake};
 use crate::print::{self, Layout, Style};
 use crate::shell::{Ask, Shell as _, Words};
+use stela_test_support::fake::{self, Fake};
 
 /// A client whose commands are carried out. Its cluster forgets everything from time to time.
 pub struct Commands {

@@ -6,8 +6,8 @@ use stela_types::ids::TableId;
 use stela_types::schema::{Column, ColumnType, Index, Table, Ttl, TtlKind};
 
 use super::*;
-use crate::fake::{self, Fake};
 use crate::print::{self, Style};
+use stela_test_support::fake::{self, Fake};
 
 struct Nobody;
 

@@ -7,6 +7,7 @@
 // A server that cannot start fails its test.
 #![allow(clippy::unwrap_used)]
 
+pub mod fake;
 pub mod member;
 mod nameserver;
 mod server;

@@ -7,8 +7,8 @@ mod rows;
 use std::time::Duration;
 
 use super::*;
-use crate::fake::{self, Fake};
 use crate::print::{self, Style};
+use stela_test_support::fake::{self, Fake};
 
 struct Answers {
     yes: bool,

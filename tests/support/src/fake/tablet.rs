@@ -2,11 +2,11 @@
 
 use std::fmt::Debug;
 
+use crate::{Act, put_reply, session};
 use stela_proto::tablet as pb;
 use stela_proto::tablet::answer::Kind as Said;
 use stela_proto::tablet::call::Kind as Asked;
 use stela_proto::tablet::tablet_server::Tablet;
-use stela_test_support::{Act, put_reply, session};
 use stela_types::code::Code;
 use stela_types::wire;
 use tonic::{Request, Response, Status};

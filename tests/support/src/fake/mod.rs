@@ -27,12 +27,12 @@ mod tablet;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::{ClosedPort, Server};
 use parking_lot::Mutex;
 use stela_proto::nameserver as ns;
 use stela_proto::nameserver::nameserver_server::NameserverServer;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_server::TabletServer;
-use stela_test_support::{ClosedPort, Server};
 use stela_types::code::Refusal;
 
 /// A row under one key of one index.
