@@ -16,7 +16,6 @@
 
 mod admin;
 mod bench;
-mod credentials;
 mod demo;
 mod export;
 mod flags;
@@ -26,18 +25,17 @@ mod import;
 mod invocation;
 mod local;
 mod ns;
-mod of_table;
 mod openmldb;
 mod options;
-mod print;
 mod schema;
 mod server;
 mod shell;
 mod sql;
 mod tablet;
 
-use std::io::Write as _;
 use std::process::ExitCode;
+
+use stela_terminal::{complain, credentials, of_table, print, say, tell};
 
 pub use invocation::main_with;
 pub use local::process;
@@ -56,25 +54,4 @@ const USAGE: u8 = 2;
 fn fail(text: &str, status: u8) -> ExitCode {
     complain(text);
     ExitCode::from(status)
-}
-
-/// Prints an error to standard error. A closed standard error is ignored.
-fn complain(text: &str) {
-    let _ = writeln!(std::io::stderr(), "stela: {}", print::escaped(&one_line(text)));
-}
-
-/// Prints a line about what goes on to standard error. A closed standard error is ignored.
-fn tell(text: &str) {
-    let _ = writeln!(std::io::stderr(), "{}", print::escaped(text));
-}
-
-/// Prints a text. A closed standard output is ignored.
-fn say(text: &str) {
-    let mut out = std::io::stdout();
-    let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
-}
-
-/// Joins the lines of a text, so that a service's log has cause and cure in one line.
-fn one_line(text: &str) -> String {
-    text.lines().map(str::trim).filter(|l| !l.is_empty()).collect::<Vec<_>>().join(" ")
 }

@@ -28,7 +28,7 @@ use self::load::Workload;
 use self::report::Report;
 use self::target::Target;
 use crate::local::screen::Screen;
-use crate::local::signals::Signals;
+use stela_terminal::signals::Signals;
 
 /// The most requests under way, of all callers.
 const MOST_UNDER_WAY: u64 = 100_000;

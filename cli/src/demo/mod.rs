@@ -33,7 +33,7 @@ use crate::local::bound;
 use crate::local::cluster::Cluster;
 use crate::local::home::Home;
 use crate::local::screen::Screen;
-use crate::local::signals::{Caught, Signals};
+use stela_terminal::signals::{Caught, Signals};
 
 /// The time limit of the whole demo.
 const LIMIT: Duration = Duration::from_secs(54);
@@ -108,7 +108,7 @@ async fn perform(args: &Args) -> Result<ExitCode> {
             eprint!("{}", cluster.where_the_logs_are());
             Ok(ExitCode::FAILURE)
         }
-        Ended::Told(Err(error)) if nobody_reads(&error) => {
+        Ended::Told(Err(error)) if stela_terminal::nobody_reads(&error) => {
             cluster.stop().await;
             cluster.remove()?;
             Ok(ExitCode::FAILURE)
@@ -136,11 +136,4 @@ async fn failed(cluster: &mut Cluster, why: &str) -> ExitCode {
     cluster.stop().await;
     eprint!("stela: demo: {why}\n{obituaries}{}", cluster.where_the_logs_are());
     ExitCode::FAILURE
-}
-
-/// Whether the reader of the output is gone. Then there is nobody to report to, and the cluster is fine.
-pub(crate) fn nobody_reads(error: &anyhow::Error) -> bool {
-    error
-        .downcast_ref::<std::io::Error>()
-        .is_some_and(|e| e.kind() == std::io::ErrorKind::BrokenPipe)
 }

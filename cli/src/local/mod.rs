@@ -10,5 +10,4 @@ pub(crate) mod home;
 pub mod process;
 pub(crate) mod screen;
 pub(crate) mod server;
-pub(crate) mod signals;
 pub(crate) mod whole;

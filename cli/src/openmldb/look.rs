@@ -32,7 +32,7 @@ pub(crate) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode> {
-    look(args).or_else(|error| match nobody_reads(&error) {
+    look(args).or_else(|error| match stela_terminal::nobody_reads(&error) {
         true => Ok(ExitCode::SUCCESS),
         false => Err(error),
     })

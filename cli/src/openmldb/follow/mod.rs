@@ -49,8 +49,8 @@ use self::target::Store;
 use super::import::{self, RETRY_TIMEOUT};
 use super::marks::Marks;
 use super::{Source, Wanted};
-use crate::local::signals::Signals;
 use crate::of_table::OfCluster;
+use stela_terminal::signals::Signals;
 
 /// The time between two looks at the nameserver and the leaders.
 const LOOK: Duration = Duration::from_secs(2);

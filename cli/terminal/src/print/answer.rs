@@ -6,7 +6,7 @@ use super::Table;
 
 /// A part of an answer.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) enum Part {
+pub enum Part {
     /// A line of text.
     Line(String),
     /// The text of a user behind a label.
@@ -19,37 +19,37 @@ pub(crate) enum Part {
 
 /// The answer of a command.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub(crate) struct Answer {
+pub struct Answer {
     /// The parts for standard output, in order.
-    pub(crate) parts: Vec<Part>,
+    pub parts: Vec<Part>,
     /// Whether the command failed.
-    pub(crate) failed: bool,
+    pub failed: bool,
     /// Causes for standard error, if the texts on standard output have no place for them.
-    pub(crate) causes: Vec<String>,
+    pub causes: Vec<String>,
     /// Whether the session ends.
-    pub(crate) end: bool,
+    pub end: bool,
 }
 
 impl Answer {
     /// A successful answer of one line.
-    pub(crate) fn done(line: impl Into<String>) -> Self {
+    pub fn done(line: impl Into<String>) -> Self {
         Self { parts: vec![Part::Line(line.into())], ..Self::default() }
     }
 
     /// A failed answer of one line.
-    pub(crate) fn failed(line: impl Into<String>) -> Self {
+    pub fn failed(line: impl Into<String>) -> Self {
         Self { failed: true, ..Self::done(line) }
     }
 
     /// A table.
-    pub(crate) fn table(table: Table) -> Self {
+    pub fn table(table: Table) -> Self {
         Self { parts: vec![Part::Plain(table)], ..Self::default() }
     }
 
     /// A failed answer: the text of the command, followed by that of the server.
     ///
     /// If no server answered, the texts of `ns_client` end after `error msg: `, and the cause goes to standard error.
-    pub(crate) fn refused(words: &str, refusal: &Refusal) -> Self {
+    pub fn refused(words: &str, refusal: &Refusal) -> Self {
         if refusal.code == Code::RpcFailed {
             return Self::failed(words).because(&refusal.text);
         }
@@ -57,7 +57,7 @@ impl Answer {
     }
 
     /// Adds a cause for standard error.
-    pub(crate) fn because(mut self, cause: impl Into<String>) -> Self {
+    pub fn because(mut self, cause: impl Into<String>) -> Self {
         self.causes.push(cause.into());
         self
     }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::fmt::Write as _;
 
 /// The most characters of a text in a message.
-pub(crate) const QUOTED: usize = 200;
+pub const QUOTED: usize = 200;
 
 /// Whether a terminal would act on the character, or show the text around it in another order.
 fn acts(c: char) -> bool {
@@ -13,7 +13,7 @@ fn acts(c: char) -> bool {
 }
 
 /// The text with its control characters escaped: `\n`, `\x1b`, `\u{202e}`.
-pub(crate) fn escaped(text: &str) -> Cow<'_, str> {
+pub fn escaped(text: &str) -> Cow<'_, str> {
     if !text.contains(acts) {
         return text.into();
     }
@@ -33,7 +33,7 @@ pub(crate) fn escaped(text: &str) -> Cow<'_, str> {
 }
 
 /// The text for a message: its first `longest` characters, escaped.
-pub(crate) fn quoted(text: &str, longest: usize) -> String {
+pub fn quoted(text: &str, longest: usize) -> String {
     match text.char_indices().nth(longest) {
         None => escaped(text).into_owned(),
         Some((end, _)) => format!("{}...", escaped(&text[..end])),

@@ -6,34 +6,34 @@ use super::units;
 
 /// A cell: its text, and its value in JSON.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) struct Cell {
+pub struct Cell {
     /// The text in tables; empty if there is no value.
-    pub(crate) text: String,
+    pub text: String,
     /// The value in JSON: numbers in base units (bytes, milliseconds, seconds since 1970), or `null`.
-    pub(crate) json: Value,
+    pub json: Value,
 }
 
 impl Cell {
     /// A text. An empty one counts as no value.
-    pub(crate) fn text(text: impl Into<String>) -> Self {
+    pub fn text(text: impl Into<String>) -> Self {
         let text = text.into();
         let json = if text.is_empty() { Value::Null } else { Value::from(text.clone()) };
         Self { text, json }
     }
 
     /// A cell without a value.
-    pub(crate) fn none() -> Self {
+    pub fn none() -> Self {
         Self { text: String::new(), json: Value::Null }
     }
 
     /// A number.
-    pub(crate) fn number(number: impl Into<u64>) -> Self {
+    pub fn number(number: impl Into<u64>) -> Self {
         let number = number.into();
         Self { text: number.to_string(), json: number.into() }
     }
 
     /// A decimal number. JSON has no infinity and no `NaN`: there they are texts.
-    pub(crate) fn decimal(text: String, number: f64) -> Self {
+    pub fn decimal(text: String, number: f64) -> Self {
         let json = match number {
             f64::INFINITY => "Infinity".into(),
             f64::NEG_INFINITY => "-Infinity".into(),
@@ -44,55 +44,55 @@ impl Cell {
     }
 
     /// A number, or no value if it is unknown.
-    pub(crate) fn known(number: Option<u64>) -> Self {
+    pub fn known(number: Option<u64>) -> Self {
         number.map_or_else(Self::none, Self::number)
     }
 
     /// A number of bytes, as `8.646 K`.
-    pub(crate) fn bytes(bytes: u64) -> Self {
+    pub fn bytes(bytes: u64) -> Self {
         Self { text: units::bytes(bytes), json: bytes.into() }
     }
 
     /// `yes` or `no`.
-    pub(crate) fn yes_no(yes: bool) -> Self {
+    pub fn yes_no(yes: bool) -> Self {
         Self { text: if yes { "yes" } else { "no" }.into(), json: yes.into() }
     }
 
     /// `true` or `false`.
-    pub(crate) fn true_false(yes: bool) -> Self {
+    pub fn true_false(yes: bool) -> Self {
         Self { text: yes.to_string(), json: yes.into() }
     }
 
     /// A duration in milliseconds, as `3h`.
-    pub(crate) fn age(ms: u64) -> Self {
+    pub fn age(ms: u64) -> Self {
         Self { text: units::age(ms), json: ms.into() }
     }
 
     /// A duration in seconds, always in seconds.
-    pub(crate) fn seconds(seconds: u64) -> Self {
+    pub fn seconds(seconds: u64) -> Self {
         Self { text: format!("{seconds}s"), json: seconds.into() }
     }
 
     /// A time (seconds since 1970) in the local time zone, as `20180824163316`.
-    pub(crate) fn moment(seconds: u64) -> Self {
+    pub fn moment(seconds: u64) -> Self {
         Self { text: units::moment(seconds), json: seconds.into() }
     }
 }
 
 /// A table: named columns and rows of cells.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) struct Table {
+pub struct Table {
     /// The names of the columns.
-    pub(crate) columns: Vec<String>,
+    pub columns: Vec<String>,
     /// The number of columns at the end that only JSON has, since scripts that read the text count columns.
-    pub(crate) details: usize,
+    pub details: usize,
     /// The rows, each with one cell per column.
-    pub(crate) rows: Vec<Vec<Cell>>,
+    pub rows: Vec<Vec<Cell>>,
 }
 
 impl Table {
     /// Creates an empty table.
-    pub(crate) fn new(columns: &[&str]) -> Self {
+    pub fn new(columns: &[&str]) -> Self {
         Self {
             columns: columns.iter().map(|c| (*c).to_owned()).collect(),
             rows: Vec::new(),
@@ -101,20 +101,20 @@ impl Table {
     }
 
     /// The names of the columns in the text.
-    pub(crate) fn shown(&self) -> Vec<&str> {
+    pub fn shown(&self) -> Vec<&str> {
         let shown = self.columns.len() - self.details;
         self.columns[..shown].iter().map(String::as_str).collect()
     }
 
     /// Adds columns that only JSON has.
-    pub(crate) fn with_details(mut self, columns: &[&str]) -> Self {
+    pub fn with_details(mut self, columns: &[&str]) -> Self {
         self.columns.extend(columns.iter().map(|c| (*c).to_owned()));
         self.details += columns.len();
         self
     }
 
     /// Adds a row.
-    pub(crate) fn push(&mut self, row: Vec<Cell>) {
+    pub fn push(&mut self, row: Vec<Cell>) {
         self.rows.push(row);
     }
 }

@@ -3,7 +3,7 @@
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// The signals. They are caught from the moment this is created.
-pub(crate) struct Signals {
+pub struct Signals {
     interrupt: Signal,
     terminate: Signal,
     hangup: Signal,
@@ -11,14 +11,18 @@ pub(crate) struct Signals {
 
 /// A signal that was received.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Caught {
+pub enum Caught {
+    /// `SIGINT`, which Ctrl-C sends.
     Interrupt,
+    /// `SIGTERM`.
     Terminate,
+    /// `SIGHUP`, which a closed terminal sends.
     Hangup,
 }
 
 impl Caught {
-    pub(crate) fn name(self) -> &'static str {
+    /// The word for it in messages.
+    pub fn name(self) -> &'static str {
         match self {
             Self::Interrupt => "interrupted",
             Self::Terminate => "terminated",
@@ -27,7 +31,7 @@ impl Caught {
     }
 
     /// The exit status that shells use for this signal.
-    pub(crate) fn status(self) -> u8 {
+    pub fn status(self) -> u8 {
         let number = match self {
             Self::Interrupt => 2,
             Self::Terminate => 15,
@@ -38,7 +42,8 @@ impl Caught {
 }
 
 impl Signals {
-    pub(crate) fn listen() -> std::io::Result<Self> {
+    /// Installs the handlers.
+    pub fn listen() -> std::io::Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
@@ -46,7 +51,8 @@ impl Signals {
         })
     }
 
-    pub(crate) async fn next(&mut self) -> Caught {
+    /// Waits for the next signal.
+    pub async fn next(&mut self) -> Caught {
         tokio::select! {
             _ = self.interrupt.recv() => Caught::Interrupt,
             _ = self.terminate.recv() => Caught::Terminate,

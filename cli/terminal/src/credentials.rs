@@ -27,7 +27,7 @@ const SECRETS: &str = "peer_secrets";
 const SECRET: [&str; 2] = ["password", "token"];
 
 /// For the help of commands.
-pub(crate) const HELP: &str = "\
+pub const HELP: &str = "\
 For a cluster with users: --user NAME --password_file FILE, or --token_file FILE. With TLS: --tls_ca FILE, or system; \
 and --tls_cert FILE --tls_key FILE for a certificate of your own. The environment works too, as STELA_USER.";
 
@@ -35,7 +35,7 @@ and --tls_cert FILE --tls_key FILE for a certificate of your own. The environmen
 ///
 /// # Errors
 /// A file cannot be read, or the flags do not fit together.
-pub(crate) fn apply(get: impl Fn(&str) -> String) -> Result<(), String> {
+pub fn apply(get: impl Fn(&str) -> String) -> Result<(), String> {
     let credentials = read(&get)?;
     if credentials.tls_ca.is_some()
         || credentials.tls_cert.is_some()
@@ -95,7 +95,7 @@ fn read(get: &impl Fn(&str) -> String) -> Result<Credentials, String> {
 ///
 /// # Errors
 /// As for [`apply`].
-pub(crate) fn guard(cluster: &str, get: impl Fn(&str) -> String) -> Result<Guard, String> {
+pub fn guard(cluster: &str, get: impl Fn(&str) -> String) -> Result<Guard, String> {
     let files = Files {
         tls: certificate(&get)?,
         tls_ca: path(&get, "tls_ca"),
@@ -109,7 +109,7 @@ pub(crate) fn guard(cluster: &str, get: impl Fn(&str) -> String) -> Result<Guard
 ///
 /// # Errors
 /// As for [`apply`], or a flag has no value.
-pub(crate) fn take(args: &mut Vec<OsString>) -> Result<(), String> {
+pub fn take(args: &mut Vec<OsString>) -> Result<(), String> {
     let mut given: Vec<(&str, String)> = Vec::new();
     let mut at = 0;
     while at < args.len() {
@@ -151,7 +151,7 @@ pub(crate) fn take(args: &mut Vec<OsString>) -> Result<(), String> {
 }
 
 /// Overwrites passwords and tokens among the arguments, which everybody on this machine can read.
-pub(crate) fn hide() {
+pub fn hide() {
     let Ok(line) = fs::read("/proc/self/cmdline") else { return };
     let mut at = 0;
     let mut secret_follows = false;

@@ -12,16 +12,16 @@ mod ruled;
 mod screen;
 mod units;
 
-pub(crate) use answer::{Answer, Part};
-pub(crate) use cell::{Cell, Table};
-pub(crate) use escape::{QUOTED, escaped, quoted};
-pub(crate) use units::age;
+pub use answer::{Answer, Part};
+pub use cell::{Cell, Table};
+pub use escape::{QUOTED, escaped, quoted};
+pub use units::age;
 
 use std::io::{self, IsTerminal as _, Write};
 
 /// The columns and words of tables.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Layout {
+pub enum Layout {
     /// The layout of the operators' document: states such as `kTabletHealthy`, a `ttl` column, no `diskused`.
     Classic,
     /// The layout of OpenMLDB 0.9, which scripts read by position.
@@ -30,25 +30,25 @@ pub(crate) enum Layout {
 
 /// How answers are printed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Style {
+pub struct Style {
     /// Print tables as JSON.
-    pub(crate) json: bool,
+    pub json: bool,
     /// The longest cell of a plain table, in bytes.
-    pub(crate) longest_cell: usize,
+    pub longest_cell: usize,
     /// The terminal. `None`: a pipe or a file.
-    pub(crate) screen: Option<Screen>,
+    pub screen: Option<Screen>,
 }
 
 /// A terminal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Screen {
+pub struct Screen {
     /// The columns that tables have to fit. `None`: they stay as they are.
-    pub(crate) width: Option<usize>,
+    pub width: Option<usize>,
 }
 
 impl Screen {
     /// The terminal that standard output is.
-    pub(crate) fn of_stdout() -> Option<Self> {
+    pub fn of_stdout() -> Option<Self> {
         let out = io::stdout();
         let size = || rustix::termios::tcgetwinsize(&out).ok();
         let width = || size().map(|size| usize::from(size.ws_col)).filter(|width| *width > 0);
@@ -58,13 +58,13 @@ impl Screen {
 
 impl Style {
     /// The style for whole answers on standard output.
-    pub(crate) fn whole(json: bool) -> Self {
+    pub fn whole(json: bool) -> Self {
         Self { json, longest_cell: usize::MAX, screen: Screen::of_stdout() }
     }
 }
 
 /// Prints a complete answer and flushes it.
-pub(crate) fn write(out: &mut dyn Write, answer: &Answer, style: Style) -> io::Result<()> {
+pub fn write(out: &mut dyn Write, answer: &Answer, style: Style) -> io::Result<()> {
     let text = if style.json { json::answer(answer) } else { text(answer, style) };
     out.write_all(text.as_bytes())?;
     out.flush()

@@ -4,7 +4,7 @@ use stela_client::Options;
 
 /// A cluster.
 #[derive(clap::Args, Clone, Debug)]
-pub(crate) struct OfCluster {
+pub struct OfCluster {
     /// The cluster's nameservers; one that answers is enough
     #[arg(
         long,
@@ -13,28 +13,29 @@ pub(crate) struct OfCluster {
         required = true,
         value_delimiter = ','
     )]
-    pub(crate) nameservers: Vec<String>,
+    pub nameservers: Vec<String>,
     /// The name of the cluster (default: the one that answers)
     #[arg(long, alias = "zk_root_path", value_name = "NAME")]
-    pub(crate) cluster: Option<String>,
+    pub cluster: Option<String>,
 }
 
 /// A table, and the cluster that has it.
 #[derive(clap::Args, Clone, Debug)]
-pub(crate) struct OfTable {
+pub struct OfTable {
+    /// The cluster that has the table.
     #[command(flatten)]
-    pub(crate) at: OfCluster,
+    pub at: OfCluster,
     /// The table's database
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
-    pub(crate) db: String,
+    pub db: String,
     /// The table
     #[arg(long, value_name = "NAME")]
-    pub(crate) table: String,
+    pub table: String,
 }
 
 impl OfCluster {
     /// How a client connects to the cluster.
-    pub(crate) fn options(&self) -> Options {
+    pub fn options(&self) -> Options {
         let cluster = self.cluster.as_deref().map(|name| name.trim_start_matches('/').to_owned());
         Options { cluster, ..Options::new(self.nameservers.clone()) }
     }
@@ -42,7 +43,7 @@ impl OfCluster {
 
 impl OfTable {
     /// How a client connects to the cluster.
-    pub(crate) fn options(&self) -> Options {
+    pub fn options(&self) -> Options {
         self.at.options()
     }
 }

@@ -15,7 +15,7 @@ pub(super) fn bytes(bytes: u64) -> String {
 }
 
 /// A duration in the largest unit that fits, rounded down: `600ms`, `6s`, `1m`, `6h`, `5d`.
-pub(crate) fn age(ms: u64) -> String {
+pub fn age(ms: u64) -> String {
     let (mut value, mut unit) = (ms, "ms");
     for (size, larger) in [(1000, "s"), (60, "m"), (60, "h"), (24, "d")] {
         if value / size == 0 {
