@@ -1,10 +1,11 @@
 //! Checks for fuzzing: what people type, save and import.
 
 pub use crate::flags::fuzz::flags;
-pub use crate::import::fuzz::{Importer, csv, time};
 pub use crate::ns::fuzz::Commands;
 use crate::shell::{Pairs, Words, pid_group, unsigned};
 use crate::{print, sql};
+#[cfg(feature = "fuzz")]
+pub use stela_files::import::fuzz::{Importer, csv, time};
 
 /// Splits a line into words and reads each of them as the arguments are read.
 ///

@@ -17,11 +17,9 @@
 mod admin;
 mod bench;
 mod demo;
-mod export;
 mod flags;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
-mod import;
 mod invocation;
 mod local;
 mod ns;
@@ -35,7 +33,7 @@ mod tablet;
 
 use std::process::ExitCode;
 
-use stela_terminal::{complain, credentials, of_table, print, say, tell};
+use stela_terminal::{complain, credentials, print, say, tell};
 
 pub use invocation::main_with;
 pub use local::process;

@@ -21,8 +21,8 @@ use stela_meta::control::backups::Schedule;
 use stela_types::code::Code;
 
 use super::{Cluster, agree, block_on, refused};
-use crate::import::time::zones::{Wall, local_wall};
 use crate::print::{Answer, Cell, Style, Table, write};
+use stela_files::import::time::zones::{Wall, local_wall};
 
 /// The interval at which progress is shown.
 const SHOW: Duration = Duration::from_secs(2);

@@ -13,11 +13,11 @@ use super::commands::ns_client;
 use super::load::{Load, PER_PARTITION};
 use super::metrics::{self, PER_SECOND};
 use super::outcome::Outcome;
-use crate::import::time;
 use crate::local::cluster::Cluster;
 use crate::local::screen::{self, Screen, count, seconds, table, things};
 use crate::local::server::Role;
 use crate::local::whole::{self, Goal};
+use stela_files::import::time;
 
 /// The demo's database and table.
 pub(super) const DB: &str = "demo";

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use stela_client::{Client, Row, TableHandle};
 
-use crate::import::send::blames_a_row;
+use stela_files::import::send::blames_a_row;
 
 /// Stores rows, or finds that they were stored before with the same `id`. Returns those that the table does not take: their
 /// places among the rows, and why.

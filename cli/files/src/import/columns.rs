@@ -50,7 +50,7 @@ impl Columns {
     pub(super) fn list(&self) -> String {
         let names = self.names.join(", ");
         if self.named() {
-            crate::print::quoted(&names, 400)
+            stela_terminal::print::quoted(&names, 400)
         } else {
             format!("columns 1 to {}", self.width)
         }

@@ -8,7 +8,7 @@ use super::super::input::Text;
 use super::super::record::{Field, Kind, Record};
 use super::super::time::{self, Reading};
 use super::{Flags, Plan};
-use crate::print;
+use stela_terminal::print;
 
 /// The most records below the rows that count as totals and remarks.
 const MOST: u64 = 10;

@@ -24,8 +24,8 @@ use stela_types::schema::{ColumnType, Table};
 use self::csv::Csv;
 use self::parquet::Parquet;
 use crate::import::time::{column_name, exact};
-use crate::of_table::OfTable;
-use crate::print::Cell;
+use stela_terminal::of_table::OfTable;
+use stela_terminal::print::Cell;
 
 /// The rows that are read at a time.
 const PAGE: u32 = 1000;
@@ -41,7 +41,7 @@ A table without a schema has the columns key, time and value. If no column has t
 or row_time if the table has a column of that name.
 
 Example: stela export --table flow --to flow.parquet --nameservers 10.0.0.1:6527")]
-pub(crate) struct Args {
+pub struct Args {
     #[command(flatten)]
     of: OfTable,
     /// The file; - is standard output, as CSV
@@ -141,7 +141,7 @@ fn fields(
 ///
 /// # Errors
 /// The cause and the cure.
-pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+pub fn run(args: &Args) -> Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(Box::pin(export(args)))
 }
@@ -180,13 +180,13 @@ async fn export(args: &Args) -> Result<ExitCode> {
         }
     };
     if let Some(column) = unclear {
-        crate::tell(&format!(
+        stela_terminal::tell(&format!(
             "the numbers of column {column} may be taken for other times: import them with --time-unit ms"
         ));
     }
     if let Some(bytes) = file.publish()? {
         let size = Cell::bytes(bytes).text;
-        crate::tell(&format!("{written} rows are in {} ({size})", args.to.display()));
+        stela_terminal::tell(&format!("{written} rows are in {} ({size})", args.to.display()));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -246,7 +246,7 @@ async fn write_all(
             }
             if said.elapsed() >= SHOW {
                 said = Instant::now();
-                crate::tell(&format!(
+                stela_terminal::tell(&format!(
                     "{written} rows, {pid} of {} partitions",
                     table.partition_num
                 ));

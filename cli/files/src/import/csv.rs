@@ -10,7 +10,7 @@ use std::io;
 use super::lines::{LONGEST, Lines};
 use super::record::{Kind, Record};
 use super::source::NextRecord;
-use crate::print;
+use stela_terminal::print;
 
 /// The separator of fields.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

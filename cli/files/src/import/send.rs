@@ -103,7 +103,7 @@ async fn one_by_one(client: &Client, table: &TableHandle, batch: Batch) -> Done 
 }
 
 /// Whether nothing was stored because of the content of the request.
-pub(crate) fn blames_a_row(error: &WriteError) -> bool {
+pub fn blames_a_row(error: &WriteError) -> bool {
     let codes = [Code::PutFailed, Code::InvalidDimension, Code::TooLarge, Code::InvalidParameter];
     matches!(error, WriteError::Refused(refusal) if codes.contains(&refusal.code))
 }

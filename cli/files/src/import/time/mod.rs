@@ -8,7 +8,7 @@ mod column;
 mod interval;
 mod number;
 mod pattern;
-pub(crate) mod zones;
+pub mod zones;
 
 use chrono::DateTime;
 
@@ -25,7 +25,7 @@ pub(super) use zones::{Tz, Wall};
 
 /// How the texts of a column are read.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Reading {
+pub struct Reading {
     /// What numbers are.
     unit: Unit,
     /// Whether all numbers must be of the same magnitude.
@@ -91,7 +91,7 @@ impl Reading {
     ///
     /// # Errors
     /// The mistake in the text.
-    pub(crate) fn parse(&self, text: &str) -> Result<i64, String> {
+    pub fn parse(&self, text: &str) -> Result<i64, String> {
         match self.read(text)? {
             Wall::Once(ms) => Ok(ms),
             wall => Err(self.odd(text, wall)),
@@ -180,7 +180,7 @@ pub(super) fn may_be(text: &str, given: Option<&Reading>) -> bool {
 
 /// The name that `stela export` gives to the column with the times of rows. `timed`: the table has them in columns of its
 /// own, but not for all rows.
-pub(crate) fn column_name(table: &Table, timed: bool) -> String {
+pub fn column_name(table: &Table, timed: bool) -> String {
     let is_free = |name: &String| !table.columns.iter().any(|c| c.name.eq_ignore_ascii_case(name));
     let first = (!timed).then(|| "time".to_owned());
     let more = (2..).map(|number| format!("row_time_{number}"));
@@ -226,12 +226,12 @@ fn explain(text: &str, wrong: civil::Wrong) -> String {
 
 /// A text for a message: its beginning, without control characters.
 fn short(text: &str) -> String {
-    crate::print::quoted(text, 40)
+    stela_terminal::print::quoted(text, 40)
 }
 
 /// The text of a time: `2024-02-29 13:14:15.678`, in UTC.
 #[must_use]
-pub(crate) fn format(ms: u64) -> String {
+pub fn format(ms: u64) -> String {
     let time = i64::try_from(ms).ok().and_then(DateTime::from_timestamp_millis);
     time.map_or_else(|| ms.to_string(), |time| time.format("%Y-%m-%d %H:%M:%S%.3f").to_string())
 }

@@ -6,7 +6,7 @@ use stela_types::row::{RowError, Value};
 use stela_types::schema::{Column, ColumnType};
 
 use super::super::record::{Field, Kind};
-use crate::print;
+use stela_terminal::print;
 
 /// The milliseconds of a day.
 const DAY: i64 = 86_400_000;

@@ -10,7 +10,7 @@ use stela_query::zones;
 
 /// A time zone. Its rules are looked up once, and kept for the rest of the process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Tz(&'static (String, TimeZone));
+pub struct Tz(&'static (String, TimeZone));
 
 impl Tz {
     pub(crate) fn name(self) -> &'static str {
@@ -20,7 +20,8 @@ impl Tz {
 
 /// What a clock on the wall shows, as milliseconds since 1970 in UTC.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Wall {
+pub enum Wall {
+    /// The local time occurs once.
     Once(i64),
     /// In the hour that comes again when clocks go back.
     Twice(i64, i64),
@@ -29,7 +30,7 @@ pub(crate) enum Wall {
 }
 
 /// Parses the name of a time zone, or a fixed offset.
-pub(crate) fn parse(name: &str) -> Result<Tz, String> {
+pub fn parse(name: &str) -> Result<Tz, String> {
     static KNOWN: Mutex<BTreeMap<String, Tz>> = Mutex::new(BTreeMap::new());
     let (mut known, key) =
         (KNOWN.lock().unwrap_or_else(PoisonError::into_inner), name.to_ascii_lowercase());
@@ -43,7 +44,7 @@ pub(crate) fn parse(name: &str) -> Result<Tz, String> {
 }
 
 /// The offset or the IANA zone that the name of a column mentions, as in `Date Time, GMT-04:00` or `time (Europe/Oslo)`.
-pub(crate) fn in_header(name: &str) -> Option<Tz> {
+pub fn in_header(name: &str) -> Option<Tz> {
     let name = name.replace('\u{2212}', "-");
     let offset = name.match_indices(['+', '-']).find_map(|(at, sign)| {
         let before = name[..at].trim_end().to_ascii_uppercase();
@@ -72,7 +73,7 @@ pub(crate) fn in_header(name: &str) -> Option<Tz> {
 }
 
 /// The abbreviation of a zone other than UTC that the name of a column mentions, as in `Time (EST)`.
-pub(crate) fn abbreviation_in_header(name: &str) -> Option<&str> {
+pub fn abbreviation_in_header(name: &str) -> Option<&str> {
     let is_zone = |word: &&str| {
         (3..=4).contains(&word.len())
             && word.bytes().all(|b| b.is_ascii_uppercase())
@@ -92,7 +93,7 @@ pub(super) fn wall(zone: Tz, local: i64) -> Wall {
 }
 
 /// Like [`wall`], in the zone of this machine.
-pub(crate) fn local_wall(local: i64) -> Wall {
+pub fn local_wall(local: i64) -> Wall {
     wall_in(&zones::local(), local)
 }
 

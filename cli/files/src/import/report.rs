@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use stela_client::WriteError;
 
 use super::send::Done;
-use crate::print;
+use stela_terminal::print;
 
 /// The number of bad rows that are reported one by one.
 const TOLD: u64 = 20;

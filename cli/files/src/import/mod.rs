@@ -19,7 +19,7 @@ mod columns;
 mod csv;
 mod document;
 #[cfg(any(test, feature = "fuzz"))]
-pub(crate) mod fuzz;
+pub mod fuzz;
 mod input;
 mod json;
 mod lines;
@@ -31,9 +31,9 @@ mod preview;
 mod record;
 mod report;
 mod sections;
-pub(crate) mod send;
+pub mod send;
 mod source;
-pub(crate) mod time;
+pub mod time;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -50,7 +50,7 @@ use self::mapping::{Decimal, Numbers, Wanted};
 use self::plan::{Flags, Plan};
 use self::report::Report;
 use self::time::{Reading, Unit};
-use crate::of_table::OfTable;
+use stela_terminal::of_table::OfTable;
 
 /// How long a batch is retried before its outcome counts as unknown: longer than any failover.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(30);

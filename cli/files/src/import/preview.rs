@@ -9,7 +9,7 @@ use stela_common::clock::wall_ms;
 use super::plan::Plan;
 use super::record::Record;
 use super::time;
-use crate::print::{self, Answer, Cell, Part, Style, Table};
+use stela_terminal::print::{self, Answer, Cell, Part, Style, Table};
 
 /// The rows that are shown of each file.
 const SHOWN: usize = 5;
