@@ -8,10 +8,12 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _, FromArgMatches, Subcommand};
 use stela_types::level::Level;
 
+use stela_files::{export, import};
+use stela_openmldb::migrate as openmldb;
+
 use crate::flags::{self, Flags, Parsed, Role};
 use crate::{
-    COMMIT, USAGE, VERSION, admin, bench, credentials, demo, export, fail, import, ns, openmldb,
-    say, server, sql, tablet,
+    COMMIT, USAGE, VERSION, admin, bench, credentials, demo, fail, ns, say, server, sql, tablet,
 };
 
 /// A command of `stela`.

@@ -23,7 +23,6 @@ pub mod fuzz;
 mod invocation;
 mod local;
 mod ns;
-mod openmldb;
 mod options;
 mod schema;
 mod server;

@@ -3,6 +3,7 @@
 //! * [`survey`]: which tables, partitions and copies there are in the directories of tablets. [`rows`]: the rows of one
 //!   partition. [`changes`]: what the entries of a running table change.
 //! * [`push`]: the part of a replica, to which a leader sends its log.
+//! * [`migrate`]: the commands of `stela openmldb`, which use both.
 //! * `stand_in`: a cluster of OpenMLDB for tests. `write`: directories of its tablets.
 //!
 //! Nothing here panics or takes more memory than a few of the longest records, whatever the bytes are.
@@ -19,6 +20,7 @@ mod gather;
 mod history;
 mod log;
 mod meta;
+pub mod migrate;
 mod pack;
 mod problem;
 pub mod push;

@@ -5,14 +5,13 @@ use std::collections::BinaryHeap;
 use std::io::{BufWriter, Write as _};
 use std::process::ExitCode;
 
+use crate::rows::{Row, Rows, Value, rows};
+use crate::survey::Table;
 use anyhow::{Result, ensure};
-use stela_openmldb::rows::{Row, Rows, Value, rows};
-use stela_openmldb::survey::Table;
 
 use super::texts::{self, Other};
 use super::{PARTLY, Source, best, by_sql, fields, is_ambiguous, is_torn, name, problems};
-use crate::demo::nobody_reads;
-use crate::print::{self, Answer, Cell, Part, Style, write};
+use stela_terminal::print::{self, Answer, Cell, Part, Style, write};
 
 /// The arguments.
 #[derive(clap::Args, Clone, Debug)]
@@ -20,7 +19,7 @@ use crate::print::{self, Answer, Cell, Part, Style, write};
 Everything is read, and nothing is changed. The status is 0 if all tables are complete, and 3 if not.
 
 Example: stela openmldb look /mnt/tablet1/db /mnt/tablet2/db")]
-pub(crate) struct Args {
+pub struct Args {
     #[command(flatten)]
     source: Source,
     /// Print the rows of one table, each as a line of JSON, in the order of their insertion
@@ -79,7 +78,7 @@ fn look(args: &Args) -> Result<ExitCode> {
     }
     let answer = Answer { parts: vec![Part::Plain(shown)], ..Answer::default() };
     write(&mut std::io::stdout(), &answer, Style::whole(args.output == "json"))?;
-    notes.iter().for_each(|note| crate::tell(note));
+    notes.iter().for_each(|note| stela_terminal::tell(note));
     let is_complete = notes.is_empty()
         && !lacks_one
         && !tables.iter().any(|table| is_torn(table) || is_ambiguous(table));
@@ -149,7 +148,7 @@ fn print_rows(table: &Table, other: Other) -> Result<ExitCode> {
         heap.extend(entry(at, &first[at]));
     }
     out.flush()?;
-    found.iter().for_each(|problem| crate::tell(problem));
+    found.iter().for_each(|problem| stela_terminal::tell(problem));
     Ok(if found.is_empty() && !is_torn(table) && !is_ambiguous(table) {
         ExitCode::SUCCESS
     } else {

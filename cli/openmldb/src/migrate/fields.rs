@@ -1,11 +1,11 @@
 //! The fields of OpenMLDB's rows, for Stela and as JSON.
 
+use crate::rows::{Row, Value};
+use crate::survey::Table;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use chrono::{Days, NaiveDate};
 use serde_json::{Map, json};
-use stela_openmldb::rows::{Row, Value};
-use stela_openmldb::survey::Table;
 use stela_types::row;
 use stela_types::schema;
 
@@ -17,7 +17,7 @@ use super::texts::{self, Other};
 /// A text cannot be read.
 pub(super) fn values(table: &Table, row: &Row, other: Other) -> Result<Vec<row::Value>, String> {
     let named = row.values.iter().zip(&table.columns);
-    let value = |(value, column): (&Value, &stela_openmldb::survey::Column)| {
+    let value = |(value, column): (&Value, &crate::survey::Column)| {
         Ok(match value {
             Value::Null => row::Value::Null,
             Value::Bool(value) => row::Value::Bool(*value),

@@ -187,7 +187,7 @@ mod released {
     use stela_golden::variants;
 
     use super::{Answer, Follower, Request, Wish};
-    use crate::openmldb::released::compare;
+    use crate::migrate::released::compare;
 
     #[test]
     fn the_lease_and_the_requests_to_its_holder() {

@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::survey::{Copy, Table};
 use anyhow::{Context as _, Result};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use stela_client::{Client, Code, NewTable, ReadFrom, TableHandle, Ttl};
 use stela_common::clock::wall_ms;
-use stela_openmldb::survey::{Copy, Table};
 
 use super::level;
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use crate::changes::Range;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use chrono::{Datelike as _, NaiveDate, TimeDelta};
 use stela_client::{Client, Deletion, Range as Times, ReadFrom, TableHandle};
-use stela_openmldb::changes::Range;
 use stela_types::route::partition_of;
 use stela_types::row::Value;
 use stela_types::schema::{ColumnType, Table};

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::survey::Table;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use stela_client::{Client, Code, Options, Refusal, TableHandle, WriteError};
-use stela_openmldb::survey::Table;
 use stela_proto::nameserver as pb;
 use stela_types::schema::{self, Ttl};
 use stela_types::wire;
@@ -17,7 +17,7 @@ use super::compare::{self, Tally};
 use super::feed::{Fed, Feed};
 use super::marks::{Mark, Marks, State};
 use super::{PARTLY, Source, best, by_sql, define, name, problems};
-use crate::of_table::OfCluster;
+use stela_terminal::of_table::OfCluster;
 
 /// How long a batch is repeated before the import ends: longer than any failover.
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,7 +40,7 @@ openmldb_import keeps how far it is.
 The status is 0 if everything is stored, 3 if something was lost or left out, and 1 if a table could not be imported.
 
 Example: stela openmldb import /mnt/tablet1/db /mnt/tablet2/db --nameservers 10.0.0.1:6527")]
-pub(crate) struct Args {
+pub struct Args {
     #[command(flatten)]
     pub(super) source: Source,
     #[command(flatten)]
@@ -81,7 +81,7 @@ async fn import(args: Args, tables: Vec<Table>, lacks_one: bool) -> Result<ExitC
     for table in tables {
         let before = name(&table);
         if let Some(why) = &table.unsupported {
-            crate::complain(&format!("{before} is left out: {why}: {}", by_sql(&table)));
+            stela_terminal::complain(&format!("{before} is left out: {why}: {}", by_sql(&table)));
             partly = true;
             continue;
         }
@@ -98,7 +98,7 @@ async fn import(args: Args, tables: Vec<Table>, lacks_one: bool) -> Result<ExitC
                     error.chain().any(|cause| cause.is::<Refusal>() || cause.is::<WriteError>());
                 let cure =
                     if is_of_cluster { "; after the cure the same command goes on" } else { "" };
-                crate::complain(&format!("{before}: {error:#}{cure}"));
+                stela_terminal::complain(&format!("{before}: {error:#}{cure}"));
                 failed = true;
             }
         }
@@ -131,7 +131,7 @@ impl One<'_> {
         let tablets = u32::try_from(tablets).unwrap_or(u32::MAX).max(1);
         let wanted = self.args.replicas.unwrap_or(self.table.replicas.max(1));
         if self.args.replicas.is_none() && wanted > tablets {
-            crate::tell(&format!(
+            stela_terminal::tell(&format!(
                 "{}: it had {wanted} replicas, and gets {tablets}, since there are no more tablets",
                 name(&self.table)
             ));
@@ -160,7 +160,7 @@ impl One<'_> {
                     "table {to} was imported from other files: drop it, or give another name with --as"
                 );
             }
-            crate::say(&format!("{to}: it is complete already\n"));
+            stela_terminal::say(&format!("{to}: it is complete already\n"));
             return Ok(known.is_empty());
         }
         let handle = self.create(defined, State::Begun).await?;
@@ -179,9 +179,11 @@ impl One<'_> {
         self.marks.set_state(&to, self.then).await?;
         found.retain(|problem| !known.contains(problem));
         let lost: Vec<&String> = known.iter().chain(&found).collect();
-        lost.iter().take(TOLD).for_each(|problem| crate::tell(&format!("{to}: {problem}")));
+        lost.iter()
+            .take(TOLD)
+            .for_each(|problem| stela_terminal::tell(&format!("{to}: {problem}")));
         if lost.len() > TOLD {
-            crate::tell(&format!("{to}: {} more", lost.len() - TOLD));
+            stela_terminal::tell(&format!("{to}: {} more", lost.len() - TOLD));
         }
         let state = match (lost.is_empty(), refused) {
             (true, 0) if super::is_ambiguous(&self.table) => {
@@ -192,7 +194,7 @@ impl One<'_> {
             (_, 0) => "what is left of it".to_owned(),
             (_, refused) => format!("and {refused} were not taken"),
         };
-        crate::say(&format!(
+        stela_terminal::say(&format!(
             "{to}: {} rows in {} partition{}, {state}: counted and compared, after {:.0?}\n",
             stored.rows,
             defined.partition_num,
@@ -268,7 +270,7 @@ impl One<'_> {
         let fed = loop {
             tokio::select! {
                 fed = &mut fed => break fed?,
-                _ = shows.tick() => crate::tell(&progress(&feeds, began.elapsed())),
+                _ = shows.tick() => stela_terminal::tell(&progress(&feeds, began.elapsed())),
             }
         };
         let (mut read, mut refused, mut lost) = (Tally::default(), 0, Vec::new());

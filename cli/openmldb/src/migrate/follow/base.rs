@@ -4,12 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::push::call::Error;
+use crate::push::tables::{PartitionInfo, TableInfo};
 use anyhow::{Context as _, Result, anyhow};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use stela_client::{Refusal, WriteError};
 use stela_common::fs;
-use stela_openmldb::push::call::Error;
-use stela_openmldb::push::tables::{PartitionInfo, TableInfo};
 
 use super::super::import::One;
 use super::super::marks::State;
@@ -109,7 +109,10 @@ async fn fetch_one(
         return Ok(());
     }
     let part = dir.join(format!("{}_{pid}.part", info.tid));
-    crate::tell(&format!("{}: fetches the snapshot of partition {pid}", name(&info.table())));
+    stela_terminal::tell(&format!(
+        "{}: fetches the snapshot of partition {pid}",
+        name(&info.table())
+    ));
     let (mut partition, mut attempts) = (partition.clone(), 0);
     loop {
         if fs::exists(&part) {
@@ -126,7 +129,7 @@ async fn fetch_one(
                     if let Ok(fetched) = tokio::time::timeout(PROGRESS_INTERVAL, &mut fetch).await {
                         break fetched;
                     }
-                    crate::tell(&format!(
+                    stela_terminal::tell(&format!(
                         "{}: waiting for the snapshot of partition {pid}: its leader is loading it, or is still sending",
                         name(&info.table())
                     ));

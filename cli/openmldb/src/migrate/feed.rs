@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::rows::{self, rows};
+use crate::survey::{Copy, Table};
 use anyhow::{Context as _, Result, bail};
 use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
 use stela_client::{Client, Row, TableHandle};
-use stela_openmldb::rows::{self, rows};
-use stela_openmldb::survey::{Copy, Table};
 use stela_types::route::murmur64;
 use stela_types::schema::Index;
 use tokio::sync::mpsc;

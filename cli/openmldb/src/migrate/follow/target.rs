@@ -6,15 +6,15 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use crate::changes::Changes;
+use crate::entry::Entry;
+use crate::push::fetch::Fetch;
+use crate::push::receiver::Sink;
+use crate::push::tables::TableInfo;
+use crate::survey::{Index, Table};
 use anyhow::{Context as _, Result, bail};
 use parking_lot::{Mutex, RwLock};
 use stela_client::{Client, Code, Refusal, TableHandle, WriteError};
-use stela_openmldb::changes::Changes;
-use stela_openmldb::entry::Entry;
-use stela_openmldb::push::fetch::Fetch;
-use stela_openmldb::push::receiver::Sink;
-use stela_openmldb::push::tables::TableInfo;
-use stela_openmldb::survey::{Index, Table};
 use stela_types::schema;
 use tokio::sync::Notify;
 
@@ -108,7 +108,10 @@ impl Target {
                 }
                 dropped => dropped.with_context(|| format!("index {name}"))?,
             }
-            crate::tell(&format!("{}: index {name} is dropped, as in OpenMLDB", self.name()));
+            stela_terminal::tell(&format!(
+                "{}: index {name} is dropped, as in OpenMLDB",
+                self.name()
+            ));
         }
         Ok(())
     }
@@ -120,7 +123,10 @@ impl Target {
             let name = &column.name;
             if to.schema().column(name).is_none() {
                 to.add_column(name, column.kind).await.with_context(|| format!("column {name}"))?;
-                crate::tell(&format!("{}: column {name} is added, as in OpenMLDB", self.name()));
+                stela_terminal::tell(&format!(
+                    "{}: column {name} is added, as in OpenMLDB",
+                    self.name()
+                ));
             }
         }
         for index in &wanted.indexes {
@@ -129,7 +135,10 @@ impl Target {
                 let columns: Vec<&str> = index.columns.iter().map(String::as_str).collect();
                 let added = to.add_index(name, &columns, index.ts.as_deref()).await;
                 added.with_context(|| format!("index {name}"))?;
-                crate::tell(&format!("{}: index {name} is added, as in OpenMLDB", self.name()));
+                stela_terminal::tell(&format!(
+                    "{}: index {name} is added, as in OpenMLDB",
+                    self.name()
+                ));
             }
         }
         Ok(())
@@ -277,8 +286,8 @@ impl Sink for Store {
 
 #[cfg(test)]
 mod tests {
-    use stela_openmldb::survey::{Column, Kind, Ttl};
-    use stela_openmldb::write::table;
+    use crate::survey::{Column, Kind, Ttl};
+    use crate::write::table;
 
     use super::*;
 

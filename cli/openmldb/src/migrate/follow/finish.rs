@@ -83,7 +83,10 @@ impl Follow<'_> {
                 format!("but {refused} changes were left out")
             }
         };
-        crate::say(&format!("{to}: {} rows, {state}: counted and compared\n", stored.rows));
+        stela_terminal::say(&format!(
+            "{to}: {} rows, {state}: counted and compared\n",
+            stored.rows
+        ));
         Ok(())
     }
 }

@@ -5,10 +5,10 @@
 
 use std::time::{Duration, Instant};
 
+use crate::entry::Entry;
+use crate::push::messages::Manifest;
+use crate::push::tables::Term;
 use anyhow::{Result, bail};
-use stela_openmldb::entry::Entry;
-use stela_openmldb::push::messages::Manifest;
-use stela_openmldb::push::tables::Term;
 
 use super::part::PartProgress;
 

@@ -30,8 +30,8 @@ mod texts;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use crate::survey::{OddEnd, Part, Survey, Table, survey};
 use anyhow::{Result, bail, ensure};
-use stela_openmldb::survey::{OddEnd, Part, Survey, Table, survey};
 
 use self::define::name;
 
@@ -40,7 +40,7 @@ const PARTLY: u8 = 3;
 
 /// The subcommands of `stela openmldb`.
 #[derive(clap::Subcommand, Clone, Debug)]
-pub(crate) enum Command {
+pub enum Command {
     /// Show the tables in directories of OpenMLDB's tablets, and whether they are complete
     Look(look::Args),
     /// Bring the tables in directories of OpenMLDB's tablets into a cluster
@@ -106,7 +106,7 @@ impl Source {
         }
         for (reason, count, path) in reasons {
             let more = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
-            crate::tell(&format!("left out: {}{more}: {reason}", path.display()));
+            stela_terminal::tell(&format!("left out: {}{more}: {reason}", path.display()));
         }
         ensure!(
             !tables.is_empty(),
@@ -126,11 +126,11 @@ impl Source {
 /// checks the last entries with the leaders.
 fn tell_odd_ends(table: &Table) {
     for other in table.parts.iter().flat_map(|part| &part.passed_over) {
-        crate::tell(&format!("{}: {}", name(table), other.text));
+        stela_terminal::tell(&format!("{}: {}", name(table), other.text));
     }
     for copy in table.parts.iter().filter_map(best) {
         let Some(OddEnd { text: what, .. }) = &copy.odd_end else { continue };
-        crate::tell(&format!(
+        stela_terminal::tell(&format!(
             "{}: partition {}: {what}. That is usual if the tablet ran, was killed or got no entries; \
              otherwise the copy lacks the entries after {}: copy it again",
             name(table),
@@ -144,7 +144,7 @@ fn tell_odd_ends(table: &Table) {
 fn tell_defaults(table: &Table) {
     if !table.defaults.is_empty() {
         let columns = table.defaults.join(", ");
-        crate::tell(&format!(
+        stela_terminal::tell(&format!(
             "{}: the DEFAULT of {columns} is not migrated: existing rows keep their values, and applications must supply them from now on",
             name(table)
         ));
@@ -176,7 +176,7 @@ fn problems(table: &Table) -> Vec<String> {
     found
 }
 
-fn best(part: &Part) -> Option<&stela_openmldb::survey::Copy> {
+fn best(part: &Part) -> Option<&crate::survey::Copy> {
     part.copies.get(part.best?)
 }
 
@@ -193,7 +193,7 @@ fn by_sql(table: &Table) -> String {
 ///
 /// # Errors
 /// The cause and the cure.
-pub(crate) fn run(command: Command) -> Result<ExitCode> {
+pub fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Look(args) => look::run(&args),
         Command::Import(args) => import::run(args),

@@ -24,7 +24,7 @@ impl Follow<'_> {
         for (tid, target) in self.store.all() {
             if !target.is_verified.load(Ordering::Relaxed) && target.parts.iter().all(keeps_up) {
                 match self.verify(tid, &target).await {
-                    Ok(line) => crate::say(&line),
+                    Ok(line) => stela_terminal::say(&line),
                     Err(_) if self.left_out.contains(&tid) => {}
                     Err(error) => self.tell_once(format!("{}: {error:#}", target.name())),
                 }

@@ -1,6 +1,6 @@
 //! A table of OpenMLDB, as Stela has it.
 
-use stela_openmldb::survey::{self, Kind, TtlKind};
+use crate::survey::{self, Kind, TtlKind};
 use stela_types::schema::{self, Column, ColumnType, Index};
 
 /// The name of a table with its database, as messages have it.

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use crate::push::tables::TableInfo;
 use anyhow::{Result, ensure};
 use parking_lot::Mutex;
-use stela_openmldb::push::tables::TableInfo;
 
 /// The most rejected addresses that are reported.
 const MAX_REPORTED: usize = 20;
@@ -60,7 +60,7 @@ impl Senders {
         }
         let mut reported = self.reported.lock();
         if !tablets.is_empty() && reported.len() < MAX_REPORTED && reported.insert(from) {
-            crate::tell(&format!(
+            stela_terminal::tell(&format!(
                 "rejected a connection from {from}, which OpenMLDB's nameserver does not name as a tablet: if it is one behind NAT, give --allow {from}"
             ));
         }
@@ -70,7 +70,7 @@ impl Senders {
 
 #[cfg(test)]
 mod tests {
-    use stela_openmldb::push::tables::{PartitionInfo, ReplicaInfo};
+    use crate::push::tables::{PartitionInfo, ReplicaInfo};
 
     use super::*;
 

@@ -5,15 +5,15 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use crate::push::call::Error;
+use crate::push::messages::LOADING;
+use crate::push::nameserver::Nameservers;
+use crate::push::tables::TableInfo;
 use anyhow::{Result, anyhow, bail};
 use futures::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use stela_client::{Client, Refusal};
 use stela_common::clock::wall_ms;
-use stela_openmldb::push::call::Error;
-use stela_openmldb::push::messages::LOADING;
-use stela_openmldb::push::nameserver::Nameservers;
-use stela_openmldb::push::tables::TableInfo;
 
 use super::super::define::define;
 use super::super::import::{self, One};
@@ -171,14 +171,14 @@ impl Follow<'_> {
 
     pub(super) fn tell_once(&mut self, text: String) {
         if !self.told.contains(&text) {
-            crate::tell(&text);
+            stela_terminal::tell(&text);
             self.told.insert(text);
         }
     }
 
     /// Leaves a table as it is. OpenMLDB need not keep its logs.
     pub(super) async fn give_up(&mut self, tid: u32, name: &str, why: &str) {
-        crate::complain(&format!("{name}: {why}"));
+        stela_terminal::complain(&format!("{name}: {why}"));
         self.left_out.insert(tid);
         self.status = 1;
         self.store.targets.write().remove(&tid);
@@ -200,7 +200,7 @@ impl Follow<'_> {
         let defined = self.one(info).define().await?;
         let to = match self.one(info).state(&defined).await? {
             Some(State::Complete) => {
-                crate::tell(&format!("{}: it was moved before", defined.full_name()));
+                stela_terminal::tell(&format!("{}: it was moved before", defined.full_name()));
                 self.left_out.insert(info.tid);
                 return Ok(());
             }
@@ -352,7 +352,7 @@ impl Follow<'_> {
                 part.resume(self.marks, &to, source.table.tid).await?;
             }
             target.to.set(to).map_err(|_| anyhow!("it is created twice"))?;
-            crate::tell(&format!("{}: followed from its first entry on", target.name()));
+            stela_terminal::tell(&format!("{}: followed from its first entry on", target.name()));
         }
         Ok(())
     }
@@ -381,7 +381,10 @@ impl Follow<'_> {
                 put => format!("{} s", wall_ms().saturating_sub(put) / 1000),
             };
             let why = why.map(|why| format!(": {why}")).unwrap_or_default();
-            crate::tell(&format!("{}: {behind} entries and {seconds} behind{why}", target.name()));
+            stela_terminal::tell(&format!(
+                "{}: {behind} entries and {seconds} behind{why}",
+                target.name()
+            ));
         }
     }
 }

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
+use crate::push::nameserver::Nameservers;
 use anyhow::{Context as _, Result};
 use stela_common::fs;
-use stela_openmldb::push::nameserver::Nameservers;
 
 #[derive(clap::Args, Clone, Debug)]
 pub(super) struct Origin {

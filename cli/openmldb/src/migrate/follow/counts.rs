@@ -5,9 +5,9 @@
 
 use std::time::{Duration, Instant};
 
+use crate::survey::Ttl;
 use anyhow::{Result, bail, ensure};
 use stela_client::TableHandle;
-use stela_openmldb::survey::Ttl;
 
 use super::super::compare;
 use super::round::Follow;
@@ -80,7 +80,7 @@ pub(super) async fn may_be_truncated(target: &Target, to: &TableHandle) -> Resul
 pub(super) async fn compare_with_source(target: &Target, to: &TableHandle) -> Result<()> {
     let (name, mut stored) = (target.name(), received(target).rows);
     let Some(rows) = target.source_rows() else {
-        crate::tell(&format!(
+        stela_terminal::tell(&format!(
             "{name}: OpenMLDB reports no count of rows, so only its offsets were compared"
         ));
         return Ok(());
@@ -99,7 +99,7 @@ pub(super) async fn compare_with_source(target: &Target, to: &TableHandle) -> Re
         rows - stored
     );
     if rows > stored {
-        crate::tell(&format!(
+        stela_terminal::tell(&format!(
             "{name}: OpenMLDB counts {} rows more, since it counts deleted and expired rows until it collects them",
             rows - stored
         ));

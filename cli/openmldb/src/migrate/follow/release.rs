@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
+use crate::push::call::Error;
+use crate::push::nameserver::Nameservers;
+use crate::push::tables::TableInfo;
 use anyhow::{Result, anyhow};
-use stela_openmldb::push::call::Error;
-use stela_openmldb::push::nameserver::Nameservers;
-use stela_openmldb::push::tables::TableInfo;
 
 use super::origin::Origin;
 
@@ -17,7 +17,7 @@ As long as a receiver is added, the tablets of OpenMLDB keep their logs for it, 
 when it ends. This command does it if follow was killed and will not be started again.
 
 Example: stela openmldb release --from 10.0.0.1:6527 --listen 10.0.0.9:40123")]
-pub(crate) struct ReleaseArgs {
+pub struct ReleaseArgs {
     #[command(flatten)]
     origin: Origin,
     /// Where the receiver listened, as follow said
@@ -96,7 +96,7 @@ pub(super) async fn release(from: &Nameservers, listen: &str, only: Option<u32>)
 }
 
 fn tell_left(listen: &str, why: &str) {
-    crate::complain(&format!(
+    stela_terminal::complain(&format!(
         "OpenMLDB may keep logs for {listen}: {why}; later use stela openmldb release --listen {listen}"
     ));
 }

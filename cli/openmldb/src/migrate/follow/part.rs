@@ -8,15 +8,15 @@
 //! * A delete begins when all rows before it are stored, and a mark follows it before any later row is. So it cannot hit
 //!   a later row when it is repeated.
 
+use crate::changes::{Change, Range};
+use crate::entry::Entry;
 use anyhow::{Result, anyhow, bail};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use stela_client::{Client, TableHandle};
 use stela_common::clock::wall_ms;
-use stela_openmldb::changes::{Change, Range};
-use stela_openmldb::entry::Entry;
 
-use stela_openmldb::rows::RowError;
+use crate::rows::RowError;
 
 use super::super::compare::Tally;
 use super::super::feed::{self, Given};
@@ -316,7 +316,10 @@ impl Part {
     fn refuse(&self, to: Put<'_>, next: &mut PartProgress, entry: u64, why: &str) {
         next.refused += 1;
         let table = to.table.schema().full_name();
-        crate::tell(&format!("{table}: partition {}: entry {entry} is left out: {why}", self.pid));
+        stela_terminal::tell(&format!(
+            "{table}: partition {}: entry {entry} is left out: {why}",
+            self.pid
+        ));
     }
 
     async fn mark(
@@ -371,7 +374,7 @@ mod tests {
             deleting: Some(Deleting { entry: 301, rows: 3, sum: 7 }),
             ..PartProgress::default()
         };
-        crate::openmldb::released::compare("PartProgress", |_| {
+        crate::migrate::released::compare("PartProgress", |_| {
             vec![("empty".into(), PartProgress::default()), ("full".into(), full.clone())]
         });
     }

@@ -33,11 +33,11 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::push::nameserver::Nameservers;
+use crate::push::receiver;
 use anyhow::{Context as _, Result, bail};
 use parking_lot::RwLock;
 use stela_client::{Client, Options};
-use stela_openmldb::push::nameserver::Nameservers;
-use stela_openmldb::push::receiver;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
@@ -49,7 +49,7 @@ use self::target::Store;
 use super::import::{self, RETRY_TIMEOUT};
 use super::marks::Marks;
 use super::{Source, Wanted};
-use crate::of_table::OfCluster;
+use stela_terminal::of_table::OfCluster;
 use stela_terminal::signals::Signals;
 
 /// The time between two looks at the nameserver and the leaders.
@@ -74,7 +74,7 @@ and name the copies. Wait until each table is compared and no entries are behind
 After an interruption the same command goes on, and stores nothing twice.
 
 Example: stela openmldb follow --fetch /mnt/space --from 10.0.0.1:6527 --nameservers 10.0.0.5:6527")]
-pub(crate) struct Args {
+pub struct Args {
     /// Copies of data directories (--db_root_path) of OpenMLDB's tablets, from all machines and disks
     #[arg(value_name = "DIR")]
     dir: Vec<PathBuf>,
@@ -130,7 +130,7 @@ async fn follow(args: Args) -> Result<ExitCode> {
         if args.finish || args.compare {
             let wish = if args.finish { Wish::Finish } else { Wish::Compare(rand::random()) };
             if let Some(answer) = lease::ask(&marks, other, wish).await? {
-                crate::say(&answer.text);
+                stela_terminal::say(&answer.text);
                 return Ok(answer.status.into());
             }
         } else if lease::runs(&marks, other).await? {
@@ -164,7 +164,7 @@ async fn follow(args: Args) -> Result<ExitCode> {
     let server = tokio::spawn(receiver::serve(listener, store.clone(), async {
         let _ = stopped.await;
     }));
-    crate::tell(&format!("receives the logs of OpenMLDB at {listen}"));
+    stela_terminal::tell(&format!("receives the logs of OpenMLDB at {listen}"));
     let import = import::Args {
         source: Source { dir: args.dir, wanted: args.wanted },
         at: args.at,
@@ -191,14 +191,14 @@ async fn follow(args: Args) -> Result<ExitCode> {
     let ended = tokio::select! {
         ended = Box::pin(go_on(&mut follow, &lease, args.finish)) => ended,
         caught = signals.next() => {
-            crate::tell(&format!("{}: the same command goes on", caught.name()));
+            stela_terminal::tell(&format!("{}: the same command goes on", caught.name()));
             Ok(caught.status())
         }
     };
     let _ = stop.send(());
     let _ = server.await;
     for silent in store.fetch.end().await {
-        crate::complain(&format!(
+        stela_terminal::complain(&format!(
             "OpenMLDB may make no snapshots of partition {silent}: use recoversnapshot of its ns_client"
         ));
     }
