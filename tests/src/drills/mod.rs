@@ -1,77 +1,15 @@
 //! The drills: real processes, real faults, and a verdict with figures.
 
-mod alerts;
-mod appendix;
-mod applications;
-mod backup;
-mod backup_location;
-mod backup_speed;
-mod clock_skew;
-mod closed;
-mod corrections;
-mod crash_consistency;
-mod disk_corruption;
-mod disk_faults;
-mod disk_loss;
-mod everything;
-mod failover_switch;
-mod far_apart;
-mod few;
+mod compatibility;
+mod faults;
 mod gaps;
-mod golden;
-mod half_open_connections;
-mod hostile;
-mod index;
-mod installs;
-mod isolate_leader;
-mod isolate_nameservers;
-mod kill_all;
-mod kill_both_leaders;
-mod kill_during_operations;
-mod kill_during_snapshots;
-mod kill_leader;
-mod kill_nameserver;
-mod larger;
 mod machine;
-mod mass_failure;
-mod membership;
-mod metadata_loss;
-mod metrics;
-mod move_in;
-mod moving;
-mod old_image;
-mod openmldb_history;
-mod openmldb_import;
-mod openmldb_speed;
-mod openmldb_troubles;
-mod partial_partitions;
-mod pause_leader;
-mod power_loss;
+mod operations;
 mod programs;
-mod prometheus;
 mod promise;
-mod questions;
-mod quorum_loss;
-mod random_commands;
-mod rewrites;
-mod rolling_restart;
-mod round_trip;
-mod runbook;
 mod scale;
-mod secure;
 mod sizes;
-mod slow_follower;
-mod slow_link;
 mod stage;
-mod stall;
-mod starts;
-mod switch;
-mod swizzle_clog;
-mod toggle_failover;
-mod tool;
-mod transcript;
-mod unread;
-mod upgrade;
 
 use std::fmt;
 use std::time::Duration;
@@ -80,86 +18,64 @@ use anyhow::{Context as _, Result};
 use clap::ValueEnum as _;
 use stela_common::fs::{self, LockError};
 
-pub use self::rolling_restart::OTHER as UPGRADE_FROM_VARIABLE;
+pub use self::compatibility::rolling_restart::OTHER as UPGRADE_FROM_VARIABLE;
+pub use self::compatibility::upgrade::other::{binary as release_binary, releases};
 pub use self::sizes::Sizes;
-pub use self::upgrade::other::{binary as release_binary, releases};
 pub use crate::check::Outcome;
 use crate::history::History;
 
-/// A drill. Drills that had numbers keep them as aliases.
+/// A drill.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum Drill {
-    /// kill -9 of the tablet that leads the most partitions, again and again (alias D1)
-    #[value(alias = "D1")]
+    /// kill -9 of the tablet that leads the most partitions, again and again
     KillLeader,
-    /// kill -9 of the leading nameserver, while tables are created and dropped (alias D2)
-    #[value(alias = "D2")]
+    /// kill -9 of the leading nameserver, while tables are created and dropped
     KillNameserver,
-    /// kill -9 of the leading nameserver and the leading tablet within 100 ms (alias D3)
-    #[value(alias = "D3")]
+    /// kill -9 of the leading nameserver and the leading tablet within 100 ms
     KillBothLeaders,
-    /// SIGSTOP of the tablet that leads the most partitions (alias D4)
-    #[value(alias = "D4")]
+    /// SIGSTOP of the tablet that leads the most partitions
     PauseLeader,
-    /// the leading tablet and half of the clients are cut off, on and off (alias D5)
-    #[value(alias = "D5")]
+    /// the leading tablet and half of the clients are cut off, on and off
     IsolateLeader,
-    /// tablets are cut off from nameservers only (alias D6)
-    #[value(alias = "D6")]
+    /// tablets are cut off from nameservers only
     IsolateNameservers,
-    /// one-way links, a ring of majorities, a flapping link (alias D7)
-    #[value(alias = "D7")]
+    /// one-way links, a ring of majorities, a flapping link
     PartialPartitions,
-    /// the links of all six processes are blocked one after the other, and unblocked in another order (alias D8)
-    #[value(alias = "D8")]
+    /// the links of all six processes are blocked one after the other, and unblocked in another order
     SwizzleClog,
-    /// nameservers are added, replaced and removed (alias D9)
-    #[value(alias = "D9")]
+    /// nameservers are added, replaced and removed
     Membership,
-    /// a power loss at every step of a recorded run, without servers (alias D10)
-    #[value(alias = "D10")]
+    /// a power loss at every step of a recorded run, without servers
     CrashConsistency,
-    /// power loss of all machines at once (alias D11)
-    #[value(alias = "D11")]
+    /// power loss of all machines at once
     PowerLoss,
-    /// syncs of a tablet fail, syncs hang, its disk is full (alias D12)
-    #[value(alias = "D12")]
+    /// syncs of a tablet fail, syncs hang, its disk is full
     DiskFaults,
     /// the disk of one tablet is slow: writes must not wait for it for long
     SlowFollower,
     /// a row of 8 MB crosses links of 10 Mbit/s
     SlowLink,
-    /// corrupted bytes on the disk of one server (alias D13)
-    #[value(alias = "D13")]
+    /// corrupted bytes on the disk of one server
     DiskCorruption,
-    /// a tablet's disk is gone (alias D14)
-    #[value(alias = "D14")]
+    /// a tablet's disk is gone
     DiskLoss,
     /// a tablet returns on an image of its disk that is some seconds old, also alone before all others
     OldImage,
-    /// the clock of one server is wrong (alias D15)
-    #[value(alias = "D15")]
+    /// the clock of one server is wrong
     ClockSkew,
-    /// rolling restart; with STELA_OTHER, rolling upgrade from that version, back, and forward again (alias D16)
-    #[value(alias = "D16")]
+    /// rolling restart; with STELA_OTHER, rolling upgrade from that version, back, and forward again
     RollingRestart,
-    /// a nameserver is killed between any two steps of every operation (alias D17)
-    #[value(alias = "D17")]
+    /// a nameserver is killed between any two steps of every operation
     KillDuringOperations,
-    /// auto_failover is turned on and off all the time (alias D18)
-    #[value(alias = "D18")]
+    /// auto_failover is turned on and off all the time
     ToggleFailover,
-    /// operators' commands at random, under load (alias D19)
-    #[value(alias = "D19")]
+    /// operators' commands at random, under load
     RandomCommands,
-    /// kills while snapshots are made and the log is shortened (alias D20)
-    #[value(alias = "D20")]
+    /// kills while snapshots are made and the log is shortened
     KillDuringSnapshots,
-    /// 200 of 230 tablets vanish; the leading nameserver is suspended (alias D21)
-    #[value(alias = "D21")]
+    /// 200 of 230 tablets vanish; the leading nameserver is suspended
     MassFailure,
-    /// the other end vanishes without closing its connections (alias D23)
-    #[value(alias = "D23")]
+    /// the other end vanishes without closing its connections
     HalfOpenConnections,
     /// two replicas on two tablets: one tablet is killed and restarted (alias two)
     #[value(alias = "two")]
@@ -319,72 +235,72 @@ impl Drill {
     pub async fn run(plan: Plan) -> Result<Outcome> {
         println!("drill {}, seed {}", plan.drill, plan.seed);
         let outcome = match plan.drill {
-            Self::KillLeader => kill_leader::run(plan).await?,
-            Self::KillNameserver => kill_nameserver::run(plan).await?,
-            Self::KillBothLeaders => kill_both_leaders::run(plan).await?,
-            Self::PauseLeader => pause_leader::run(plan).await?,
-            Self::IsolateLeader => isolate_leader::run(plan).await?,
-            Self::IsolateNameservers => isolate_nameservers::run(plan).await?,
-            Self::PartialPartitions => partial_partitions::run(plan).await?,
-            Self::SwizzleClog => swizzle_clog::run(plan).await?,
-            Self::Membership => membership::run(plan).await?,
-            Self::QuorumLoss => quorum_loss::run(plan).await?,
-            Self::MetadataLoss => metadata_loss::run(plan).await?,
-            Self::Move => moving::run(plan).await?,
-            Self::MoveIn => move_in::run(plan).await?,
-            Self::OpenmldbHistory => openmldb_history::run(plan).await?,
-            Self::CrashConsistency => crash_consistency::run(plan).await?,
-            Self::PowerLoss => power_loss::run(plan).await?,
-            Self::DiskFaults => disk_faults::run(plan).await?,
-            Self::DiskCorruption => disk_corruption::run(plan).await?,
-            Self::DiskLoss => disk_loss::run(plan).await?,
-            Self::SlowFollower => slow_follower::run(plan).await?,
-            Self::OldImage => old_image::run(plan).await?,
-            Self::ClockSkew => clock_skew::run(plan).await?,
-            Self::RollingRestart => rolling_restart::run(plan).await?,
-            Self::KillDuringOperations => kill_during_operations::run(plan).await?,
-            Self::ToggleFailover => toggle_failover::run(plan).await?,
-            Self::RandomCommands => random_commands::run(plan).await?,
-            Self::KillDuringSnapshots => kill_during_snapshots::run(plan).await?,
-            Self::MassFailure => mass_failure::run(plan).await?,
-            Self::HalfOpenConnections => half_open_connections::run(plan).await?,
-            Self::TwoReplicas => few::run(plan, 2).await?,
-            Self::OneReplica => few::run(plan, 1).await?,
-            Self::Switch => switch::run(plan).await?,
-            Self::KillAll => kill_all::run(plan).await?,
-            Self::FailoverSwitch => failover_switch::run(plan).await?,
-            Self::Appendix => appendix::run(plan).await?,
-            Self::Scale => scale::run(plan).await?,
-            Self::Starts => starts::run(plan).await?,
-            Self::Larger => larger::run(plan).await?,
-            Self::Stall => stall::run(plan).await?,
-            Self::Rewrites => rewrites::run(plan).await?,
-            Self::Index => index::run(plan).await?,
-            Self::Corrections => corrections::run(plan).await?,
-            Self::RoundTrip => round_trip::run(plan).await?,
-            Self::Questions => questions::run(plan).await?,
-            Self::OpenmldbImport => openmldb_import::run(plan).await?,
-            Self::OpenmldbSpeed => openmldb_speed::run(plan).await?,
-            Self::OpenmldbTroubles => openmldb_troubles::run(plan).await?,
-            Self::FarApart => far_apart::run(plan).await?,
-            Self::SlowLink => slow_link::run(plan).await?,
-            Self::Unread => unread::run(plan).await?,
-            Self::Installs => installs::run(plan).await?,
-            Self::Applications => applications::run(plan).await?,
-            Self::Everything => everything::run(plan).await?,
-            Self::Backup => backup::run(plan).await?,
-            Self::BackupS3 => backup::run_with_s3(plan).await?,
-            Self::BackupAzure => backup::run_with_azure(plan).await?,
-            Self::BackupSpeed => backup_speed::run(plan).await?,
-            Self::Secure => secure::run(plan).await?,
-            Self::Closed => closed::run(plan).await?,
-            Self::ClosedMixed => closed::run_mixed(plan).await?,
-            Self::Hostile => hostile::run(plan).await?,
-            Self::Alerts => alerts::run(plan).await?,
-            Self::Runbook => runbook::run(plan).await?,
-            Self::Golden => golden::run(plan).await?,
-            Self::Tool => tool::run(plan).await?,
-            Self::Transcript => transcript::run(plan).await?,
+            Self::KillLeader => faults::kill_leader::run(plan).await?,
+            Self::KillNameserver => faults::kill_nameserver::run(plan).await?,
+            Self::KillBothLeaders => faults::kill_both_leaders::run(plan).await?,
+            Self::PauseLeader => faults::pause_leader::run(plan).await?,
+            Self::IsolateLeader => faults::isolate_leader::run(plan).await?,
+            Self::IsolateNameservers => faults::isolate_nameservers::run(plan).await?,
+            Self::PartialPartitions => faults::partial_partitions::run(plan).await?,
+            Self::SwizzleClog => faults::swizzle_clog::run(plan).await?,
+            Self::Membership => operations::membership::run(plan).await?,
+            Self::QuorumLoss => operations::quorum_loss::run(plan).await?,
+            Self::MetadataLoss => operations::metadata_loss::run(plan).await?,
+            Self::Move => operations::moving::run(plan).await?,
+            Self::MoveIn => compatibility::move_in::run(plan).await?,
+            Self::OpenmldbHistory => compatibility::openmldb_history::run(plan).await?,
+            Self::CrashConsistency => faults::crash_consistency::run(plan).await?,
+            Self::PowerLoss => faults::power_loss::run(plan).await?,
+            Self::DiskFaults => faults::disk_faults::run(plan).await?,
+            Self::DiskCorruption => faults::disk_corruption::run(plan).await?,
+            Self::DiskLoss => faults::disk_loss::run(plan).await?,
+            Self::SlowFollower => faults::slow_follower::run(plan).await?,
+            Self::OldImage => faults::old_image::run(plan).await?,
+            Self::ClockSkew => faults::clock_skew::run(plan).await?,
+            Self::RollingRestart => compatibility::rolling_restart::run(plan).await?,
+            Self::KillDuringOperations => faults::kill_during_operations::run(plan).await?,
+            Self::ToggleFailover => operations::toggle_failover::run(plan).await?,
+            Self::RandomCommands => operations::random_commands::run(plan).await?,
+            Self::KillDuringSnapshots => faults::kill_during_snapshots::run(plan).await?,
+            Self::MassFailure => scale::mass_failure::run(plan).await?,
+            Self::HalfOpenConnections => faults::half_open_connections::run(plan).await?,
+            Self::TwoReplicas => faults::few::run(plan, 2).await?,
+            Self::OneReplica => faults::few::run(plan, 1).await?,
+            Self::Switch => operations::switch::run(plan).await?,
+            Self::KillAll => faults::kill_all::run(plan).await?,
+            Self::FailoverSwitch => operations::failover_switch::run(plan).await?,
+            Self::Appendix => compatibility::appendix::run(plan).await?,
+            Self::Scale => scale::many_tables::run(plan).await?,
+            Self::Starts => scale::starts::run(plan).await?,
+            Self::Larger => scale::larger::run(plan).await?,
+            Self::Stall => scale::stall::run(plan).await?,
+            Self::Rewrites => scale::rewrites::run(plan).await?,
+            Self::Index => operations::index::run(plan).await?,
+            Self::Corrections => faults::corrections::run(plan).await?,
+            Self::RoundTrip => operations::round_trip::run(plan).await?,
+            Self::Questions => faults::questions::run(plan).await?,
+            Self::OpenmldbImport => compatibility::openmldb_import::run(plan).await?,
+            Self::OpenmldbSpeed => scale::openmldb_speed::run(plan).await?,
+            Self::OpenmldbTroubles => compatibility::openmldb_troubles::run(plan).await?,
+            Self::FarApart => faults::far_apart::run(plan).await?,
+            Self::SlowLink => faults::slow_link::run(plan).await?,
+            Self::Unread => scale::unread::run(plan).await?,
+            Self::Installs => faults::installs::run(plan).await?,
+            Self::Applications => faults::applications::run(plan).await?,
+            Self::Everything => faults::everything::run(plan).await?,
+            Self::Backup => operations::backup::run(plan).await?,
+            Self::BackupS3 => operations::backup::run_with_s3(plan).await?,
+            Self::BackupAzure => operations::backup::run_with_azure(plan).await?,
+            Self::BackupSpeed => scale::backup_speed::run(plan).await?,
+            Self::Secure => operations::secure::run(plan).await?,
+            Self::Closed => operations::closed::run(plan).await?,
+            Self::ClosedMixed => operations::closed::run_mixed(plan).await?,
+            Self::Hostile => faults::hostile::run(plan).await?,
+            Self::Alerts => operations::alerts::run(plan).await?,
+            Self::Runbook => operations::runbook::run(plan).await?,
+            Self::Golden => compatibility::golden::run(plan).await?,
+            Self::Tool => compatibility::tool::run(plan).await?,
+            Self::Transcript => compatibility::transcript::run(plan).await?,
             Self::Released => crate::released::run().await?,
         };
         println!("{outcome}");

@@ -16,10 +16,10 @@ use stela_types::schema::Options;
 use super::gaps::Gaps;
 use super::machine::Machine;
 use super::promise::Promise;
-use super::upgrade::other;
 use super::{Outcome, Plan};
 use crate::check;
 use crate::cluster::{Cluster, Setup};
+use crate::drills::compatibility::upgrade::other;
 use crate::history::{History, Stored};
 use crate::workload::{Load, Parties, Place, await_whole, create, leaders, read_back};
 

@@ -1,0 +1,229 @@
+//! `stela openmldb follow` migrates a table from a [stand-in](stela_openmldb::stand_in) whose history comes from a seed:
+//! restarts, leader changes, lost log tails, slow loading, snapshots, index builds and drops, truncation, and interruptions of
+//! the command, in any order. Each round is one seed, from `--seed` on.
+//!
+//! Pass: the command either ends with exactly the source's rows and indexes, or exits with an error that names the table. It
+//! may do the latter only if the source has lost something. After its exit, the source keeps no log for it.
+
+mod source;
+
+use std::path::Path;
+use std::process::ExitStatus;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use futures::TryStreamExt as _;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use rustix::process::Signal;
+use stela::process::Process;
+use stela_client::Code;
+use stela_common::fs;
+use tokio::time::{sleep, timeout};
+
+use self::source::{DB, Event, LOGIN, Source};
+use crate::cluster::{Cluster, Setup, stela};
+use crate::drills::{Outcome, Plan};
+
+const DEFAULT_SEEDS: usize = 500;
+/// The most clusters that run seeds concurrently. A seed mostly waits.
+const MAX_CLUSTERS: usize = 12;
+const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
+    let seeds = plan.rounds.unwrap_or(DEFAULT_SEEDS);
+    let lanes = seeds.div_ceil(2).min(MAX_CLUSTERS);
+    let lane = async |lane: usize| {
+        let setup = Setup { nameservers: 1, tablets: 1, ..Setup::default() };
+        let cluster = Cluster::start(&setup.with_generous_timeouts()).await?;
+        let mut results = Vec::new();
+        for seed in (lane..seeds).step_by(lanes).map(|at| plan.seed + at as u64) {
+            let result = migrate(&cluster, seed).await;
+            results
+                .push(result.inspect_err(|error| println!("WRONG: seed {seed}: {error:#}")).ok());
+        }
+        ensure!(cluster.panics().is_empty(), "panics: {:?}", cluster.panics());
+        Ok(results)
+    };
+    let results = futures::future::try_join_all((0..lanes).map(lane)).await?.concat();
+    let count = |result| results.iter().filter(|it| **it == result).count();
+    println!(
+        "{seeds} seeds: {} ended with the source's rows, {} reported a loss, {} were wrong",
+        count(Some(true)),
+        count(Some(false)),
+        count(None)
+    );
+    Ok(if count(None) == 0 { Outcome::Pass } else { Outcome::Fail })
+}
+
+/// Draws an event. In half of the seeds, the source loses nothing.
+fn draw(random: &mut StdRng, may_lose: bool) -> Event {
+    let lost = if may_lose && random.random() { random.random_range(1..6) } else { 0 };
+    match random.random_range(0..40) {
+        0..14 => Event::Write,
+        14..22 => Event::Restart(lost),
+        22..29 => Event::ChangeLeader(lost),
+        29..33 => Event::Snapshot,
+        37..39 if may_lose => Event::Truncate,
+        39 if may_lose => Event::DropTable,
+        _ => Event::ToggleIndex,
+    }
+}
+
+/// Runs one seed. Returns whether the table was migrated.
+async fn migrate(cluster: &Cluster, seed: u64) -> Result<bool> {
+    let (mut random, home) = (StdRng::seed_from_u64(seed), tempfile::tempdir()?);
+    let mut source = Source::start(1 + (seed % 1_000_000) as u32, &mut random).await?;
+    let (dir, password) = (home.path().join("files"), home.path().join("password"));
+    fs::write(&password, format!("{}\n", LOGIN.1))?;
+    // The source has a past: its terms have risen and fallen.
+    for event in
+        [Event::Write, Event::ChangeLeader(0), Event::Write, Event::Restart(0), Event::Write]
+    {
+        source.apply(event, &mut random);
+    }
+    let base: Vec<&Path> = match random.random_range(0..3) {
+        0 => Vec::new(),
+        1 => source.copy(&dir).map(|()| vec![&*dir])?,
+        _ => {
+            source.apply(Event::Snapshot, &mut random);
+            source.is_lossy = false;
+            vec![Path::new("--fetch"), &dir]
+        }
+    };
+    let from = source.nameserver.address().to_owned();
+    let command = |more: &[&str]| {
+        let mut command = stela()?;
+        command.args([
+            "openmldb",
+            "follow",
+            "--from",
+            &from,
+            "--from-user",
+            LOGIN.0,
+            "--seek-timeout=10",
+        ]);
+        command
+            .arg("--from-password-file")
+            .arg(&password)
+            .args(["--nameservers", cluster.nameservers()])
+            .args(&base)
+            .args(more);
+        anyhow::Ok(command)
+    };
+    let mut follow = Process::new(home.path().join("follow.log"));
+    follow.launch(command(&[])?)?;
+
+    let (may_lose, mut events) = (random.random(), Vec::new());
+    let mut launches = 1;
+    for _ in 0..random.random_range(4..12) {
+        // An event meets a command that has caught up, or one that is in the middle of its work.
+        let pause =
+            Duration::from_millis(if random.random() { 2500 } else { random.random_range(0..300) });
+        let _ = timeout(pause, source.caught_up()).await;
+        let event = draw(&mut random, may_lose);
+        let interruption = random
+            .random_ratio(1, 10)
+            .then(|| if random.random_ratio(1, 3) { Signal::KILL } else { Signal::INT });
+        let interruption =
+            interruption.filter(|_| follow.ended().is_none() && is_receiving(&follow, launches));
+        if let Some(signal) = interruption {
+            follow.signal(signal)?;
+            let status = exit(&mut follow).await?;
+            ensure!(
+                status.code().is_none() || !source.keeps_logs(),
+                "logs are kept after {status}:\n{}",
+                follow.tail()
+            );
+        }
+        source.apply(event, &mut random);
+        events.push((interruption, event));
+        if interruption.is_some() {
+            launches += 1;
+            follow.launch(command(&[])?)?;
+        }
+    }
+
+    // Two commands that start together would compete for the lease.
+    let _ = timeout(EXIT_TIMEOUT, async {
+        while follow.ended().is_none() && !is_receiving(&follow, launches) {
+            sleep(POLL_INTERVAL).await;
+        }
+    })
+    .await;
+    // Until the source has collected its deleted rows, they can hide truncated ones from the count.
+    source.collect_garbage();
+    let mut finish = Process::new(home.path().join("finish.log"));
+    let has_ended = follow.ended().is_some();
+    if !has_ended {
+        finish.launch(command(&["--finish"])?)?;
+    }
+    sleep(Duration::from_millis(random.random_range(0..1000))).await;
+    source.finish_loading();
+    let status = exit(&mut follow).await.with_context(|| format!("{events:?}"))?;
+    if !has_ended {
+        exit(&mut finish).await?;
+    }
+    let judged = judge(cluster, &source, status, &follow.printed()).await;
+    judged
+        .with_context(|| format!("{events:?}, {status}\n{}{}", follow.printed(), finish.printed()))
+}
+
+/// Whether each of the launches has taken the lease.
+fn is_receiving(follow: &Process, launches: usize) -> bool {
+    follow.printed().matches("receives the logs").count() >= launches
+}
+
+async fn exit(process: &mut Process) -> Result<ExitStatus> {
+    let began = Instant::now();
+    loop {
+        if let Some(status) = process.ended() {
+            process.release();
+            return Ok(status);
+        }
+        ensure!(began.elapsed() < EXIT_TIMEOUT, "the command does not end:\n{}", process.tail());
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn judge(
+    cluster: &Cluster,
+    source: &Source,
+    status: ExitStatus,
+    printed: &str,
+) -> Result<bool> {
+    ensure!(!source.keeps_logs(), "the source still keeps logs for the command");
+    if !status.success() {
+        ensure!(source.is_lossy, "the command failed, although the source has lost nothing");
+        ensure!(
+            printed.contains(&format!("{}: ", source.name)),
+            "the error does not name the table"
+        );
+        return Ok(false);
+    }
+    let table = match cluster.client().await?.table(DB, &source.name).await {
+        Err(e)
+            if source.is_dropped
+                && matches!(e.code, Code::TableNotFound | Code::DatabaseNotFound) =>
+        {
+            return Ok(true);
+        }
+        table => table?,
+    };
+    #[derive(serde::Deserialize)]
+    struct Row {
+        n: i64,
+    }
+    let mut stored: Vec<i64> = table.rows::<Row>().map_ok(|row| row.n).try_collect().await?;
+    stored.sort_unstable();
+    ensure!(
+        stored.iter().eq(&source.rows()),
+        "{} rows are stored, and the source has {} or others",
+        stored.len(),
+        source.rows().len()
+    );
+    let indexes = table.schema().live_indexes().count();
+    ensure!(indexes == 1 + usize::from(source.has_second_index), "the table has {indexes} indexes");
+    Ok(true)
+}

@@ -1,0 +1,310 @@
+//! Something comes between an import from OpenMLDB: another table is restored at the same time, its user may not write or is
+//! removed, the table is dropped, the disk of a tablet is full, texts are not UTF-8, servers are too old.
+//!
+//! Pass: the command succeeds, or says what is wrong; then the same command goes on after the cure, and the table has each
+//! row once.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use rustix::process::{Pid, Signal, kill_process};
+use stela_client::secure::{Credentials, Security};
+use stela_client::{Client, Options, Value};
+use stela_common::fs;
+use stela_openmldb::rows::Value as Field;
+use stela_openmldb::survey::{Column, Index, Kind, Ttl};
+use stela_openmldb::write::{Writer, table};
+use stela_proto::nameserver::ChangeUserRequest;
+use tokio::process::{Child, Command};
+
+use crate::cluster::{Cluster, Extra, Role, Setup, stela};
+use crate::drills::compatibility::upgrade::other;
+use crate::drills::{Outcome, Plan};
+use crate::faults::{Disk, Faults};
+
+/// The database that the writer of files gives its tables.
+const DB: &str = "db";
+const ROWS: i64 = 20_000;
+/// The time between two looks at what is waited for.
+const STEP: Duration = Duration::from_millis(10);
+const LIMIT: Duration = Duration::from_secs(120);
+/// Beijing in GBK.
+const CITY: &[u8] = b"\xb1\xb1\xbe\xa9";
+/// The first release, whose servers cannot tell repeated rows.
+const FIRST_RELEASE: &str = "27b3895";
+
+struct Drill {
+    cluster: Cluster,
+    client: Client,
+    dir: std::path::PathBuf,
+}
+
+pub(crate) async fn run(_: Plan) -> Result<Outcome> {
+    let secret = tempfile::NamedTempFile::new()?;
+    fs::write(secret.path(), "a secret of the servers")?;
+    let flags = vec![format!("--peer_secrets={}", secret.path().display())];
+    let extra = Extra { flags, ..Extra::default() };
+    let (nameserver, tablet) = (extra.clone(), extra);
+    let setup = Setup { faults: true, nameserver, tablet, ..Setup::default() };
+    let cluster = Cluster::start(&setup).await?;
+    let dir = cluster.root().join("openmldb");
+    write(&dir)?;
+    let client = cluster.client().await?;
+    let mut drill = Drill { cluster, client, dir };
+    drill.texts().await?;
+    drill.beside_a_restore().await?;
+    drill.dropped().await?;
+    drill.full_disk().await?;
+    drill.users().await?;
+    old_servers(&drill.dir).await?;
+    ensure!(drill.cluster.panics().is_empty(), "panics: {:?}", drill.cluster.panics());
+    Ok(Outcome::Pass)
+}
+
+/// A table whose first row has a text in GBK.
+fn write(dir: &std::path::Path) -> Result<()> {
+    let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
+    let columns = vec![column("number", Kind::BigInt), column("city", Kind::Text)];
+    let index = Index {
+        name: "by_number".into(),
+        columns: vec!["number".into()],
+        time: None,
+        ttl: Ttl::default(),
+        dropped: false,
+    };
+    let mut writer = Writer::new(dir, &table(7, "moved", columns, vec![index], 1), 0)?;
+    for number in 0..ROWS {
+        let city = if number == 0 { CITY } else { b"Oslo" };
+        writer.put(1_700_000_000_000, &[Field::BigInt(number), Field::Text(Bytes::from(city))])?;
+    }
+    Ok(writer.finish()?)
+}
+
+/// The end of a command: its status, and what it said.
+struct Ended(Option<i32>, String);
+
+impl Ended {
+    /// Lets it go on, if it is suspended.
+    async fn of(command: Child) -> Result<Self> {
+        signal(&command, Signal::CONT)?;
+        let output = tokio::time::timeout(LIMIT, command.wait_with_output()).await??;
+        let said = [output.stdout, output.stderr].concat();
+        Ok(Self(output.status.code(), String::from_utf8_lossy(&said).into_owned()))
+    }
+
+    fn expect(&self, status: i32, said: &str) -> Result<()> {
+        println!("{}", self.1.trim_end());
+        let fits = self.0 == Some(status) && self.1.contains(said);
+        ensure!(fits, "it ended with {:?}, and should with {status} and say {said:?}", self.0);
+        Ok(())
+    }
+}
+
+fn signal(command: &Child, signal: Signal) -> Result<()> {
+    let pid = command.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+    Ok(kill_process(pid.context("the command has ended")?, signal)?)
+}
+
+fn with_token(token: &str) -> Result<Security> {
+    let credentials = Credentials { token: Some(token.into()), ..Credentials::default() };
+    Security::new(&credentials).map_err(anyhow::Error::msg)
+}
+
+fn import(nameservers: &str, dir: &std::path::Path, name: &str, more: &[&str]) -> Result<Child> {
+    let mut import = Command::from(stela()?);
+    import.args(["openmldb", "import", "--nameservers", nameservers, "--as", name]).args(more);
+    let import = import.arg(dir).stdout(std::process::Stdio::piped());
+    Ok(import.stderr(std::process::Stdio::piped()).kill_on_drop(true).spawn()?)
+}
+
+impl Drill {
+    fn import(&self, name: &str, more: &[&str]) -> Result<Child> {
+        import(
+            self.cluster.nameservers(),
+            &self.dir,
+            name,
+            &[&["--encoding", "gbk"], more].concat(),
+        )
+    }
+
+    /// The numbers of the rows, and the text of the first.
+    async fn rows(&self, name: &str) -> Result<(Vec<i64>, Option<String>)> {
+        let table = self.client.table(DB, name).await?;
+        let (mut rows, mut city, mut cursor) = (Vec::new(), None, Bytes::new());
+        loop {
+            let page = self.client.traverse(&table, 0, table.first_index(), 0, cursor).await?;
+            for (.., value) in page.rows {
+                if let [Value::BigInt(number), Value::Varchar(text)] = &table.decode(&value)?[..] {
+                    rows.push(*number);
+                    city = city.or_else(|| (*number == 0).then(|| text.clone()));
+                }
+            }
+            match page.next {
+                Some(next) => cursor = next,
+                None => break,
+            }
+        }
+        rows.sort_unstable();
+        Ok((rows, city))
+    }
+
+    async fn is_whole(&self, name: &str) -> Result<()> {
+        let (rows, city) = self.rows(name).await?;
+        ensure!(rows.iter().copied().eq(0..ROWS), "{name} has {} rows, or others", rows.len());
+        ensure!(
+            city.as_deref() == Some("\u{5317}\u{4eac}"),
+            "the first city of {name} is {city:?}"
+        );
+        Ok(())
+    }
+
+    /// Starts an import, and suspends it when it has stored its first rows. So it cannot end before its trouble has begun.
+    async fn suspended(&self, name: &str, more: &[&str]) -> Result<Child> {
+        let (import, begun) = (self.import(name, more)?, Instant::now());
+        loop {
+            signal(&import, Signal::STOP)?;
+            if self.rows(name).await.is_ok_and(|(rows, _)| !rows.is_empty()) {
+                return Ok(import);
+            }
+            ensure!(begun.elapsed() < LIMIT, "nothing is imported to {name}");
+            signal(&import, Signal::CONT)?;
+            tokio::time::sleep(STEP).await;
+        }
+    }
+
+    /// Waits until every server takes a token, or none does.
+    async fn await_token(&self, token: &str, is_valid: bool) -> Result<()> {
+        let (security, begun) = (with_token(token)?, Instant::now());
+        for server in &self.cluster.servers {
+            while security.get(&server.endpoint, "/dbs").await.is_ok() != is_valid {
+                ensure!(begun.elapsed() < LIMIT, "{} does not hear of a user", server.endpoint);
+                tokio::time::sleep(STEP).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn succeeds(&self, name: &str, more: &[&str]) -> Result<()> {
+        Ended::of(self.import(name, more)?).await?.expect(0, "complete")?;
+        self.is_whole(name).await
+    }
+
+    async fn texts(&self) -> Result<()> {
+        println!("\na text is not UTF-8");
+        let look = |more: &[&str]| {
+            let mut look = Command::from(stela()?);
+            look.args(["openmldb", "look"]).args(more).arg(&self.dir);
+            let look = look.stdout(std::process::Stdio::piped());
+            anyhow::Ok(look.stderr(std::process::Stdio::piped()).kill_on_drop(true).spawn()?)
+        };
+        Ended::of(look(&[])?).await?.expect(3, "--encoding")?;
+        Ended::of(look(&["--encoding", "gbk"])?).await?.expect(0, "complete")?;
+        let without = import(self.cluster.nameservers(), &self.dir, "texts", &[])?;
+        Ended::of(without).await?.expect(3, "--encoding")?;
+        self.client.drop_table(DB, "texts").await?;
+        self.succeeds("texts", &[]).await
+    }
+
+    async fn beside_a_restore(&self) -> Result<()> {
+        println!("\nanother table is restored");
+        let place = self.cluster.root().join("backups");
+        fs::create_dir_all(&fs::Disk::real(), &place)?;
+        let place = place.display().to_string();
+        let command = |args: &[&str]| {
+            let mut command = Command::from(stela()?);
+            command.args(args).args(["--nameservers", self.cluster.nameservers()]);
+            anyhow::Ok(command.kill_on_drop(true).output())
+        };
+        let saved = command(&["backup", "create", "--to", &place])?.await?;
+        ensure!(saved.status.success(), "{saved:?}");
+        let import = self.suspended("beside", &[]).await?;
+        let args = ["restore", "--from", &place, "--table", "db/texts", "--as", "db/restored"];
+        signal(&import, Signal::CONT)?;
+        let restored = command(&args)?.await?;
+        ensure!(restored.status.success(), "{restored:?}");
+        Ended::of(import).await?.expect(0, "complete")?;
+        self.is_whole("beside").await?;
+        self.is_whole("restored").await
+    }
+
+    async fn dropped(&self) -> Result<()> {
+        println!("\nthe table is dropped");
+        let import = self.suspended("dropped", &[]).await?;
+        self.client.drop_table(DB, "dropped").await?;
+        Ended::of(import).await?.expect(1, "dropped")?;
+        self.succeeds("dropped", &[]).await
+    }
+
+    async fn full_disk(&mut self) -> Result<()> {
+        println!("\nthe disks are full");
+        let import = self.suspended("full", &[]).await?;
+        let full = Faults { disk: Disk { full: true, ..Disk::default() }, ..Faults::default() };
+        for at in self.cluster.of(Role::Tablet) {
+            self.cluster.order(at, full).await?;
+        }
+        let ended = Ended::of(import).await?;
+        for at in self.cluster.of(Role::Tablet) {
+            self.cluster.order(at, Faults::default()).await?;
+        }
+        ended.expect(1, "disk is full")?;
+        // Tablets notice the free space at their next look.
+        let begun = Instant::now();
+        loop {
+            let ended = Ended::of(self.import("full", &[])?).await?;
+            if !ended.1.contains("disk is full") || begun.elapsed() > LIMIT {
+                ended.expect(0, "complete")?;
+                return self.is_whole("full").await;
+            }
+        }
+    }
+
+    async fn users(&mut self) -> Result<()> {
+        println!("\na user has no right, or is removed");
+        let user = async |client: &Client, name: &str, role: &str| {
+            let request = ChangeUserRequest {
+                name: name.into(),
+                create: true,
+                roles: [("*".to_owned(), role.to_owned())].into(),
+                new_token: "drill".into(),
+                ..ChangeUserRequest::default()
+            };
+            anyhow::Ok(client.admin().change_user(request).await?.token)
+        };
+        let token = user(&self.client, "root", "admin").await?;
+        self.client.admin().set_access(Some(true), None).await?;
+        let options = Options::from(self.cluster.nameservers());
+        let root = Client::connect_with(options, with_token(&token)?).await?;
+
+        Ended::of(self.import("users", &[])?).await?.expect(1, "--user")?;
+        let reader = user(&root, "reader", "reader").await?;
+        Ended::of(self.import("users", &["--token", &reader])?)
+            .await?
+            .expect(1, "needs the role operator")?;
+        let mover = user(&root, "mover", "operator").await?;
+        self.await_token(&mover, true).await?;
+        self.client = root.clone();
+        let import = self.suspended("users", &["--token", &mover]).await?;
+        let gone = ChangeUserRequest { name: "mover".into(), remove: true, ..Default::default() };
+        root.admin().change_user(gone).await?;
+        self.await_token(&mover, false).await?;
+        Ended::of(import).await?.expect(
+            1,
+            "the token is wrong, or has ended; after the cure the same command goes on",
+        )?;
+        let mover = user(&root, "mover", "operator").await?;
+        Ended::of(self.import("users", &["--token", &mover])?).await?.expect(0, "complete")?;
+        self.is_whole("users").await
+    }
+}
+
+async fn old_servers(dir: &std::path::Path) -> Result<()> {
+    println!("\nthe servers are of the first release");
+    let program = Some(other::binary(FIRST_RELEASE)?);
+    let cluster = Cluster::start(&Setup { program, ..Setup::default() }).await?;
+    let import = import(cluster.nameservers(), dir, "old", &[])?;
+    Ended::of(import).await?.expect(1, "upgrade all servers")?;
+    let tables = cluster.client().await?.tables(DB).await?;
+    ensure!(tables.is_empty(), "there are tables: {tables:?}");
+    Ok(())
+}

@@ -1,0 +1,156 @@
+//! Every command that changes tables, and every operation, once: each must answer as the reference does, and succeed.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::cluster::Role;
+use crate::drills::stage::Stage;
+use crate::workload::await_whole;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Runs them in a separate database, and leaves one table with its rows there. Returns the number of commands.
+pub async fn all(stage: &Stage, database: &str) -> Result<usize> {
+    let exercise = Exercise { stage, database, said: Cell::new(0) };
+    exercise.tables().await?;
+    exercise.operations().await?;
+    exercise.jobs().await?;
+    Ok(exercise.said.get())
+}
+
+struct Exercise<'a> {
+    stage: &'a Stage,
+    database: &'a str,
+    said: Cell<usize>,
+}
+
+impl Exercise<'_> {
+    fn print(&self, line: &str) -> Result<String> {
+        let database = format!("--database={}", self.database);
+        self.stage.cluster.ns_client(&[&format!("--cmd={line}"), &database])
+    }
+
+    /// Waits until a tablet has heard that an index is complete, which is after the operation has ended.
+    async fn filled(&self, line: &str) -> Result<()> {
+        let begun = Instant::now();
+        while self.print(line)?.contains("the index is being filled") {
+            ensure!(begun.elapsed() < LIMIT, "the index of '{line}' is still being filled");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        Ok(())
+    }
+
+    /// Runs a command, and checks how its answer begins.
+    fn say(&self, line: &str, answer: &str) -> Result<()> {
+        let printed = self.print(line)?;
+        let said = printed.lines().any(|l| l.trim_start().starts_with(answer));
+        self.said.set(self.said.get() + 1);
+        ensure!(said, "'{line}' was answered with: {printed}");
+        Ok(())
+    }
+
+    async fn tables(&self) -> Result<()> {
+        self.stage.client.admin().create_db(self.database).await?;
+        for (line, answer) in [
+            ("createdb other", "Create database other ok"),
+            ("dropdb other", "Drop database other ok"),
+            ("create flow 0 2 3 read=confirm min_insync=2", "Create table ok"),
+            (
+                "create rows latest:100 2 3 card:string:index mcc:string:index value:float",
+                "Create table ok",
+            ),
+            ("create gone 0 2 3", "Create table ok"),
+            ("drop gone", "drop ok"),
+        ] {
+            self.say(line, answer)?;
+        }
+        await_whole(&self.stage.client, LIMIT).await?;
+        for (line, answer) in [
+            ("put flow k1 1 v1", "Put ok"),
+            ("put rows 5 c1 m1 1.5", "Put ok"),
+            ("put rows 6 c1 m2 2.5", "Put ok"),
+            ("addtablefield rows more string", "add table field ok"),
+            ("put rows 7 c1 m1 3.5 extra", "Put ok"),
+            ("addindex rows more", "addindex ok"),
+        ] {
+            self.say(line, answer)?;
+        }
+        self.ended().await?;
+        self.filled("count rows extra more").await?;
+        for (line, answer) in [
+            ("count rows extra more", "count: 1"),
+            ("delete rows m2 mcc", "delete ok"),
+            ("count rows c1 card", "count: 2"),
+            ("deleteindex rows mcc", "delete index ok"),
+            ("setttl flow latest 5", "Set ttl ok"),
+            ("scan flow k1 0 0", "1"),
+        ] {
+            self.say(line, answer)?;
+        }
+        Ok(())
+    }
+
+    async fn operations(&self) -> Result<()> {
+        let admin = self.stage.client.admin();
+        let shown = admin.show_table(self.database, "flow", false).await?;
+        let replicas = &shown.tables.first().context("no table")?.partitions[0].replicas;
+        let holds = |endpoint: &String| replicas.iter().any(|r| r.endpoint == *endpoint);
+        let tablets = self.stage.cluster.of(Role::Tablet).into_iter();
+        let mut tablets = tablets.map(|at| self.stage.cluster.servers[at].endpoint.clone());
+        let free = tablets.find(|e| !holds(e)).context("every tablet has a replica")?;
+        let follower = replicas.iter().find(|r| !r.leader).context("no follower")?.endpoint.clone();
+        self.say("confset auto_failover false", "set auto_failover ok")?;
+        for (line, answer) in [
+            ("makesnapshot flow 0".to_owned(), "MakeSnapshot ok"),
+            (format!("changeleader flow 0 {follower}"), "change leader ok"),
+            (format!("addreplica flow 0 {free}"), "AddReplica ok"),
+            (format!("delreplica flow 0 {free}"), "DelReplica ok"),
+            ("changeleader flow 0 auto".to_owned(), "change leader ok"),
+            (format!("updatetablealive flow * {free} yes"), ""),
+            (format!("offlineendpoint {free}"), "offline endpoint ok"),
+            (format!("recoverendpoint {free}"), "recover endpoint ok"),
+            (format!("recovertable flow 0 {follower}"), "recover table ok"),
+        ] {
+            self.say(&line, answer)?;
+            self.ended().await?;
+        }
+        self.say("confset auto_failover true", "set auto_failover ok")?;
+        await_whole(&self.stage.client, LIMIT).await?;
+        self.say("deleteop done", "Delete op ok!")
+    }
+
+    async fn jobs(&self) -> Result<()> {
+        let admin = self.stage.client.admin();
+        for kind in ["scaleout", "recoverdata"] {
+            let id = admin.start_job(kind, &[], false).await?.job;
+            let begun = Instant::now();
+            loop {
+                let jobs = admin.show_jobs(id).await?.jobs;
+                let job = jobs.first().context("the job is forgotten")?;
+                if job.end_time != 0 {
+                    ensure!(job.status == "kDone", "{kind}: {job:?}");
+                    break;
+                }
+                ensure!(begun.elapsed() < LIMIT, "{kind} is still running: {job:?}");
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until every operation has succeeded.
+    async fn ended(&self) -> Result<()> {
+        let begun = Instant::now();
+        loop {
+            let ops = self.stage.client.admin().show_op_status("", "", None).await?.ops;
+            if let Some(failed) = ops.iter().find(|op| op.status == "kFailed") {
+                anyhow::bail!("an operation has failed: {failed:?}");
+            }
+            let Some(op) = ops.iter().find(|op| op.end_time == 0) else { return Ok(()) };
+            ensure!(begun.elapsed() < LIMIT, "{op:?} does not end");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! A power loss at every step of a recorded run of the segment log (it holds the writes of tablets, and the entries and
+//! votes of nameservers), of the small files beside it, and of a nameserver's directory. No servers run.
+//!
+//! Pass: recovery from each of at least 3,000 states of each; everything that was reported as synced is there; no
+//! panic.
+
+use anyhow::Result;
+
+use crate::crash;
+use crate::drills::{Outcome, Plan};
+
+const STATES: usize = 3000;
+
+pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
+    let states = plan.rounds.unwrap_or(STATES);
+    let log = crash::run(plan.seed, states)?;
+    println!("{log}");
+    let files = crash::run_files(plan.seed, states)?;
+    let nameserver = crash::run_nameserver(plan.seed, states, false).await?;
+    let mut passed = log.passed();
+    for (what, report) in [("files that are replaced", files), ("a nameserver", nameserver)] {
+        println!("{what}: {} crash states, {} failed", report.states, report.failures.len());
+        report.failures.iter().take(5).for_each(|failure| println!("  {failure}"));
+        passed &= report.failures.is_empty() && report.states > 0;
+    }
+    Ok(if passed { Outcome::Pass } else { Outcome::Fail })
+}

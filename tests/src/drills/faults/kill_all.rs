@@ -1,0 +1,44 @@
+//! kill -9 of all six processes under load; they are restarted in a random order, without a command.
+//!
+//! Pass: nothing lost, and every partition is fully replicated within 30 s of the restart.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use rand::seq::SliceRandom;
+
+use crate::drills::gaps::Gaps;
+use crate::drills::promise::Promise;
+use crate::drills::stage::{Scene, Stage};
+use crate::drills::{Outcome, Plan};
+
+const LIMIT: Duration = Duration::from_secs(30);
+
+pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
+    let mut stage = Stage::begin(plan, Scene::default()).await?;
+    let (mut wholes, mut rounds) = (Gaps::default(), 0);
+    while plan.goes_on(rounds, stage.elapsed(), 30) {
+        rounds += 1;
+        stage.load.await_acked(3000).await?;
+        let mut order: Vec<usize> = (0..stage.cluster.servers.len()).collect();
+        order.shuffle(&mut stage.random);
+        for at in &order {
+            stage.cluster.kill(*at)?;
+        }
+        order.shuffle(&mut stage.random);
+        let restarted = Instant::now();
+        for at in &order {
+            stage.cluster.launch(*at)?;
+        }
+        stage.await_whole().await?;
+        let whole = restarted.elapsed();
+        stage.load.await_acked(1).await?;
+        println!(
+            "round {rounds}: all six killed, restarted in the order {order:?}; fully replicated {whole:.3?} later"
+        );
+        wholes.add(whole, format!("round {rounds}"));
+    }
+    let worst = wholes.worst();
+    let promises = [Promise::within("until every partition is fully replicated", worst, LIMIT)];
+    stage.conclude(&promises).await
+}

@@ -1,0 +1,31 @@
+//! Drills that inject crashes, network partitions, clock errors and disk faults under load.
+
+pub(super) mod applications;
+pub(super) mod clock_skew;
+pub(super) mod corrections;
+pub(super) mod crash_consistency;
+pub(super) mod disk_corruption;
+pub(super) mod disk_faults;
+pub(super) mod disk_loss;
+pub(super) mod everything;
+pub(super) mod far_apart;
+pub(super) mod few;
+pub(super) mod half_open_connections;
+pub(super) mod hostile;
+pub(super) mod installs;
+pub(super) mod isolate_leader;
+pub(super) mod isolate_nameservers;
+pub(super) mod kill_all;
+pub(super) mod kill_both_leaders;
+pub(super) mod kill_during_operations;
+pub(super) mod kill_during_snapshots;
+pub(super) mod kill_leader;
+pub(super) mod kill_nameserver;
+pub(super) mod old_image;
+pub(super) mod partial_partitions;
+pub(super) mod pause_leader;
+pub(super) mod power_loss;
+pub(super) mod questions;
+pub(super) mod slow_follower;
+pub(super) mod slow_link;
+pub(super) mod swizzle_clog;

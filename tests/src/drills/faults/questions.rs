@@ -1,0 +1,260 @@
+//! Questions about rows are asked by a program and over HTTP, while tablets are killed in turn: aggregates of one key and
+//! of the whole table, in buckets, in ranges and with conditions.
+//!
+//! Pass: each answer is what its definition gives for the rows that were stored.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, ensure};
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use serde_json::{Map, Value as Json, json};
+use stela_client::{Client, ColumnType, Function, NewTable, TableHandle};
+
+use crate::cluster::{Cluster, Role, Setup};
+use crate::drills::{Outcome, Plan};
+use crate::released::http;
+use crate::workload::{DB, await_whole};
+
+const TABLE: &str = "readings";
+const ROWS: usize = 30_000;
+/// Each has more rows than a tablet looks at for one request with many aggregates.
+const SENSORS: usize = 3;
+/// How long it goes on by default, in seconds.
+const SECONDS: u64 = 60;
+/// The questions between two kills.
+const QUESTIONS: usize = 50;
+const WHOLE: std::time::Duration = std::time::Duration::from_secs(60);
+const BEGIN: u64 = 1_766_000_000_000;
+const MINUTE: u64 = 60_000;
+/// The lengths of buckets that are asked for, in ms.
+const LENGTHS: [(&str, u64); 4] =
+    [("30s", MINUTE / 2), ("1m", MINUTE), ("7m", 7 * MINUTE), ("1h", 60 * MINUTE)];
+
+/// The functions whose answers are exact for any number of rows.
+const FUNCTIONS: [Function; 7] = [
+    Function::Count,
+    Function::Sum,
+    Function::Min,
+    Function::Max,
+    Function::Avg,
+    Function::First,
+    Function::Last,
+];
+
+struct Row {
+    sensor: usize,
+    time: u64,
+    /// In quarters, so that every order of adding them gives the same sum.
+    celsius: Option<f64>,
+    door: Option<i64>,
+}
+
+/// A question, and the rows and the condition that it is about.
+struct Question {
+    sensor: Option<usize>,
+    range: Option<(u64, u64)>,
+    length: Option<(&'static str, u64)>,
+    aggregates: Vec<(Function, Option<&'static str>)>,
+    warm: Option<f64>,
+}
+
+fn rows(random: &mut StdRng) -> Vec<Row> {
+    let row = |_| Row {
+        sensor: random.random_range(0..SENSORS),
+        // Several rows have the same time.
+        time: BEGIN + random.random_range(0..2 * 60 * 60) * 1000,
+        celsius: random.random_bool(0.9).then(|| f64::from(random.random_range(-400..400)) / 4.0),
+        door: random.random_bool(0.5).then(|| random.random_range(-9..9)),
+    };
+    let mut rows: Vec<Row> = (0..ROWS).map(row).collect();
+    // In the order of their times, and of inserts with the same time.
+    rows.sort_by_key(|row| row.time);
+    rows
+}
+
+fn question(random: &mut StdRng) -> Question {
+    let mut aggregates = vec![(Function::Count, None)];
+    for column in ["celsius", "door"] {
+        let some = FUNCTIONS.into_iter().filter(|_| random.random_bool(0.5));
+        aggregates.extend(some.map(|function| (function, Some(column))));
+    }
+    let start = BEGIN + random.random_range(0..100 * MINUTE);
+    Question {
+        sensor: random.random_bool(0.7).then(|| random.random_range(0..SENSORS)),
+        range: random
+            .random_bool(0.5)
+            .then(|| (start, start + random.random_range(1..50 * MINUTE))),
+        length: random.random_bool(0.7).then(|| LENGTHS[random.random_range(0..LENGTHS.len())]),
+        aggregates,
+        warm: random.random_bool(0.3).then(|| f64::from(random.random_range(-50..50))),
+    }
+}
+
+impl Question {
+    /// The answer by the definition of each aggregate.
+    fn expected(&self, rows: &[Row]) -> Vec<Map<String, Json>> {
+        let is_meant = |row: &&Row| {
+            self.sensor.is_none_or(|sensor| row.sensor == sensor)
+                && self.range.is_none_or(|(start, end)| (start..end).contains(&row.time))
+                && self.warm.is_none_or(|least| row.celsius.is_some_and(|celsius| celsius > least))
+        };
+        let mut buckets: BTreeMap<u64, Vec<&Row>> = BTreeMap::new();
+        let whole = self.range.map_or(0, |(start, _)| start);
+        if self.length.is_none() {
+            buckets.insert(whole, Vec::new());
+        }
+        for row in rows.iter().filter(is_meant) {
+            let start = self.length.map_or(whole, |(_, length)| row.time / length * length);
+            buckets.entry(start).or_default().push(row);
+        }
+        let answer = |(start, rows): (u64, Vec<&Row>)| {
+            let mut fields = Map::new();
+            for (function, column) in &self.aggregates {
+                let name = match column {
+                    Some(column) => format!("{function}_{column}"),
+                    None => function.to_string(),
+                };
+                fields.insert(name, compute(*function, *column, &rows));
+            }
+            fields.insert("time".to_owned(), json!(start));
+            fields
+        };
+        buckets.into_iter().map(answer).collect()
+    }
+
+    async fn ask(&self, table: &TableHandle) -> Result<Vec<Map<String, Json>>> {
+        let mut question = match self.sensor {
+            Some(sensor) => table.aggregate(format!("s{sensor}")),
+            None => table.aggregate_all(),
+        };
+        if let Some((start, end)) = self.range {
+            question = question.start(start).end(end);
+        }
+        if let Some((length, _)) = self.length {
+            question = question.every(length);
+        }
+        if let Some(least) = self.warm {
+            question = question.filter(format!("celsius > {least}"));
+        }
+        for (function, column) in &self.aggregates {
+            question = match column {
+                Some(column) => question.of(*function, *column),
+                None => question.count(),
+            };
+        }
+        Ok(question.await?)
+    }
+
+    async fn ask_by_http(&self, endpoint: &str) -> Result<Vec<Map<String, Json>>> {
+        let mut words = Vec::new();
+        words.extend(self.sensor.map(|sensor| format!("sensor=s{sensor}")));
+        words.extend(self.range.map(|(start, end)| format!("start={start}&end={end}")));
+        words.extend(self.length.map(|(length, _)| format!("every={length}")));
+        words.extend(self.warm.map(|least| format!("where=celsius%3E{least}")));
+        words.extend(
+            self.aggregates
+                .iter()
+                .map(|(function, column)| format!("{function}={}", column.unwrap_or("true"))),
+        );
+        let path = format!("/dbs/{DB}/tables/{TABLE}/rows?{}", words.join("&"));
+        let (status, answer) = http::call(endpoint, "GET", &path, "").await?;
+        ensure!(status == 200, "GET {path}: {status} {answer}");
+        let mut answer: Map<String, Json> = serde_json::from_str(&answer)?;
+        Ok(serde_json::from_value(answer.remove("rows").context("no rows")?)?)
+    }
+}
+
+/// The rows are in the order of their times.
+fn compute(function: Function, column: Option<&str>, rows: &[&Row]) -> Json {
+    let Some(column) = column else { return json!(rows.len()) };
+    let is_whole = column == "door";
+    let value = |row: &&Row| if is_whole { row.door.map(|n| n as f64) } else { row.celsius };
+    let values: Vec<f64> = rows.iter().filter_map(value).collect();
+    let sum: f64 = values.iter().sum();
+    let found = match function {
+        Function::Count => return json!(values.len()),
+        _ if values.is_empty() => return Json::Null,
+        Function::Avg => return json!(sum / values.len() as f64),
+        Function::Sum => sum,
+        Function::Min => values.iter().copied().fold(f64::INFINITY, f64::min),
+        Function::Max => values.iter().copied().fold(f64::NEG_INFINITY, f64::max),
+        Function::First => values[0],
+        Function::Last => values[values.len() - 1],
+        other => unreachable!("{other} is not asked for"),
+    };
+    if is_whole { json!(found as i64) } else { json!(found) }
+}
+
+async fn create(client: &Client) -> Result<std::sync::Arc<TableHandle>> {
+    client.create_db(DB).await?;
+    let new = NewTable::new(TABLE)
+        .in_db(DB)
+        .partitions(3)
+        .column("sensor", ColumnType::Varchar)
+        .column("at", ColumnType::Timestamp)
+        .column("celsius", ColumnType::Double)
+        .column("door", ColumnType::BigInt)
+        .index("by_sensor", &["sensor"], Some("at"));
+    client.create_table(new).await?;
+    Ok(client.table(DB, TABLE).await?)
+}
+
+pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
+    let mut cluster = Cluster::start(&Setup::default()).await?;
+    let client = cluster.client().await?;
+    let table = create(&client).await?;
+    await_whole(&client, WHOLE).await?;
+    let mut random = StdRng::seed_from_u64(plan.seed);
+    let rows = rows(&mut random);
+    for some in rows.chunks(1000) {
+        let some = some.iter().map(|row| {
+            json!({
+                "sensor": format!("s{}", row.sensor), "at": row.time, "celsius": row.celsius, "door": row.door,
+            })
+        });
+        table.put_all(&some.collect::<Vec<_>>()).await?;
+    }
+    let (begun, mut rounds, mut asked) = (Instant::now(), 0, 0);
+    while plan.goes_on(rounds, begun.elapsed(), SECONDS) {
+        let tablets = cluster.of(Role::Tablet);
+        let killed = tablets[rounds % tablets.len()];
+        let endpoint = cluster.servers[cluster.of(Role::Nameserver)[0]].endpoint.clone();
+        for at in 0..QUESTIONS {
+            if at == QUESTIONS / 3 {
+                cluster.kill(killed)?;
+            }
+            let question = question(&mut random);
+            let expected = question.expected(&rows);
+            let answers = [question.ask(&table).await?, question.ask_by_http(&endpoint).await?];
+            for (answer, way) in answers.into_iter().zip(["a program", "HTTP"]) {
+                // Among rows of several keys with one time, any may be the first or the last.
+                let differ = |(name, value): (&String, &Json), other: &Map<String, Json>| {
+                    let is_any = question.sensor.is_none()
+                        && (name.starts_with("first_") || name.starts_with("last_"));
+                    !is_any && other.get(name) != Some(value)
+                };
+                let wrong = answer.len() != expected.len()
+                    || expected.iter().zip(&answer).any(|(want, got)| {
+                        want.len() != got.len() || want.iter().any(|f| differ(f, got))
+                    });
+                if wrong {
+                    let sample = expected.iter().zip(&answer).find(|(want, got)| want != got);
+                    println!(
+                        "by {way}: {} answers where there must be {}, {sample:#?}",
+                        answer.len(),
+                        expected.len()
+                    );
+                    return Ok(Outcome::Fail);
+                }
+            }
+            asked += 1;
+        }
+        cluster.launch(killed)?;
+        await_whole(&client, WHOLE).await?;
+        rounds += 1;
+    }
+    println!("{asked} questions about {ROWS} rows were answered right, in two ways each");
+    Ok(Outcome::Pass)
+}

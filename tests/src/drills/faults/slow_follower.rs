@@ -1,0 +1,71 @@
+//! The disk of one of three tablets needs 100 ms more for each sync, for half a minute.
+//!
+//! Pass: 10 s later, p99 of the writes is as before, or nearly: the tablet has left the in-sync sets and leads nothing. When
+//! its disk is well, it returns to all sets. Nothing is lost.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+
+use crate::cluster::{Role, Setup};
+use crate::drills::promise::Promise;
+use crate::drills::stage::{Scene, Stage};
+use crate::drills::{Outcome, Plan};
+use crate::faults::{Disk, Faults};
+
+const SLOWER_MS: u64 = 100;
+/// The time in which writes have to be fast again.
+const LIMIT: Duration = Duration::from_secs(10);
+/// How long p99 is measured.
+const MEASURED: Duration = Duration::from_secs(10);
+/// What a busy machine may add to it.
+const NOISE: Duration = Duration::from_millis(25);
+
+pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
+    let setup = Setup { faults: true, ..Setup::default() };
+    let mut stage = Stage::begin(plan, Scene { setup, ..Scene::default() }).await?;
+    let (mut rounds, mut promises) = (0, Vec::new());
+    while plan.goes_on(rounds, stage.elapsed(), 45) {
+        let tablets = stage.cluster.of(Role::Tablet);
+        let slow = tablets[rounds % tablets.len()];
+        rounds += 1;
+        tokio::time::sleep(MEASURED).await;
+        let before = p99(&stage, MEASURED);
+        let disk = Disk { stall_ms: SLOWER_MS, ..Disk::default() };
+        stage.cluster.order(slow, Faults { disk, ..Faults::default() }).await?;
+        tokio::time::sleep(LIMIT).await;
+        let at_first = p99(&stage, LIMIT);
+        tokio::time::sleep(MEASURED).await;
+        let after = p99(&stage, MEASURED);
+        let counts = is_counted_on(&stage, slow).await?;
+        stage.cluster.order(slow, Faults::default()).await?;
+        let well = stage.await_whole().await?;
+        println!(
+            "round {rounds}: p99 {before:.1?} before, {at_first:.1?} in the first {LIMIT:?}, {after:.1?} after that; in all sets again {well:.1?} after its disk was well"
+        );
+        promises.push(Promise::strictly_within(
+            "p99 beside a slow disk",
+            after,
+            2 * before + NOISE,
+        ));
+        promises.push(Promise::new("it is in no in-sync set and leads nothing", !counts));
+    }
+    stage.conclude(&promises).await
+}
+
+/// Whether a tablet leads a partition, or is in an in-sync set.
+async fn is_counted_on(stage: &Stage, tablet: usize) -> Result<bool> {
+    let endpoint = &stage.cluster.servers[tablet].endpoint;
+    let tables = stage.client.admin().show_table("", "", true).await?.tables;
+    let mut replicas = tables.iter().flat_map(|t| &t.partitions).flat_map(|p| &p.replicas);
+    Ok(replicas.any(|r| r.endpoint == *endpoint && r.in_sync))
+}
+
+/// p99 of the writes that ended in the last `time`. Without any, that is the whole time.
+fn p99(stage: &Stage, time: Duration) -> Duration {
+    let (tally, now) = (stage.load.tally.lock(), Instant::now());
+    let recent = tally.took.iter().rev().take_while(|(at, _)| now.duration_since(*at) < time);
+    let mut took: Vec<Duration> = recent.map(|(_, took)| *took).collect();
+    took.sort_unstable();
+    took.get((took.len() * 99).div_ceil(100).saturating_sub(1)).copied().unwrap_or(time)
+}

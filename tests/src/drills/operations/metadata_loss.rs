@@ -1,0 +1,112 @@
+//! The disks of all nameservers are lost, while clients write rows. New nameservers begin with a file of the metadata,
+//! which is older than the last table and the last move of a replica, as `docs/backup.md` says.
+//!
+//! Pass: nothing lost, all tables are there, also the last one, the copy that was moved is found, and three nameservers
+//! vote.
+
+use std::process::Output;
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, ensure};
+use stela_client::{ReadFrom, TableHandle};
+use stela_proto::nameserver::TableName;
+
+use crate::cluster::{Role, stela};
+use crate::drills::operations::membership::{await_voters, promote};
+use crate::drills::operations::random_commands::await_ops;
+use crate::drills::promise::Promise;
+use crate::drills::stage::{Scene, Stage, TABLES};
+use crate::drills::{Outcome, Plan};
+use crate::workload::{DB, create_table, leaders};
+
+/// A table that is not in the file.
+const LATE: &str = "late";
+/// A table that is on another tablet than the file says.
+const MOVED: &str = "moved";
+
+pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
+    let mut stage = Stage::begin(plan, Scene::default()).await?;
+    stage.load.await_acked(2000).await?;
+    let moved = create_table(&stage.client, MOVED, 1, 1).await?;
+    stage.await_whole().await?;
+    stage.client.put(&moved, vec![moved.plain("key", "value", 1)]).await?;
+    let file = stage.cluster.root().join("metadata");
+    let file = file.to_string_lossy().into_owned();
+    let list = stage.cluster.nameservers().to_owned();
+    command(&["cluster", "backup", "--to", &file, "--nameservers", &list]).await?;
+    move_away(&stage, &moved).await?;
+    let late = create_table(&stage.client, LATE, 4, 3).await?;
+    stage.client.put(&late, vec![late.plain("key", "value", 1)]).await?;
+    stage.await_whole().await?;
+
+    let nameservers = stage.cluster.of(Role::Nameserver);
+    for at in &nameservers {
+        stage.cluster.kill(*at)?;
+    }
+    let begun = Instant::now();
+    for at in &nameservers {
+        stage.cluster.wipe(*at)?;
+    }
+    let (first, others) = (nameservers[0], &nameservers[1..]);
+    let (dir, endpoint) = {
+        let server = &stage.cluster.servers[first];
+        (server.dir.to_string_lossy().into_owned(), server.endpoint.clone())
+    };
+    command(&["cluster", "restore", &file, "--to", &dir, "--endpoint", &endpoint]).await?;
+    stage.cluster.launch(first)?;
+    stage.cluster.await_ready(first).await?;
+    command(&["cluster", "adopt", "--yes", "--nameservers", &endpoint]).await?;
+    stage.await_whole().await?;
+    println!("every partition is served {:.3?} after the loss", begun.elapsed());
+    for at in others {
+        stage.cluster.launch(*at)?;
+        stage.cluster.await_ready(*at).await?;
+        promote(&stage, *at).await?;
+    }
+    await_voters(&stage, nameservers.len()).await?;
+    stage.load.await_acked(2000).await?;
+    let mut found = Vec::new();
+    for (name, time) in [(LATE, 1), (MOVED, 1), (MOVED, 2)] {
+        let table = stage.client.table(DB, name).await?;
+        let index = table.first_index();
+        let row = stage.client.get(&table, index, b"key", time, ReadFrom::Leader).await?;
+        found.push(row.is_some());
+    }
+    let tables = stage.client.admin().show_table(DB, "", false).await?.tables.len();
+    let promises = [
+        Promise::new(format!("{tables} tables are there"), tables == TABLES.len() + 2),
+        Promise::new("the table that was created later has its row", found[0]),
+        Promise::new("the table that was moved has its rows", found[1] && found[2]),
+    ];
+    stage.conclude(&promises).await
+}
+
+/// Moves the only replica of a table to another tablet, and writes a row there.
+async fn move_away(stage: &Stage, table: &Arc<TableHandle>) -> Result<()> {
+    let admin = stage.client.admin();
+    let name = || TableName { db: DB.into(), name: MOVED.into(), tid: 0 };
+    let led = leaders(&stage.client, MOVED).await?;
+    let from = led.keys().next().context("it has no leader")?;
+    let tablets = stage.cluster.of(Role::Tablet);
+    let mut to = tablets.iter().map(|at| &stage.cluster.servers[*at].endpoint);
+    let to = to.find(|endpoint| *endpoint != from).context("there is no other tablet")?;
+    admin.add_replica(name(), vec![0], to).await?;
+    await_ops(stage).await?;
+    admin.change_leader(DB, MOVED, 0, to).await?;
+    await_ops(stage).await?;
+    admin.del_replica(name(), vec![0], from).await?;
+    await_ops(stage).await?;
+    stage.client.put(table, vec![table.plain("key", "value", 2)]).await?;
+    Ok(())
+}
+
+/// Runs a command of `stela`, which must succeed.
+pub(crate) async fn command(args: &[&str]) -> Result<Output> {
+    let mut command = stela()?;
+    command.args(args);
+    let output = tokio::task::spawn_blocking(move || command.output()).await??;
+    print!("{}", String::from_utf8_lossy(&output.stdout));
+    ensure!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(output)
+}

@@ -1,0 +1,20 @@
+//! Drills of what operators do: backups, security, membership changes, monitoring and recovery procedures.
+
+pub(super) mod alerts;
+pub(super) mod backup;
+pub(super) mod backup_location;
+pub(super) mod closed;
+pub(super) mod failover_switch;
+pub(super) mod index;
+pub(super) mod membership;
+pub(super) mod metadata_loss;
+pub(super) mod metrics;
+pub(super) mod moving;
+pub(super) mod prometheus;
+pub(super) mod quorum_loss;
+pub(super) mod random_commands;
+pub(super) mod round_trip;
+pub(super) mod runbook;
+pub(super) mod secure;
+pub(super) mod switch;
+pub(super) mod toggle_failover;

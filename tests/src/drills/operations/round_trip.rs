@@ -1,0 +1,300 @@
+//! Rows with values of every type, made at random, are stored in each way: by a program in Rust, over HTTP, and by files in
+//! CSV, lines of JSON and Parquet. They are read in each way as well, and exported and imported again.
+//!
+//! Pass: all ways give the same rows.
+
+use std::fmt::Write as _;
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+use serde_json::{Map, Value as Json, json};
+use stela_client::{Client, ColumnType, NewTable, TableHandle, Value};
+use stela_common::fs;
+use tokio::process::Command;
+
+use crate::cluster::{Cluster, Setup, stela};
+use crate::drills::{Outcome, Plan};
+use crate::released::http;
+use crate::workload::DB;
+
+/// The rows that are written at a time.
+const ROWS: usize = 200;
+/// How long it goes on by default, in seconds.
+const SECONDS: u64 = 60;
+const DAY: i64 = 86_400_000;
+
+const COLUMNS: [(&str, ColumnType); 10] = [
+    ("name", ColumnType::Varchar),
+    ("yes", ColumnType::Bool),
+    ("small", ColumnType::SmallInt),
+    ("int", ColumnType::Int),
+    ("big", ColumnType::BigInt),
+    ("single", ColumnType::Float),
+    ("double", ColumnType::Double),
+    ("text", ColumnType::Varchar),
+    ("day", ColumnType::Date),
+    ("moment", ColumnType::Timestamp),
+];
+
+/// What texts are made of: what files, programs and people give a meaning.
+const PARTS: [&str; 36] = [
+    "a",
+    "B",
+    "7",
+    "0",
+    " ",
+    "  ",
+    ",",
+    ";",
+    "\t",
+    "\n",
+    "\r\n",
+    "\"",
+    "\"\"",
+    "'",
+    "\\",
+    "\\N",
+    "|",
+    "-",
+    "#",
+    "=",
+    "null",
+    "NA",
+    "NaN",
+    "true",
+    "1,5",
+    "1.5",
+    "-3",
+    "2024-02-29",
+    "13:14",
+    "{",
+    "[",
+    "\u{e9}",
+    "\u{65e5}\u{672c}",
+    "\u{1f600}",
+    "total",
+    "time",
+];
+
+struct Row {
+    time: u64,
+    values: Vec<Value>,
+}
+
+fn text(random: &mut StdRng) -> String {
+    let parts = random.random_range(0..5);
+    (0..parts).filter_map(|_| PARTS.choose(random)).copied().collect()
+}
+
+fn value(random: &mut StdRng, kind: ColumnType) -> Value {
+    let whole = random.random_range(-100..=100);
+    let is_whole = random.random_bool(0.5);
+    match kind {
+        _ if random.random_bool(0.1) => Value::Null,
+        ColumnType::Bool => Value::Bool(random.random()),
+        ColumnType::SmallInt => Value::SmallInt(random.random()),
+        ColumnType::Int => Value::Int(random.random()),
+        ColumnType::BigInt => Value::BigInt(random.random()),
+        ColumnType::Float if is_whole => Value::Float(whole as f32),
+        ColumnType::Float => Value::Float(f32::from_bits(random.random())),
+        ColumnType::Double if is_whole => Value::Double(f64::from(whole)),
+        ColumnType::Double => Value::Double(f64::from_bits(random.random())),
+        ColumnType::Varchar => Value::Varchar(text(random)),
+        // From the year 100 to 9999.
+        ColumnType::Date => Value::Date(random.random_range(-683_000..2_932_000)),
+        ColumnType::Timestamp if is_whole => Value::Timestamp(random.random_range(-5000..100_000)),
+        ColumnType::Timestamp => {
+            Value::Timestamp(random.random_range(-59_000_000_000_000..253_000_000_000_000))
+        }
+    }
+}
+
+fn rows(random: &mut StdRng) -> Vec<Row> {
+    let row = |_| {
+        let mut values: Vec<Value> = COLUMNS.iter().map(|(_, kind)| value(random, *kind)).collect();
+        if values[0] == Value::Varchar(String::new()) {
+            // A key is not empty.
+            values[0] = Value::Varchar(format!("{}", random.random::<u8>()));
+        }
+        let is_old = random.random_bool(0.1);
+        let time = if is_old { 0..100_000 } else { 1_000_000_000_000..4_000_000_000_000 };
+        Row { time: random.random_range(time), values }
+    };
+    (0..ROWS).map(row).collect()
+}
+
+/// A row as text, to be compared. There is one NaN.
+fn shown(time: u64, values: &[Value]) -> String {
+    let mut shown = time.to_string();
+    for value in values {
+        let _ = match value {
+            Value::Float(number) if number.is_nan() => write!(shown, " NaN"),
+            Value::Double(number) if number.is_nan() => write!(shown, " NaN"),
+            value => write!(shown, " {value:?}"),
+        };
+    }
+    shown
+}
+
+/// `as_text`: times are ISO 8601. An import has to find out what numbers are.
+fn in_json(row: &Row, as_text: bool) -> Json {
+    let number = |number: f64| match number {
+        n if n.is_nan() => json!("NaN"),
+        f64::INFINITY => json!("Infinity"),
+        f64::NEG_INFINITY => json!("-Infinity"),
+        n => json!(n),
+    };
+    let mut object = Map::new();
+    for ((name, _), value) in COLUMNS.iter().zip(&row.values) {
+        let value = match value {
+            Value::Null => Json::Null,
+            Value::Bool(value) => json!(value),
+            Value::SmallInt(value) => json!(value),
+            Value::Int(value) => json!(value),
+            Value::Timestamp(ms) if as_text => json!(iso(*ms)),
+            Value::BigInt(value) | Value::Timestamp(value) => json!(value),
+            Value::Float(value) => number((*value).into()),
+            Value::Double(value) => number(*value),
+            Value::Varchar(text) => json!(text),
+            Value::Date(_) => json!(value.text()),
+        };
+        object.insert((*name).to_owned(), value);
+    }
+    let time = if as_text { json!(iso(row.time.cast_signed())) } else { json!(row.time) };
+    object.insert("time".to_owned(), time);
+    object.into()
+}
+
+/// A moment as ISO 8601 has it.
+fn iso(ms: i64) -> String {
+    let (day, ms) = (ms.div_euclid(DAY), ms.rem_euclid(DAY));
+    let date = Value::Date(i32::try_from(day).unwrap_or(0)).text();
+    let (seconds, ms) = (ms / 1000, ms % 1000);
+    format!("{date}T{:02}:{:02}:{:02}.{ms:03}Z", seconds / 3600, seconds / 60 % 60, seconds % 60)
+}
+
+fn in_csv(rows: &[Row]) -> String {
+    let names: Vec<&str> = COLUMNS.iter().map(|(name, _)| *name).collect();
+    let mut csv = format!("{},time\n", names.join(","));
+    for row in rows {
+        for (at, value) in row.values.iter().enumerate() {
+            match value {
+                // A key that is left out is a mistake.
+                Value::Null if at == 0 => csv.push_str("\\N"),
+                Value::Null => {}
+                Value::Varchar(text) => csv.push_str(&format!("\"{}\"", text.replace('"', "\"\""))),
+                Value::Timestamp(ms) => csv.push_str(&iso(*ms)),
+                value => csv.push_str(&value.text()),
+            }
+            csv.push(',');
+        }
+        csv.push_str(&iso(row.time.cast_signed()));
+        csv.push('\n');
+    }
+    csv
+}
+
+/// Creates a table, whose rows have their time beside their columns.
+async fn create(client: &Client, name: &str) -> Result<std::sync::Arc<TableHandle>> {
+    let new = NewTable::new(name).in_db(DB).partitions(2).replicas(1);
+    let new = COLUMNS.iter().fold(new, |new, (name, kind)| new.column(name, *kind));
+    client.create_table(new.index("by_name", &["name"], None)).await?;
+    Ok(client.table(DB, name).await?)
+}
+
+/// All rows of a table, in order.
+async fn stored(client: &Client, table: &TableHandle) -> Result<Vec<String>> {
+    let mut rows = Vec::new();
+    for pid in 0..table.schema().partition_num {
+        let mut cursor = Bytes::new();
+        loop {
+            let page = client.traverse(table, pid, table.first_index(), 0, cursor).await?;
+            for (_, time, value) in page.rows {
+                rows.push(shown(time, &table.decode(&value)?));
+            }
+            match page.next {
+                Some(next) => cursor = next,
+                None => break,
+            }
+        }
+    }
+    rows.sort();
+    Ok(rows)
+}
+
+struct Files<'a> {
+    dir: &'a Path,
+    nameservers: &'a str,
+}
+
+impl Files<'_> {
+    async fn run(&self, words: &[&str]) -> Result<()> {
+        let mut command = Command::from(stela()?);
+        command.args(words).args(["--db", DB, "--nameservers", self.nameservers]);
+        let done = command.current_dir(self.dir).output().await?;
+        let said = String::from_utf8_lossy(&done.stderr);
+        ensure!(done.status.success(), "{}: {}: {said}", words.join(" "), done.status);
+        Ok(())
+    }
+}
+
+pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
+    let home = tempfile::tempdir()?;
+    let cluster = Cluster::start(&Setup { nameservers: 1, tablets: 1, ..Setup::default() }).await?;
+    let client = cluster.client().await?;
+    client.create_db(DB).await?;
+    let endpoint = &cluster.servers[1].endpoint;
+    let files = Files { dir: home.path(), nameservers: cluster.nameservers() };
+    let (begun, mut done) = (Instant::now(), 0);
+    while plan.goes_on(done, begun.elapsed(), SECONDS) {
+        let mut random = StdRng::seed_from_u64(plan.seed.wrapping_add(done as u64));
+        let rows = rows(&mut random);
+        let mut want: Vec<String> = rows.iter().map(|row| shown(row.time, &row.values)).collect();
+        want.sort();
+
+        let made = create(&client, "by_program").await?;
+        let given = rows.iter().map(|row| made.row(&row.values, row.time));
+        client.put(&made, given.collect::<Result<_, _>>()?).await?;
+        create(&client, "by_http").await?;
+        let sent = Json::from_iter(rows.iter().map(|row| in_json(row, false))).to_string();
+        let path = format!("/dbs/{DB}/tables/by_http/rows");
+        let (status, said) = http::call(endpoint, "POST", &path, &sent).await?;
+        ensure!(status == 200, "POST {path}: {status} {said}");
+        for (ending, text) in [
+            ("csv", in_csv(&rows)),
+            ("jsonl", rows.iter().map(|row| format!("{}\n", in_json(row, true))).collect()),
+        ] {
+            fs::write(home.path().join(format!("made.{ending}")), text)?;
+            create(&client, &format!("by_{ending}")).await?;
+            let (table, file) = (format!("by_{ending}"), format!("made.{ending}"));
+            files.run(&["import", "--quiet", "--table", &table, &file]).await?;
+        }
+        for ending in ["csv", "parquet"] {
+            let (table, file) = (format!("again_{ending}"), format!("rows.{ending}"));
+            files.run(&["export", "--table", "by_program", "--to", &file]).await?;
+            create(&client, &table).await?;
+            files.run(&["import", "--quiet", "--table", &table, &file]).await?;
+            fs::remove_file(home.path().join(file))?;
+        }
+        let mut tables = client.tables(DB).await?;
+        ensure!(tables.len() == 6, "{} tables", tables.len());
+        for table in tables.drain(..) {
+            let name = table.definition.name;
+            let found = stored(&client, &*client.table(DB, &name).await?).await?;
+            let other = want.iter().zip(&found).find(|(want, found)| want != found);
+            if found != want {
+                println!("round {done}: {name} has {} rows, {other:#?}", found.len());
+                return Ok(Outcome::Fail);
+            }
+            client.drop_table(DB, &name).await?;
+        }
+        done += 1;
+    }
+    println!("{} rows came back from each of 6 ways", done * ROWS);
+    Ok(Outcome::Pass)
+}

@@ -1,0 +1,285 @@
+//! Every row of the table in `docs/operating.md`, "When something is wrong": causes the trouble on one cluster, waits until
+//! `stela doctor` finds it, runs the commands as they are printed, and waits until all is well.
+//!
+//! Pass: that works for each row. With `--rounds 1`, only for those that take a few seconds.
+
+mod site;
+
+use std::time::Instant;
+
+use anyhow::{Result, bail};
+use rustix::process::Signal;
+use stela_common::fs;
+
+use self::site::Site;
+use crate::drills::{Outcome, Plan};
+use crate::faults::{Clock, Disk, Faults};
+
+/// The rows that this drill causes, in that order, and whether that takes a few seconds only.
+const ROWS: [(&str, bool); 21] = [
+    ("no-backup", true),
+    ("tablet-offline", true),
+    ("partition-not-served", true),
+    ("nameserver-down", false),
+    ("no-majority", true),
+    ("auto-failover-off", true),
+    ("replicas-missing", true),
+    ("few-nameservers", true),
+    ("nameserver-without-vote", false),
+    ("lost-found", true),
+    ("clock", true),
+    ("backup-unproven", false),
+    ("backup-late", false),
+    ("failed-operations", false),
+    ("slow-disk", false),
+    ("disk-full", false),
+    ("few-files", false),
+    ("certificate", false),
+    ("tablet-unreachable", false),
+    ("no-figures", false),
+    ("memory-full", false),
+];
+
+/// The rows whose troubles other tests cause: the drill, or the unit test of the findings.
+#[cfg(test)]
+const ELSEWHERE: [(&str, &str); 10] = [
+    ("copies-set-aside", "drill old-image"),
+    ("nameservers-apart", "drill far-apart"),
+    ("copy-damaged", "drill disk-corruption"),
+    ("disk-nearly-full", "drill alerts"),
+    ("no-login", "drill secure"),
+    ("old-rules", "drill secure"),
+    ("level-held", "drill rolling-restart, with STELA_OTHER"),
+    ("versions", "drill rolling-restart, with STELA_OTHER"),
+    ("replica-behind", "cli, doctor/findings"),
+    ("backup-here", "cli, doctor/findings"),
+];
+
+/// A tablet, and a nameserver.
+const TABLET: u16 = 9528;
+const NAMESERVER: u16 = 6529;
+
+pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
+    let mut site = Site::start().await?;
+    fs::create_dir_all(&fs::Disk::real(), site.path("backups"))?;
+    site.run(&format!("stela ns-client --nameservers={} --cmd='createdb db'", site.nameservers()))
+        .await?;
+    site.ns("create t 0 4 3").await?;
+    site.ns("create alone 0 3 1").await?;
+    // What this machine has, such as a full disk, is no trouble of the cluster.
+    let mut before: Vec<String> = Vec::new();
+    for (row, _) in ROWS.into_iter().filter(|(_, quick)| *quick || plan.rounds != Some(1)) {
+        if row != ROWS[0].0 && before.is_empty() {
+            let known = site.findings().await?.into_iter().flatten();
+            before.extend(known.map(|finding| finding.row));
+        }
+        let begun = Instant::now();
+        match end(&mut site, row, &before).await {
+            Ok(took) => println!(
+                "{row}: ok, it ended {took:.1?} after the cure, {:.1?} in all",
+                begun.elapsed()
+            ),
+            Err(e) => {
+                println!("{row}: BROKEN: {e:#}");
+                // The problem persists, so every later row would time out.
+                return Ok(Outcome::Fail);
+            }
+        }
+    }
+    Ok(Outcome::Pass)
+}
+
+/// Causes a trouble and ends it. Returns how long that took after the cure.
+async fn end(site: &mut Site, row: &str, before: &[String]) -> Result<std::time::Duration> {
+    cause(site, row).await?;
+    let finding = site.await_finding(row).await?;
+    println!("{row}: {}", finding.finding);
+    by_hand(site, row).await?;
+    let place = site.path("backups").display().to_string();
+    for command in finding.commands.iter().flat_map(|all| all.lines()) {
+        let new = site.endpoint(NAMESERVER);
+        let command = command.replace("PLACE", &place).replace("ENDPOINT", &new);
+        println!("  $ {command}");
+        site.run(&command).await?;
+    }
+    // The commands of these only show what is wrong.
+    if !["lost-found", "backup-late"].contains(&row) {
+        let took = site.await_end(row).await?;
+        after(site, row).await?;
+        if row != ROWS[0].0 {
+            site.await_well(row, before).await?;
+        }
+        return Ok(took);
+    }
+    after(site, row).await?;
+    site.await_well(row, before).await
+}
+
+async fn cause(site: &mut Site, row: &str) -> Result<()> {
+    let endpoint = site.endpoint(TABLET);
+    match row {
+        "no-backup" => {}
+        "backup-unproven" => {}
+        "tablet-offline" | "partition-not-served" => site.signal(TABLET, Signal::KILL)?,
+        "nameserver-down" => site.signal(NAMESERVER, Signal::KILL)?,
+        "no-majority" => {
+            site.signal(NAMESERVER, Signal::KILL)?;
+            site.signal(NAMESERVER - 1, Signal::KILL)?;
+        }
+        "auto-failover-off" => drop(site.ns("confset auto_failover false").await?),
+        "replicas-missing" => {
+            site.ns("confset auto_failover false").await?;
+            site.ns(&format!("updatetablealive t * {endpoint} no")).await?;
+        }
+        "few-nameservers" | "nameserver-without-vote" => {
+            let (nameservers, gone) = (site.nameservers(), site.endpoint(NAMESERVER));
+            site.run(&format!("stela cluster remove {gone} --nameservers {nameservers}")).await?;
+            if row == "nameserver-without-vote" {
+                start_anew(site).await?;
+            }
+        }
+        "lost-found" => {
+            let dir = site.dir(TABLET).join("lost+found");
+            fs::create_dir_all(&fs::Disk::real(), &dir)?;
+            fs::write(dir.join("1_0_1_1-1"), "entries")?;
+        }
+        "clock" => {
+            let clock = Clock { offset_ms: 2000, ..Clock::default() };
+            site.order(TABLET, Faults { clock, ..Faults::default() }).await?;
+        }
+        "slow-disk" => {
+            let disk = Disk { stall_ms: 200, ..Disk::default() };
+            site.order(TABLET, Faults { disk, ..Faults::default() }).await?;
+            for n in 0..150 {
+                site.ns(&format!("put t key{n} {} value", n + 1)).await?;
+            }
+        }
+        "backup-late" => {
+            let nameservers = site.nameservers();
+            site.run(&format!(
+                "stela backup schedule --to /nowhere --every 1s --nameservers {nameservers} || \
+                 stela ns-client --nameservers={nameservers} --cmd='confset backup_schedule {{\"to\":\"/nowhere\",\"every_s\":1,\"keep\":1,\"log\":false}}'"
+            ))
+            .await?;
+        }
+        "failed-operations" => {
+            site.ns("delreplica t 0 ENDPOINT".replace("ENDPOINT", &endpoint).as_str()).await?;
+            site.signal(TABLET, Signal::STOP)?;
+            site.ns(&format!("addreplica t 0 {endpoint}")).await?;
+        }
+        "disk-full" => site.restart_with(TABLET, "--disk_reserve_mb=4294967295", "").await?,
+        "memory-full" => {
+            site.restart_with(TABLET, "--max_memory_mb=1", "").await?;
+            let row = |n| {
+                let time = 1_766_000_000_000_u64 + n;
+                format!("{{\"key\":\"k{n}\",\"time\":{time},\"value\":\"v\"}}\n")
+            };
+            fs::write(site.path("rows.jsonl"), (0..30_000).map(row).collect::<String>())?;
+            let (rows, nameservers) = (site.path("rows.jsonl"), site.nameservers());
+            let to = format!("--db db --table t --nameservers {nameservers}");
+            // It is refused in the end.
+            let import = format!("timeout 20 stela import -q {} {to}", rows.display());
+            let _ = site.run(&import).await;
+        }
+        "few-files" => site.restart_with(TABLET, "", "ulimit -n 1000").await?,
+        "certificate" => {
+            certificate(site, 1).await?;
+            let file = |name: &str| site.path("tls").join(name).display().to_string();
+            let flags =
+                format!("--tls_cert={}\n--tls_key={}", file("server.pem"), file("server-key.pem"));
+            site.restart_with(TABLET, &flags, "").await?;
+        }
+        "tablet-unreachable" => {
+            let elsewhere = site.endpoint(TABLET + 100);
+            fs::write(site.dir(TABLET).with_extension("args"), format!("--listen={elsewhere}\n"))?;
+            site.run(&format!("deploy/stop-all.sh {endpoint}")).await?;
+            // The script waits in vain for an answer at its address.
+            let _ = site.run(&format!("stela_patience=5 deploy/start-all.sh {endpoint}")).await;
+        }
+        "no-figures" => site.signal(NAMESERVER, Signal::STOP)?,
+        _ => bail!("nothing causes {row}"),
+    }
+    Ok(())
+}
+
+/// A certificate for that many days.
+async fn certificate(site: &Site, days: u32) -> Result<()> {
+    let dir = site.path("tls").display().to_string();
+    let host = site.endpoint(0);
+    let host = host.trim_end_matches(":0");
+    if !fs::exists(site.path("tls")) {
+        site.run(&format!("stela cert authority --dir {dir}")).await?;
+    }
+    let server = format!("stela cert server server --days {days} --host {host} --dir {dir}");
+    site.run(&format!("rm -f {dir}/server.pem {dir}/server-key.pem; {server}")).await?;
+    Ok(())
+}
+
+/// Starts the nameserver that was removed with an empty directory.
+async fn start_anew(site: &Site) -> Result<()> {
+    let endpoint = site.endpoint(NAMESERVER);
+    site.run(&format!("deploy/stop-all.sh {endpoint}")).await?;
+    fs::remove_dir_all(site.dir(NAMESERVER))?;
+    site.run(&format!("deploy/start-all.sh {endpoint}")).await?;
+    Ok(())
+}
+
+/// What the text of the cure asks for and no command can do.
+async fn by_hand(site: &mut Site, row: &str) -> Result<()> {
+    match row {
+        "few-nameservers" => start_anew(site).await?,
+        "clock" | "slow-disk" => site.order(TABLET, Faults::default()).await?,
+        "disk-full" | "memory-full" | "few-files" | "tablet-unreachable" => {
+            site.restart_with(TABLET, "", "").await?;
+        }
+        "certificate" => certificate(site, 365).await?,
+        "no-figures" => site.signal(NAMESERVER, Signal::CONT)?,
+        "failed-operations" => site.signal(TABLET, Signal::CONT)?,
+        _ => {}
+    }
+    Ok(())
+}
+
+/// What the commands show, but do not end; and what the trouble has left.
+async fn after(site: &mut Site, row: &str) -> Result<()> {
+    let (endpoint, nameservers) = (site.endpoint(TABLET), site.nameservers());
+    match row {
+        "replicas-missing" => drop(site.ns("confset auto_failover true").await?),
+        "lost-found" => {
+            let file = format!("{endpoint} 1_0_1_1-1 --yes --nameservers {nameservers}");
+            site.run(&format!("stela lost remove {file}")).await?;
+        }
+        "backup-late" => {
+            site.run(&format!("stela backup schedule --off --nameservers {nameservers}")).await?;
+        }
+        "failed-operations" => {
+            // The tablet was paused, and accepts no replica before its next heartbeat.
+            site.await_end("tablet-offline").await?;
+            site.ns(&format!("addreplica t 0 {endpoint}")).await?;
+        }
+        "certificate" => site.restart_with(TABLET, "", "").await?,
+        _ => {}
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn every_row_of_the_manual_has_a_test() {
+        let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operating.md");
+        let manual = fs::read_to_string(manual).unwrap();
+        let anchor = |line: &'static str| line.split_once("<a id=\"")?.1.split_once('"');
+        let manual: &'static str = manual.leak();
+        let listed: BTreeSet<&str> = manual.lines().filter_map(anchor).map(|(id, _)| id).collect();
+        let elsewhere = ELSEWHERE.iter().map(|(row, _)| *row);
+        let caused: BTreeSet<&str> = ROWS.iter().map(|(row, _)| *row).chain(elsewhere).collect();
+        assert_eq!(caused, listed);
+        assert_eq!(caused.len(), ROWS.len() + ELSEWHERE.len());
+    }
+}

@@ -1,0 +1,150 @@
+//! Three clients set `auto_failover` to true or false at random every 2 s and read it in between, while the tablet that
+//! leads the most partitions is killed and restarted.
+//!
+//! Pass: nothing lost; the value is linearizable over all clients; in the order of the Raft log, the cluster elected no
+//! leader by itself while the value was false.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use parking_lot::Mutex;
+use rand::RngExt as _;
+use stela_client::Client;
+use tokio_util::sync::CancellationToken;
+
+use crate::cluster::Role;
+use crate::drills::promise::Promise;
+use crate::drills::stage::{Scene, Stage};
+use crate::drills::{Outcome, Plan};
+use crate::history::{Answer, History, Op};
+
+const SWITCH: &str = "auto_failover";
+const AWAY: Duration = Duration::from_secs(2);
+
+/// The client numbers in the history of those that use the switch begin here.
+const PROCESS: u64 = 2000;
+
+/// The values of the switch, by the index of the log entry that set them. An entry may contain several commands.
+#[derive(Default)]
+struct Values(BTreeMap<u64, Vec<bool>>);
+
+impl Values {
+    fn set(&mut self, index: u64, on: bool) {
+        self.0.entry(index).or_default().push(on);
+    }
+
+    fn count(&self) -> usize {
+        self.0.values().map(Vec::len).sum()
+    }
+
+    /// Whether it was certainly off when another decision was made at that index. The order within one entry is
+    /// unknown.
+    fn off(&self, index: u64) -> bool {
+        let on = |values: &Vec<bool>| values.contains(&true);
+        let before = self.0.range(..index).next_back().map(|(_, values)| values);
+        match self.0.get(&index) {
+            Some(here) if on(here) => false,
+            _ => before.is_some_and(|before| !on(before)),
+        }
+    }
+}
+
+pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
+    let mut stage = Stage::begin(plan, Scene::default()).await?;
+    let (values, stop) = (Arc::<Mutex<Values>>::default(), CancellationToken::new());
+    let mut clients = tokio::task::JoinSet::new();
+    for process in PROCESS..PROCESS + 3 {
+        let client = stage.cluster.client().await?;
+        clients.spawn(toggle(client, stage.history.clone(), process, values.clone(), stop.clone()));
+    }
+    let mut kills = 0;
+    let has_evidence = |stage: &Stage| values.lock().count() > 5 && !elections(stage).is_empty();
+    while kills < 2 || !has_evidence(&stage) || plan.goes_on(kills, stage.elapsed(), 45) {
+        kills += 1;
+        let (at, led) = stage.busiest().await?;
+        stage.cluster.kill(at)?;
+        tokio::time::sleep(AWAY).await;
+        stage.cluster.launch(at)?;
+        stage.cluster.await_ready(at).await?;
+        println!("kill {kills} of a leader of {} partitions", led.len());
+        tokio::time::sleep(AWAY).await;
+    }
+    stop.cancel();
+    while clients.join_next().await.is_some() {}
+    stage.client.admin().conf_set(SWITCH, "true").await?;
+    let values = std::mem::take(&mut *values.lock());
+    let elected = elections(&stage);
+    let wrong: Vec<u64> = elected.iter().copied().filter(|index| values.off(*index)).collect();
+    println!(
+        "the switch was set {} times; {} elections, {} of them while it was off {wrong:?}",
+        values.count(),
+        elected.len(),
+        wrong.len()
+    );
+    let promises = [Promise::new("no election while it is off", wrong.is_empty())];
+    stage.conclude(&promises).await
+}
+
+async fn toggle(
+    client: Client,
+    history: History,
+    process: u64,
+    values: Arc<Mutex<Values>>,
+    stop: CancellationToken,
+) {
+    let key = || SWITCH.to_owned();
+    while !stop.is_cancelled() {
+        let on = rand::rng().random_bool(0.5);
+        let call = history.invoke(process, Op::Write { key: key(), value: on.to_string() });
+        match client.admin().conf_set(SWITCH, &on.to_string()).await {
+            Ok(reply) => {
+                history.ok(call, Answer::default());
+                values.lock().set(reply.index, on);
+            }
+            // The outcome is unknown.
+            Err(e) => history.info(call, e.to_string()),
+        }
+        for _ in 0..4 {
+            let call = history.invoke(process, Op::Read { key: key() });
+            match client.admin().conf_get(SWITCH).await {
+                Ok(reply) => {
+                    let got = reply.rows.first().map(|r| r.value.clone());
+                    history.ok(call, Answer { got, ..Answer::default() });
+                }
+                Err(e) => history.fail(call, e.to_string()),
+            }
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+    }
+}
+
+/// The indexes at which leaders were elected, according to the nameservers' logs.
+fn elections(stage: &Stage) -> Vec<u64> {
+    let printed = stage.cluster.of(Role::Nameserver).into_iter();
+    let printed: Vec<String> = printed.map(|at| stage.cluster.servers[at].printed()).collect();
+    let index = |line: &str| {
+        let number = line.split("elected index=").nth(1)?;
+        number.split_ascii_whitespace().next()?.parse().ok()
+    };
+    printed.iter().flat_map(|text| text.lines().filter_map(index)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Found by this drill: an entry had two commands, and the check forgot the one that was answered first.
+    #[test]
+    fn within_one_entry_nobody_knows_whether_it_was_off() {
+        let mut values = Values::default();
+        assert!(!values.off(5), "it is on at first");
+        for (index, on) in [(10, false), (20, true), (20, false), (30, false), (40, true)] {
+            values.set(index, on);
+        }
+        let off: Vec<u64> =
+            [9, 10, 11, 20, 21, 30, 31, 40, 41].into_iter().filter(|i| values.off(*i)).collect();
+        assert_eq!(off, [11, 31]);
+    }
+}

@@ -1,0 +1,114 @@
+//! A table larger than memory: the heap of the tablet is limited (`RLIMIT_DATA`), and the table has four times that
+//! size.
+//!
+//! Pass: every row is acknowledged, read back by a scan, and read back again after a restart. Printed: the tablet's own
+//! memory after each part. `--longest` is the limit in MiB.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use stela_client::{Client, Range, ReadFrom, TableHandle};
+
+use crate::cluster::{AS_STELA, Cluster, Role, Setup};
+use crate::drills::{Outcome, Plan};
+use crate::workload::{DB, await_whole, create_table, fill};
+
+/// The limit, MiB, unless `--longest` says otherwise.
+const LIMIT: u64 = 256;
+/// The size of the table, as a multiple of the limit.
+const TIMES: u64 = 4;
+const VALUE: usize = 8 << 10;
+const PER_KEY: u64 = 64;
+const WHOLE: Duration = Duration::from_secs(120);
+
+pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
+    let limit = plan.longest.unwrap_or(LIMIT);
+    let mut cluster =
+        Cluster::start(&Setup { nameservers: 1, tablets: 1, ..Setup::default() }).await?;
+    let at = cluster.of(Role::Tablet)[0];
+    // A shell script sets the limit and then starts the tablet.
+    let program = cluster.servers[at].dir.with_extension("sh");
+    let own = std::env::current_exe()?;
+    let text = format!(
+        "#!/bin/sh\nulimit -d {} || exit 1\nexec '{}' {AS_STELA} \"$@\"\n",
+        limit << 10,
+        own.display()
+    );
+    stela_common::fs::write(&program, text)?;
+    #[allow(clippy::disallowed_methods)] // a script of its own
+    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755))?;
+    cluster.servers[at].program = Some(program);
+    cluster.stop(at)?;
+    cluster.launch(at)?;
+    cluster.await_ready(at).await?;
+
+    let client = cluster.client().await?;
+    create_table(&client, "larger", 4, 1).await?;
+    await_whole(&client, WHOLE).await?;
+    let table = client.table(DB, "larger").await?;
+    let rows = (limit << 20) * TIMES / VALUE as u64;
+    let keys = rows.div_ceil(PER_KEY);
+    let begun = Instant::now();
+    let row = |n| table.plain(key(n % keys), value(n), 1 + n / keys);
+    fill(&client, &table, (0..keys * PER_KEY).map(row), 1).await?;
+    let bytes = keys * PER_KEY * VALUE as u64;
+    println!(
+        "{} MiB in {} rows written in {:.1?} by a tablet limited to {limit} MiB; it uses {}",
+        bytes >> 20,
+        keys * PER_KEY,
+        begun.elapsed(),
+        own_memory(&cluster, at)?
+    );
+    let begun = Instant::now();
+    read_all(&client, &table, keys).await?;
+    println!("all read in {:.1?}; it uses {}", begun.elapsed(), own_memory(&cluster, at)?);
+
+    cluster.stop(at)?;
+    let begun = Instant::now();
+    cluster.launch(at)?;
+    cluster.await_ready(at).await?;
+    await_whole(&client, WHOLE).await?;
+    println!("serves {:.1?} after its restart", begun.elapsed());
+    read_all(&client, &table, keys).await?;
+    println!("all read again; it uses {}", own_memory(&cluster, at)?);
+    ensure!(cluster.panics().is_empty(), "panics: {:?}", cluster.panics());
+    Ok(Outcome::Pass)
+}
+
+fn key(n: u64) -> String {
+    format!("key{n}")
+}
+
+/// A value that differs from those of all other rows.
+fn value(n: u64) -> Vec<u8> {
+    n.to_le_bytes().into_iter().cycle().take(VALUE).collect()
+}
+
+async fn read_all(client: &Client, table: &TableHandle, keys: u64) -> Result<()> {
+    for k in 0..keys {
+        let (mut range, mut seen) = (Range::default(), 0);
+        loop {
+            let index = table.first_index();
+            let found =
+                client.scan(table, index, key(k).as_bytes(), range, ReadFrom::Leader).await?;
+            for (ts, bytes) in &found.rows {
+                ensure!(*bytes == value(k + (ts - 1) * keys), "{} at {ts} is another row", key(k));
+            }
+            seen += found.rows.len() as u64;
+            match found.rows.last() {
+                Some((ts, _)) if !found.finished => range.st = ts - 1,
+                _ => break,
+            }
+        }
+        ensure!(seen == PER_KEY, "{seen} of {PER_KEY} rows of {} are there", key(k));
+    }
+    Ok(())
+}
+
+/// A server's memory without mapped files, and the memory that the limit counts.
+fn own_memory(cluster: &Cluster, at: usize) -> Result<String> {
+    let figure = |name| cluster.figure(at, "status", name).context("the tablet does not run");
+    let (own, data) = (figure("RssAnon:")?, figure("VmData:")?);
+    Ok(format!("{} MiB of its own in use, {} MiB that count", own >> 10, data >> 10))
+}

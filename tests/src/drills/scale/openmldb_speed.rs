@@ -1,0 +1,88 @@
+//! A table of four partitions is imported from OpenMLDB's files. Then the same rows are imported from Parquet.
+//!
+//! Pass: the first import, with its comparison of all rows, is at least half as fast, and needs less than 1 GiB.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use stela_client::{ColumnType, NewTable};
+use stela_common::fs;
+use stela_openmldb::rows::Value;
+use stela_openmldb::survey::{Column, Index, Kind, Ttl};
+use stela_openmldb::write::{Writer, table};
+use stela_types::route::partition_of;
+use tokio::process::Command;
+
+use crate::cluster::{Cluster, Setup, stela};
+use crate::drills::{Outcome, Plan};
+
+const PARTITIONS: u32 = 4;
+const KEYS: u64 = 100_000;
+const BEGIN_MS: u64 = 1_700_000_000_000;
+const MOST_KIB: u64 = 1 << 20;
+const LOOK_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
+    let cluster = Cluster::start(&Setup::default()).await?;
+    let (dir, file) = (cluster.root().join("openmldb"), cluster.root().join("rows.parquet"));
+    let rows = plan.sizes.imported;
+    write(&dir, rows)?;
+    let (moved, kib) = measure(&cluster, "openmldb import --replicas=3", &dir).await?;
+    measure(&cluster, "export --db=db --table=moved --to", &file).await?;
+    let again = NewTable::new("again")
+        .partitions(PARTITIONS)
+        .replicas(3)
+        .column("card", ColumnType::Varchar)
+        .column("at", ColumnType::Timestamp)
+        .column("amount", ColumnType::Double)
+        .index("by_card", &["card"], Some("at"));
+    cluster.client().await?.create_table(again).await?;
+    let (imported, _) = measure(&cluster, "import --table=again", &file).await?;
+    let ratio = imported.as_secs_f64() / moved.as_secs_f64();
+    println!(
+        "{rows} rows from OpenMLDB: {moved:.1?} and {} MiB; from Parquet: {imported:.1?}; ratio of the rates: {ratio:.2}",
+        kib >> 10
+    );
+    Ok(if kib < MOST_KIB && (ratio >= 0.5 || !plan.times) { Outcome::Pass } else { Outcome::Fail })
+}
+
+fn write(dir: &Path, rows: u64) -> Result<()> {
+    let columns = [("card", Kind::Text), ("at", Kind::Timestamp), ("amount", Kind::Double)]
+        .map(|(name, kind)| Column { name: name.into(), kind, not_null: false });
+    let index = Index {
+        name: "by_card".into(),
+        columns: vec!["card".into()],
+        time: Some("at".into()),
+        ttl: Ttl::default(),
+        dropped: false,
+    };
+    let table = table(7, "moved", columns.into(), vec![index], PARTITIONS);
+    let writers = (0..PARTITIONS).map(|pid| Writer::new(dir, &table, pid));
+    let mut writers = writers.collect::<Result<Vec<_>, _>>()?;
+    for number in 0..rows {
+        let (card, time) = (format!("card{}", number % KEYS), BEGIN_MS + number);
+        let writer = &mut writers[partition_of(card.as_bytes(), PARTITIONS).0 as usize];
+        let at = Value::Timestamp(time.cast_signed());
+        writer.put(time, &[Value::Text(card.into()), at, Value::Double(number as f64 / 100.0)])?;
+    }
+    Ok(writers.into_iter().try_for_each(Writer::finish)?)
+}
+
+/// Runs a command whose last argument is a path. Returns its time, and its most memory in KiB.
+async fn measure(cluster: &Cluster, words: &str, path: &Path) -> Result<(Duration, u64)> {
+    let mut command = Command::from(stela()?);
+    command.args(words.split(' ')).arg(path).args(["--nameservers", cluster.nameservers()]);
+    let (begun, mut running) = (Instant::now(), command.kill_on_drop(true).spawn()?);
+    let (figures, mut most_kib) = (format!("/proc/{}/status", running.id().unwrap_or(0)), 0);
+    loop {
+        let text = fs::read_to_string(&figures).unwrap_or_default();
+        let kib = text.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1);
+        most_kib = kib.map_or(Ok(most_kib), str::parse)?;
+        if let Some(status) = running.try_wait()? {
+            ensure!(status.success(), "stela {words} ended with {status}");
+            return Ok((begun.elapsed(), most_kib));
+        }
+        tokio::time::sleep(LOOK_INTERVAL).await;
+    }
+}

@@ -1,0 +1,265 @@
+//! Large operations beside a small load: 8 writers and 8 readers use small tables while, one after the other,
+//!
+//! * a table of 2,000 partitions is created and dropped,
+//! * a table of 6 million keys is dropped,
+//! * a key of 1 million rows is deleted from a table with two indexes,
+//! * `stela import` reads a file at full speed into one partition,
+//! * each replica makes a snapshot of that partition.
+//!
+//! Pass: no small table gets a new leader or epoch, no tablet is declared offline, and no call of the load fails. In
+//! each phase, p99 of the puts is at most 50 ms, and the longest time without an acknowledged put 250 ms. Filling the
+//! first two tables is no phase. The longest delay of the machine itself is shown beside ([`Machine`]); nothing is
+//! subtracted.
+
+use std::fmt::{self, Write as _};
+use std::path::Path;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use stela_client::{Client, Deletion};
+use stela_common::fs;
+use stela_proto::tablet as pb;
+use stela_types::row::Value;
+use stela_types::schema::{Column, ColumnType, Index, Options, Table};
+use stela_types::wire;
+
+use crate::cluster::{Cluster, Extra, Role, Setup, stela};
+use crate::drills::gaps::Gaps;
+use crate::drills::machine::{Delay, Machine};
+use crate::drills::promise::Promise;
+use crate::drills::stage::{Scene, Stage, TABLES};
+use crate::drills::{Outcome, Plan};
+use crate::workload::{DB, Parties, create_table, fill, plain};
+
+/// The longest time of 99 of 100 puts.
+const SLOW: Duration = Duration::from_millis(50);
+/// The longest time without an acknowledged put.
+const PAUSE: Duration = Duration::from_millis(250);
+/// A phase ends after this number of further puts, since tablets go on with an operation after its answer.
+const AFTER: usize = 2_000;
+/// The rows of a request that fills a table.
+const BATCH: usize = 500;
+/// The longest time until all tablets have dropped a table.
+const DROPPED: Duration = Duration::from_secs(60);
+/// The key whose rows are deleted.
+const LARGE: &str = "large";
+
+/// The load during one operation.
+struct Phase {
+    what: String,
+    /// The outcome of the operation.
+    done: Result<()>,
+    length: Duration,
+    puts: Gaps,
+    /// The longest time without an acknowledged put.
+    pause: Duration,
+    /// How much the epochs of the small tables have grown.
+    elections: u64,
+    machine: Delay,
+}
+
+/// Observes the load.
+struct Observer<'a> {
+    stage: &'a Stage,
+    machine: Machine,
+    phases: Vec<Phase>,
+}
+
+pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
+    let parties = Parties { readers: 8, ..Parties::default() };
+    // Dropped tables are removed at once.
+    let nameserver = Extra { flags: vec!["--drop_keep=0".into()], ..Extra::default() };
+    let setup = Setup { nameserver, ..Setup::default() };
+    let stage = Stage::begin(plan, Scene { parties, setup, ..Scene::default() }).await?;
+    let machine = Machine::watch(&stage.cluster.root().join("machine"))?;
+    let before = epochs(&stage).await?;
+    let mut observer = Observer { stage: &stage, machine, phases: Vec::new() };
+    Box::pin(operate(&mut observer, plan)).await?;
+    let Observer { phases, .. } = observer;
+
+    let elections = epochs(&stage).await? - before;
+    let offline = stage.cluster.said("tablet is offline").len();
+    let failed = {
+        let tally = stage.load.tally.lock();
+        tally.errors.values().chain(tally.unread.values()).sum::<usize>()
+    };
+    let mut promises = vec![
+        Promise::new(format!("no election ({elections})"), elections == 0),
+        Promise::new(format!("no tablet was declared offline ({offline})"), offline == 0),
+        Promise::new(format!("no call failed ({failed})"), failed == 0),
+    ];
+    promises.extend(phases.iter().flat_map(Phase::promises));
+    stage.conclude(&promises).await
+}
+
+/// All operations, with a client of their own.
+async fn operate(observer: &mut Observer<'_>, plan: Plan) -> Result<()> {
+    let (cluster, sizes) = (&observer.stage.cluster, plan.sizes);
+    let client = &cluster.client().await?;
+    observer.phase("nothing else happens", async { Ok(()) }).await?;
+
+    let what = format!("a table of {} partitions is created and dropped", sizes.partitions);
+    let work = Box::pin(create_and_drop(cluster, client, sizes.partitions));
+    observer.phase(&what, work).await?;
+
+    let table = create_table(client, "keys", 8, 3).await?;
+    let row = |n| table.plain(format!("key{n}"), "value", 1);
+    observer.fill("keys", fill(client, &table, (0..sizes.keys).map(row), BATCH)).await?;
+    let what = format!("a table of {} keys is dropped", sizes.keys);
+    observer.phase(&what, Box::pin(drop_table(cluster, client, "keys"))).await?;
+
+    client.admin().create(&indexed()).await?;
+    let table = client.table(DB, "indexed").await?;
+    let text = |text: &str| Value::Varchar(text.into());
+    let row = |n| table.row(&[text(LARGE), text(&format!("other{}", n % 1000))], 1 + n);
+    let rows = (0..sizes.rows).map(row).collect::<Result<Vec<_>, _>>()?;
+    observer.fill("indexed", fill(client, &table, rows.into_iter(), BATCH)).await?;
+    let what = format!("a key of {} rows is deleted from two indexes", sizes.rows);
+    let delete = client.delete(&table, 0, LARGE.as_bytes(), Deletion::default());
+    observer.phase(&what, async { delete.await.map(drop).map_err(Into::into) }).await?;
+
+    let table = create_table(client, "imported", 1, 3).await?;
+    let file = cluster.root().join("rows.csv");
+    write_rows(&file, sizes.imported)?;
+    let what = format!("a file of {} rows is imported", sizes.imported);
+    observer.phase(&what, import(cluster, &file)).await?;
+    observer.phase("snapshots of them are made", make_snapshots(cluster, table.tid())).await
+}
+
+impl Observer<'_> {
+    /// Does `work`, and prints and keeps the figures of the load meanwhile.
+    async fn phase(&mut self, what: &str, work: impl Future<Output = Result<()>>) -> Result<()> {
+        let stage = self.stage;
+        stage.history.note(what);
+        let before = epochs(stage).await?;
+        let from = Instant::now();
+        let done = work.await;
+        stage.load.await_acked(AFTER).await?;
+        let length = from.elapsed();
+        let machine = self.machine.longest(from);
+        let elections = epochs(stage).await? - before;
+        let (puts, pause) = puts(stage, from, from + length);
+        let phase = Phase { what: what.to_owned(), done, length, puts, pause, elections, machine };
+        println!("{phase}");
+        self.phases.push(phase);
+        Ok(())
+    }
+
+    async fn fill(&mut self, table: &str, filling: impl Future<Output = Result<()>>) -> Result<()> {
+        let begun = Instant::now();
+        filling.await?;
+        println!("  table '{table}' was filled in {:.1?}", begun.elapsed());
+        Ok(())
+    }
+}
+
+impl Phase {
+    fn promises(&self) -> [Promise; 3] {
+        let Self { what, done, machine, .. } = self;
+        let outcome = done.as_ref().map_or_else(|e| format!("{e:#}"), |()| "done".into());
+        let about = |limited: &str| format!("{limited} while {what} ({machine})");
+        [
+            Promise::new(format!("{what}: {outcome}"), done.is_ok()),
+            Promise::strictly_within(&about("p99 of the puts"), self.puts.quantile(990), SLOW),
+            Promise::strictly_within(&about("longest pause"), self.pause, PAUSE),
+        ]
+    }
+}
+
+impl fmt::Display for Phase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { what, length, puts, pause, elections, machine, .. } = self;
+        let (p50, p99, worst) = (puts.median(), puts.quantile(990), puts.worst());
+        write!(
+            f,
+            "{what}: {length:.1?}, {} puts, p50 {p50:.1?}, p99 {p99:.1?}, worst {worst:.1?}, longest pause {pause:.1?}, \
+             {elections} elections; {machine}",
+            puts.len()
+        )
+    }
+}
+
+/// How long the puts took that were acknowledged in this time, and the longest time without one.
+fn puts(stage: &Stage, from: Instant, to: Instant) -> (Gaps, Duration) {
+    let tally = stage.load.tally.lock();
+    let first = tally.took.partition_point(|(at, _)| *at < from).saturating_sub(1);
+    let (mut puts, mut pause) = (Gaps::default(), Duration::ZERO);
+    for pair in tally.took[first..].windows(2).take_while(|pair| pair[0].0 < to) {
+        puts.add(pair[1].1, "");
+        pause = pause.max(pair[1].0 - pair[0].0);
+    }
+    (puts, pause)
+}
+
+/// The sum of the epochs of all partitions of the small tables.
+async fn epochs(stage: &Stage) -> Result<u64> {
+    let mut sum = 0;
+    for table in TABLES {
+        let shown = stage.client.admin().show_table(DB, table, false).await?;
+        sum += shown.tables.iter().flat_map(|t| &t.partitions).map(|p| p.epoch).sum::<u64>();
+    }
+    Ok(sum)
+}
+
+/// Creates a table, puts rows into most of its partitions, and drops it.
+async fn create_and_drop(cluster: &Cluster, client: &Client, partitions: u32) -> Result<()> {
+    let table = create_table(client, "partitions", partitions, 3).await?;
+    let row = |n| table.plain(format!("key{n}"), "value", 1);
+    fill(client, &table, (0..2 * partitions).map(row), BATCH).await?;
+    drop_table(cluster, client, "partitions").await
+}
+
+/// Drops a table, and waits until no tablet has it any more.
+async fn drop_table(cluster: &Cluster, client: &Client, name: &str) -> Result<()> {
+    let tid = client.table(DB, name).await?.tid();
+    client.admin().drop_table(DB, name).await?;
+    let begun = Instant::now();
+    for at in cluster.of(Role::Tablet) {
+        let mut tablet = cluster.tablet_at(at, 0)?;
+        let all = pb::GetTableStatusRequest { tid: Some(tid), pid: None };
+        while !tablet.get_table_status(all).await?.into_inner().rows.is_empty() {
+            ensure!(begun.elapsed() < DROPPED, "a tablet still has table '{name}'");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+    Ok(())
+}
+
+/// A table of one partition, so that one entry deletes a key from both indexes.
+fn indexed() -> Table {
+    let column =
+        |name: &str| Column { name: name.into(), kind: ColumnType::Varchar, not_null: true };
+    let mut table = plain("indexed", 1, 3, Options::default());
+    table.columns = vec![column("one"), column("other")];
+    table.indexes = vec![Index::new("one", &["one"]), Index::new("other", &["other"])];
+    table
+}
+
+/// Writes a file for `stela import`: 100 rows of each key, with values of 100 bytes.
+fn write_rows(path: &Path, rows: u64) -> Result<()> {
+    let mut text = String::from("key,time,value\n");
+    for n in 0..rows {
+        writeln!(text, "key{},{},{n:0100}", n / 100, 1 + n)?;
+    }
+    Ok(fs::write(path, text)?)
+}
+
+async fn import(cluster: &Cluster, file: &Path) -> Result<()> {
+    let mut command = stela()?;
+    command.args(["import", "--quiet", "--db", DB, "--table", "imported"]);
+    command.args(["--nameservers", cluster.nameservers()]).arg(file).stdin(Stdio::null());
+    let output = tokio::task::spawn_blocking(move || command.output()).await??;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
+/// One tablet after the other makes a snapshot of partition 0.
+async fn make_snapshots(cluster: &Cluster, tid: u32) -> Result<()> {
+    for at in cluster.of(Role::Tablet) {
+        let request = pb::MakeSnapshotRequest { tid, pid: 0 };
+        let made = cluster.tablet_at(at, 0)?.make_snapshot(request).await?.into_inner();
+        wire::outcome(made.status.as_ref())?;
+    }
+    Ok(())
+}

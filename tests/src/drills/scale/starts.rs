@@ -1,0 +1,118 @@
+//! Starts of tablets with many partitions: 1,500 tables of 300 columns, each with 8 partitions of 3 replicas, on three
+//! tablets.
+//!
+//! Each tablet is stopped cleanly, and killed. Pass: it is ready again within 10 s, and no message with its assignments
+//! reaches 4 MiB. Printed: how long creating the tables took.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use stela_types::schema::{Column, ColumnType, Options, Table};
+
+use crate::cluster::{Cluster, Role, Setup};
+use crate::drills::promise::Promise;
+use crate::drills::scale::many_tables::{await_served, await_whole};
+use crate::drills::{Outcome, Plan};
+use crate::workload::{DB, plain};
+
+/// The number of tables, unless `--rounds` sets another one.
+const TABLES: usize = 1_500;
+const PARTITIONS: u32 = 8;
+const COLUMNS: usize = 300;
+/// The number of tables that are created before the drill waits for all of them.
+const AT_ONCE: usize = 100;
+/// If recovery takes longer, the machine is too slow for this drill.
+const WHOLE: Duration = Duration::from_secs(240);
+const READY: Duration = Duration::from_secs(10);
+const MESSAGE: usize = 4 << 20;
+
+pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
+    let tables = plan.rounds.unwrap_or(TABLES);
+    let partitions = tables * PARTITIONS as usize;
+    let mut cluster = Cluster::start(&Setup::default()).await?;
+    let client = cluster.client().await?;
+    client.admin().create_db(DB).await?;
+    let begun = Instant::now();
+    for n in 0..tables {
+        client.admin().create(&wide(n)).await?;
+        // No faster than the tablets follow.
+        if (n + 1) % AT_ONCE == 0 || n + 1 == tables {
+            await_served(&client, (n + 1) * PARTITIONS as usize, WHOLE).await?;
+        }
+    }
+    println!("{tables} tables of {COLUMNS} columns created and served in {:.1?}", begun.elapsed());
+
+    let (mut slowest, mut largest) = (Duration::ZERO, 0);
+    for at in cluster.of(Role::Tablet) {
+        for killed in [false, true] {
+            if killed {
+                cluster.kill(at)?;
+            } else {
+                cluster.stop(at)?;
+            }
+            let started = Instant::now();
+            cluster.launch(at)?;
+            cluster.await_ready(at).await?;
+            let took = started.elapsed();
+            let told = told(&cluster.servers[at].printed())?;
+            let whole = await_whole(&client, partitions * 3, WHOLE).await?;
+            let how = if killed { "killed" } else { "stopped" };
+            println!(
+                "{how}, {} is ready {took:.1?} after its start; the largest of {} messages has {} bytes; in sync {whole:.1?} later",
+                cluster.servers[at].endpoint, told.messages, told.largest
+            );
+            // Changes during the transfer are sent again.
+            ensure!(
+                told.partitions >= partitions,
+                "it received only {} partitions",
+                told.partitions
+            );
+            (slowest, largest) = (slowest.max(took), largest.max(told.largest));
+        }
+    }
+    ensure!(cluster.panics().is_empty(), "a server panicked: {:?}", cluster.panics());
+    let promises = [
+        Promise::within("ready after a start", slowest, READY),
+        Promise::new(format!("no message of {MESSAGE} bytes ({largest})"), largest < MESSAGE),
+    ];
+    promises.iter().for_each(|promise| println!("{promise}"));
+    Ok(if promises.iter().any(|promise| promise.broken(plan.times)) {
+        Outcome::Fail
+    } else {
+        Outcome::Pass
+    })
+}
+
+fn wide(n: usize) -> Table {
+    let column = |n| Column {
+        name: format!("column{n}"),
+        kind: if n == 0 { ColumnType::Varchar } else { ColumnType::Double },
+        not_null: false,
+    };
+    let mut table = plain(&format!("t{n}"), PARTITIONS, 3, Options::default());
+    table.columns = (0..COLUMNS).map(column).collect();
+    table.indexes[0].columns = vec!["column0".into()];
+    table
+}
+
+/// A tablet's log line about the assignments that it received.
+struct Told {
+    partitions: usize,
+    messages: usize,
+    largest: usize,
+}
+
+/// The values of the last start.
+fn told(printed: &str) -> Result<Told> {
+    let line = printed.lines().rfind(|line| line.contains("received the list of its replicas"));
+    let line = line.context("it does not say what it received")?;
+    let figure = |name: &str| -> Result<usize> {
+        let value = line.split_whitespace().find_map(|word| word.strip_prefix(name));
+        Ok(value.with_context(|| format!("no {name} in: {line}"))?.parse()?)
+    };
+    Ok(Told {
+        partitions: figure("partitions=")?,
+        messages: figure("messages=")?,
+        largest: figure("largest=")?,
+    })
+}
