@@ -13,23 +13,28 @@ use bytes::Bytes;
 use crate::pack;
 
 /// The size of a block in files that are not compressed.
-pub(crate) const BLOCK: usize = 4096;
+pub const BLOCK: usize = 4096;
 /// How much is read at once. A record keeps the chunk that it lies in, so this is not larger.
 const CHUNK: usize = 16 * BLOCK;
 
 /// The longest record that is put together. OpenMLDB's servers take no request of this length.
 const LONGEST: usize = 256 << 20;
 
-/// The types of fragments.
-pub(crate) const WHOLE: u8 = 1;
-pub(crate) const FIRST: u8 = 2;
-pub(crate) const MIDDLE: u8 = 3;
-pub(crate) const LAST: u8 = 4;
-pub(crate) const END: u8 = 5;
+/// The type of a fragment that holds an entire record.
+pub const WHOLE: u8 = 1;
+/// The type of the first fragment of a record.
+pub const FIRST: u8 = 2;
+/// The type of a fragment between the first and the last one.
+pub const MIDDLE: u8 = 3;
+/// The type of the last fragment of a record.
+pub const LAST: u8 = 4;
+/// The type of the empty fragment that marks the end of a file.
+pub const END: u8 = 5;
 
 /// How a file is divided.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Form {
+pub enum Form {
+    /// Uncompressed blocks of [`BLOCK`] bytes.
     Plain,
     /// Compressed blocks of a mebibyte.
     Packed,
@@ -44,11 +49,13 @@ impl Form {
         }
     }
 
-    pub(crate) fn block(self) -> usize {
+    /// Returns the size of a block in bytes.
+    pub fn block(self) -> usize {
         if self == Self::Plain { BLOCK } else { pack::BLOCK }
     }
 
-    pub(crate) fn header(self) -> usize {
+    /// Returns the size of a fragment header in bytes.
+    pub fn header(self) -> usize {
         if self == Self::Plain { 7 } else { 9 }
     }
 }
@@ -310,6 +317,6 @@ impl<R: Read> Iterator for Records<R> {
 }
 
 /// What is stored of a checksum.
-pub(crate) fn masked(crc: u32) -> u32 {
+pub fn masked(crc: u32) -> u32 {
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }

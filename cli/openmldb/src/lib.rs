@@ -4,11 +4,11 @@
 //!   partition. [`changes`]: what the entries of a running table change.
 //! * [`push`]: the part of a replica, to which a leader sends its log.
 //! * [`migrate`]: the commands of `stela openmldb`, which use both.
-//! * `stand_in`: a cluster of OpenMLDB for tests. `write`: directories of its tablets.
+//! * [`blocks`], [`pack`]: the framing of binlogs and snapshots. The test crate `stela-stand-in` writes it.
 //!
 //! Nothing here panics or takes more memory than a few of the longest records, whatever the bytes are.
 
-mod blocks;
+pub mod blocks;
 pub mod changes;
 mod deletes;
 pub mod entry;
@@ -21,7 +21,7 @@ mod history;
 mod log;
 mod meta;
 pub mod migrate;
-mod pack;
+pub mod pack;
 mod problem;
 pub mod push;
 mod record;
@@ -29,12 +29,8 @@ mod row;
 pub mod rows;
 mod schema;
 mod shape;
-#[cfg(feature = "stand-in")]
-pub mod stand_in;
 pub mod survey;
 mod text;
-#[cfg(feature = "stand-in")]
-pub mod write;
 
 #[cfg(any(test, feature = "fuzz"))]
 pub use fuzz::fuzz;

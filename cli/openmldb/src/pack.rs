@@ -6,9 +6,12 @@ use flate2::read::ZlibDecoder;
 
 /// What each pack holds.
 pub(crate) const BLOCK: usize = 1 << 20;
-pub(crate) const HEADER: usize = 64;
-pub(crate) const ZLIB: u8 = 1;
-pub(crate) const SNAPPY: u8 = 2;
+/// The size of the header of a pack in bytes.
+pub const HEADER: usize = 64;
+/// The header code of zlib compression.
+pub const ZLIB: u8 = 1;
+/// The header code of Snappy compression.
+pub const SNAPPY: u8 = 2;
 
 /// The longest pack: data that cannot be compressed grow a little.
 const LONGEST: usize = BLOCK + BLOCK / 4;

@@ -127,7 +127,7 @@ fn array<const N: usize>(bytes: &[u8]) -> Result<[u8; N], RowError> {
 }
 
 /// The bytes that tell where a text begins, in a row of this size.
-pub(crate) fn width(row: usize) -> usize {
+pub fn width(row: usize) -> usize {
     match row {
         0..=0xff => 1,
         0x100..=0xffff => 2,

@@ -16,7 +16,7 @@ use crate::files::Files;
 use crate::log::{Log, Place};
 pub use crate::problem::{Lost, Problem};
 use crate::record::{self, Record};
-pub use crate::row::{RowError, Value};
+pub use crate::row::{RowError, Value, width};
 use crate::shape::Shape;
 use crate::survey::{Copy, Table};
 
@@ -84,8 +84,8 @@ pub fn rows(table: &Table, copy: &Copy) -> Result<Rows, ReadError> {
     }
 }
 
-/// Keeps `most` deletes at once.
-fn open(table: &Table, dir: &Path, pid: u32, most: usize) -> Rows {
+/// Reads the rows of the replica in `dir`, holding at most `most` deletes in memory. [`rows`] uses a default limit.
+pub fn open(table: &Table, dir: &Path, pid: u32, most: usize) -> Rows {
     let files = Arc::new(Files::find(dir, pid));
     let shape = Arc::new(Shape::new(table));
     let (mut deletes, mut gone) = (Deletes::new(most), Vec::new());
@@ -113,8 +113,7 @@ fn open(table: &Table, dir: &Path, pid: u32, most: usize) -> Rows {
 }
 
 /// The entries of the rows, which a new snapshot would have.
-#[cfg(feature = "stand-in")]
-pub(crate) fn standing(table: &Table, dir: &Path, pid: u32) -> impl Iterator<Item = Bytes> {
+pub fn standing(table: &Table, dir: &Path, pid: u32) -> impl Iterator<Item = Bytes> {
     let mut rows = open(table, dir, pid, MOST);
     std::iter::from_fn(move || {
         loop {
@@ -128,6 +127,11 @@ pub(crate) fn standing(table: &Table, dir: &Path, pid: u32) -> impl Iterator<Ite
 }
 
 impl Rows {
+    /// Returns whether the deletes exceeded the limit of [`open`], so that they were applied in several passes.
+    pub fn needed_several_passes(&self) -> bool {
+        !self.gone.is_empty()
+    }
+
     fn new(
         files: &Arc<Files>,
         shape: &Arc<Shape>,
@@ -254,44 +258,6 @@ impl Iterator for Rows {
             }
             self.tell_unread();
             self.held.extend(next);
-        }
-    }
-}
-
-#[cfg(all(test, feature = "stand-in"))]
-mod tests {
-    use super::*;
-    use crate::entry::{DELETE, Dimension, Entry};
-    use crate::schema::{Index, Kind, Ttl};
-    use crate::write::{Packing, Writer, table};
-
-    #[test]
-    fn more_deletes_than_are_kept_at_once_are_applied_in_several_runs() {
-        let columns =
-            vec![crate::schema::Column { name: "k".into(), kind: Kind::Text, not_null: true }];
-        let (name, columns_of) = ("first".into(), vec!["k".into()]);
-        let index =
-            Index { name, columns: columns_of, time: None, ttl: Ttl::default(), dropped: false };
-        let (table, root) = (table(1, "t", columns, vec![index], 1), tempfile::tempdir().unwrap());
-        let mut writer = Writer::new(root.path(), &table, 0).unwrap();
-        for time in 0..3000 {
-            writer.put(time, &[Value::Text(format!("{}", time % 10).into())]).unwrap();
-            if time == 1000 {
-                writer.snapshot(Packing::None).unwrap();
-            }
-        }
-        // One for each time, as OpenMLDB deletes rows that it found by another index.
-        for time in (0..3000u64).filter(|time| time % 3 == 0) {
-            let dimensions = vec![Dimension { key: format!("{}", time % 10).into(), index: 0 }];
-            let (time, after, method) = (Some(time), time.checked_sub(1), Some(DELETE));
-            writer.append(Entry { time, after, dimensions, method, ..Entry::default() }).unwrap();
-        }
-        writer.finish().unwrap();
-        for most in [10, 600, MOST] {
-            let rows = open(&table, &root.path().join("1_0"), 0, most);
-            assert_eq!(rows.gone.is_empty(), most == MOST);
-            let found = rows.map(|row| row.unwrap().put);
-            assert!(found.eq((0..3000).filter(|time| time % 3 != 0)), "{most}");
         }
     }
 }

@@ -245,14 +245,14 @@ fn error(code: i32, text: String) -> Option<Error> {
 }
 
 /// What the first request of a connection says about the caller.
-pub(crate) fn authentication(user: &str, password: &str) -> Bytes {
+pub fn authentication(user: &str, password: &str) -> Bytes {
     let hash = digest(&SHA256, password.as_bytes());
     let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     format!("u{user}:1{hash}").into()
 }
 
 /// A connection for one call after the other. After an error it is of no use.
-pub(crate) struct Channel {
+pub struct Channel {
     stream: TcpStream,
     arrived: BytesMut,
     calls: i64,
@@ -261,14 +261,16 @@ pub(crate) struct Channel {
 }
 
 impl Channel {
-    pub(crate) async fn open(address: &str, authentication: Bytes) -> io::Result<Self> {
+    /// Connects to `address`. The first call carries the result of [`authentication()`].
+    pub async fn open(address: &str, authentication: Bytes) -> io::Result<Self> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         let authentication = Some(authentication);
         Ok(Self { stream, arrived: BytesMut::new(), calls: 0, authentication })
     }
 
-    pub(crate) async fn call<A: Message + Default>(
+    /// Calls a method of the tablet service.
+    pub async fn call<A: Message + Default>(
         &mut self,
         method: &str,
         request: &impl Message,
@@ -276,7 +278,8 @@ impl Channel {
         self.call_of(SERVICE, method, request, &[]).await
     }
 
-    pub(crate) async fn call_of<A: Message + Default>(
+    /// Calls a method of the named service, with an attachment after the request.
+    pub async fn call_of<A: Message + Default>(
         &mut self,
         service: &str,
         method: &str,

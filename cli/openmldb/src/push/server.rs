@@ -46,7 +46,7 @@ const MAKES_ROOM: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// What is called.
-pub(crate) trait Service: Send + Sync + 'static {
+pub trait Service: Send + Sync + 'static {
     /// Its name.
     const NAME: &'static str = SERVICE;
 
@@ -71,7 +71,7 @@ pub(crate) trait Service: Send + Sync + 'static {
 
 /// A call that gets no answer of its method.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub struct Failure {
     code: i32,
     text: String,
 }
@@ -82,17 +82,19 @@ impl Failure {
         Self { code: 1001, text: format!("there is no service {name:?}") }
     }
 
-    pub(crate) fn no_method(name: &str) -> Self {
+    /// Returns the failure for a method that the service does not have.
+    pub fn no_method(name: &str) -> Self {
         Self { code: 1002, text: format!("there is no method {name:?}") }
     }
 
-    pub(crate) fn bad_request(why: &impl ToString) -> Self {
+    /// Returns the failure for a request that cannot be decoded.
+    pub fn bad_request(why: &impl ToString) -> Self {
         Self { code: 1003, text: format!("the request cannot be read: {}", why.to_string()) }
     }
 }
 
 /// Answers calls until `stop`, and then those that have begun.
-pub(crate) async fn serve<S: Service>(
+pub async fn serve<S: Service>(
     listener: TcpListener,
     service: Arc<S>,
     stop: impl Future<Output = ()>,

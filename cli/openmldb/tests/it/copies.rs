@@ -3,8 +3,8 @@
 use std::fs;
 
 use stela_openmldb::entry::Entry;
-use stela_openmldb::stand_in::binlog;
 use stela_openmldb::survey::survey;
+use stela_stand_in::binlog;
 
 /// Runs of entries: their term, their number, and the value that tells them from the entries of another leader.
 type Log<'a> = &'a [(u64, u64, &'static str)];

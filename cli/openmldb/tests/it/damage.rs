@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use stela_openmldb::rows::{Row, rows};
 use stela_openmldb::survey::{Survey, survey};
-use stela_openmldb::write::{Packing, Writer};
+use stela_stand_in::write::{Packing, Writer};
 
 use crate::written::{notes, row};
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use stela_openmldb::entry::{DELETE, Entry};
 use stela_openmldb::rows::rows;
 use stela_openmldb::survey::{Survey, Table, survey};
-use stela_openmldb::write::{Packing, Writer};
+use stela_stand_in::write::{Packing, Writer};
 
 use crate::written::{notes, row};
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use stela_openmldb::rows::Value;
 use stela_openmldb::survey::{Column, Index, Kind, Table, Ttl};
-use stela_openmldb::write::{Packing, Writer, table};
+use stela_stand_in::write::{Packing, Writer, table};
 
 use crate::expected::{find, read};
 

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use stela_openmldb::push::call::{self, Error};
-use stela_openmldb::stand_in::{Options, Tablet};
+use stela_stand_in::{Options, Tablet};
 use tokio::net::{TcpListener, TcpSocket};
 
 use crate::delivery::impatient;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use stela_openmldb::push::call;
-use stela_openmldb::stand_in::{Options, Tablet};
+use stela_stand_in::{Options, Tablet};
 
 use crate::proxy::{Fault, proxy};
 use crate::support::{Caller, Receiver, push, soon};

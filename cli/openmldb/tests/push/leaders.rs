@@ -2,7 +2,7 @@
 
 use stela_openmldb::push::call::{self, Error};
 use stela_openmldb::push::messages::code;
-use stela_openmldb::stand_in::Tablet;
+use stela_stand_in::Tablet;
 
 use crate::delivery::{impatient, put};
 use crate::support::{Caller, Receiver, push, soon};

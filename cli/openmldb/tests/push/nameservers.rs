@@ -3,8 +3,8 @@
 use stela_openmldb::push::call;
 use stela_openmldb::push::nameserver::Nameservers;
 use stela_openmldb::push::tables::{ColumnInfo, IndexInfo, PartitionInfo, ReplicaInfo, TableInfo};
-use stela_openmldb::stand_in::{Nameserver, Tablet};
 use stela_openmldb::survey::Kind;
+use stela_stand_in::{Nameserver, Tablet};
 
 use crate::delivery::impatient;
 

@@ -14,8 +14,8 @@ use stela_client::{Client, Options, Value};
 use stela_common::fs;
 use stela_openmldb::rows::Value as Field;
 use stela_openmldb::survey::{Column, Index, Kind, Ttl};
-use stela_openmldb::write::{Writer, table};
 use stela_proto::nameserver::ChangeUserRequest;
+use stela_stand_in::write::{Writer, table};
 use tokio::process::{Child, Command};
 
 use crate::cluster::{Cluster, Extra, Role, Setup, stela};

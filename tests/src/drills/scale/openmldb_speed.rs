@@ -10,7 +10,7 @@ use stela_client::{ColumnType, NewTable};
 use stela_common::fs;
 use stela_openmldb::rows::Value;
 use stela_openmldb::survey::{Column, Index, Kind, Ttl};
-use stela_openmldb::write::{Writer, table};
+use stela_stand_in::write::{Writer, table};
 use stela_types::route::partition_of;
 use tokio::process::Command;
 

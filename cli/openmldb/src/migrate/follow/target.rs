@@ -287,7 +287,6 @@ impl Sink for Store {
 #[cfg(test)]
 mod tests {
     use crate::survey::{Column, Kind, Ttl};
-    use crate::write::table;
 
     use super::*;
 
@@ -300,7 +299,14 @@ mod tests {
         };
         let with = |indexes: &[_]| {
             let indexes = indexes.iter().copied().map(index).collect();
-            table(1, "t", ["a", "b", "c", "d", "e"].map(column).into(), indexes, 1)
+            let columns = ["a", "b", "c", "d", "e"].map(column).into();
+            Table {
+                db: "db".into(),
+                columns,
+                indexes,
+                partitions: 1,
+                ..TableInfo::default().table()
+            }
         };
         let before =
             with(&[("i", "a", false), ("j", "b", false), ("k", "c", false), ("own", "d", false)]);

@@ -1,4 +1,4 @@
-//! A table moves in from a running OpenMLDB ([stand-in](stela_openmldb::stand_in)), with `stela openmldb follow`.
+//! A table moves in from a running OpenMLDB ([stand-in](stela_stand_in)), with `stela openmldb follow`.
 //!
 //! The tablets have deleted their first binlogs, so the command begins with a copy of them. Many rows at once show how fast it
 //! is. Then programs write 1,000 rows in a second, and delete some. Meanwhile the partitions get other leaders twice, the command is killed and started again, and

@@ -15,7 +15,7 @@ use stela_common::fs;
 use stela_openmldb::push::tables::{
     ColumnInfo, IndexInfo, PartitionInfo, ReplicaInfo, TableInfo, Term, VersionInfo,
 };
-use stela_openmldb::stand_in::{Nameserver, Options, Tablet, binlog};
+use stela_stand_in::{Nameserver, Options, Tablet, binlog};
 
 use crate::cluster::Cluster;
 

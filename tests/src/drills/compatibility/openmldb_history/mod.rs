@@ -1,4 +1,4 @@
-//! `stela openmldb follow` migrates a table from a [stand-in](stela_openmldb::stand_in) whose history comes from a seed:
+//! `stela openmldb follow` migrates a table from a [stand-in](stela_stand_in) whose history comes from a seed:
 //! restarts, leader changes, lost log tails, slow loading, snapshots, index builds and drops, truncation, and interruptions of
 //! the command, in any order. Each round is one seed, from `--seed` on.
 //!

@@ -13,7 +13,7 @@ use stela_common::fs;
 use stela_openmldb::push::tables::{
     ColumnInfo, IndexInfo, PartitionInfo, ReplicaInfo, TableInfo, Term,
 };
-use stela_openmldb::stand_in::{Nameserver, Options, Tablet, binlog};
+use stela_stand_in::{Nameserver, Options, Tablet, binlog};
 
 pub(super) const DB: &str = "plant";
 pub(super) const LOGIN: (&str, &str) = ("mover", "password-of-the-source");

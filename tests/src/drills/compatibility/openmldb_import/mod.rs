@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use stela_client::{Client, Value};
 use stela_openmldb::rows::Value as Field;
 use stela_openmldb::survey::{Column, Index, Kind, Table, Ttl};
-use stela_openmldb::write::{Packing, Writer, table};
+use stela_stand_in::write::{Packing, Writer, table};
 use tokio::process::{Child, Command};
 
 use crate::cluster::{Cluster, Setup, stela};

@@ -1,6 +1,6 @@
 //! Writes directories as OpenMLDB's tablets leave them, for tests.
 //!
-//! * What is written has all that [`survey`](crate::survey) and [`rows`] read, and nothing else.
+//! * What is written has all that [`survey`](stela_openmldb::survey) and [`rows`] read, and nothing else.
 //! * All rows of a [`Writer`] go into its partition, under all indexes: keys do not select partitions here.
 
 mod log;
@@ -13,11 +13,11 @@ use std::{fs, io};
 use prost::Message as _;
 
 use self::log::LogWriter;
-use crate::entry::{DELETE, Dimension, Entry};
-use crate::row::Value;
-use crate::rows;
-use crate::schema::{Column, Index};
-use crate::survey::Table;
+use stela_openmldb::entry::{DELETE, Dimension, Entry};
+use stela_openmldb::rows;
+use stela_openmldb::rows::Value;
+use stela_openmldb::survey::Table;
+use stela_openmldb::survey::{Column, Index};
 
 /// How a snapshot is compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

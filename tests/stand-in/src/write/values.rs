@@ -1,7 +1,7 @@
 //! Rows and keys.
 
-use crate::row::{Value, width};
-use crate::schema::{Column, Kind};
+use stela_openmldb::rows::{Value, width};
+use stela_openmldb::survey::{Column, Kind};
 
 /// The key of a row under an index.
 pub(super) fn key(columns: &[Column], names: &[String], row: &[Value]) -> Vec<u8> {

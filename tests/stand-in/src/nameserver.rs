@@ -10,8 +10,8 @@ use prost::Message as _;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use crate::push::server::{self, Failure, Service};
-use crate::push::tables::{NAMESERVER, NOT_LEADER, SHOW_TABLE, Shown, TableInfo};
+use stela_openmldb::push::server::{self, Failure, Service};
+use stela_openmldb::push::tables::{NAMESERVER, NOT_LEADER, SHOW_TABLE, Shown, TableInfo};
 
 /// A nameserver on a free port of this machine. It ends when it is dropped.
 pub struct Nameserver {

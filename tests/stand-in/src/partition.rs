@@ -6,46 +6,46 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
 use super::binlog::binlog;
-use crate::entry::{DELETE, Entry};
-use crate::push::messages::AppendEntries;
+use stela_openmldb::entry::{DELETE, Entry};
+use stela_openmldb::push::messages::AppendEntries;
 
 /// The file of the newest snapshot.
-pub(super) const SNAPSHOT: &str = "202601020304.sdb";
+pub(crate) const SNAPSHOT: &str = "202601020304.sdb";
 /// The most entries in one call.
 const BATCH: usize = 32;
 
 #[derive(Default)]
-pub(super) struct Partition {
-    pub(super) term: u64,
-    pub(super) leads: bool,
+pub(crate) struct Partition {
+    pub(crate) term: u64,
+    pub(crate) leads: bool,
     /// All entries that there ever were. Entry *n* is at *n* - 1.
-    pub(super) log: Vec<Entry>,
+    pub(crate) log: Vec<Entry>,
     /// How many of them are not in the binlogs any more.
-    pub(super) trimmed: usize,
+    pub(crate) trimmed: usize,
     /// How many of them the snapshot covers.
-    pub(super) snapshot: usize,
+    pub(crate) snapshot: usize,
     /// How many of them `TRUNCATE` has made void.
-    pub(super) emptied: usize,
+    pub(crate) emptied: usize,
     /// The term in `table_meta.txt`, which a restart brings back.
-    pub(super) meta_term: u64,
-    pub(super) is_loading: bool,
+    pub(crate) meta_term: u64,
+    pub(crate) is_loading: bool,
     /// The deleted rows that still count until a garbage collection.
-    pub(super) garbage: u64,
-    pub(super) counts_garbage: bool,
-    pub(super) replicas: Vec<Replica>,
+    pub(crate) garbage: u64,
+    pub(crate) counts_garbage: bool,
+    pub(crate) replicas: Vec<Replica>,
     /// `table_meta.txt`
-    pub(super) meta: String,
+    pub(crate) meta: String,
     /// It makes no snapshots.
-    pub(super) paused: bool,
+    pub(crate) paused: bool,
     /// A snapshot is on its way.
-    pub(super) sending: bool,
+    pub(crate) sending: bool,
 }
 
-pub(super) struct Replica {
-    pub(super) address: String,
+pub(crate) struct Replica {
+    pub(crate) address: String,
     /// The last log index that it has, once it has answered the first question.
-    pub(super) has: Arc<Mutex<Option<u64>>>,
-    pub(super) task: AbortHandle,
+    pub(crate) has: Arc<Mutex<Option<u64>>>,
+    pub(crate) task: AbortHandle,
 }
 
 impl Drop for Replica {
@@ -56,7 +56,7 @@ impl Drop for Replica {
 
 impl Partition {
     /// Adds an entry to the log. Returns its log index.
-    pub(super) fn append(&mut self, mut entry: Entry) -> u64 {
+    pub(crate) fn append(&mut self, mut entry: Entry) -> u64 {
         entry.term = self.term;
         entry.log_index = self.log.len() as u64 + 1;
         let index = entry.log_index;
@@ -69,7 +69,7 @@ impl Partition {
 
     /// The entries to send to a replica that has those up to `has`; `None`: there is nothing that can be sent. That is so,
     /// without an error, if the next entry is not in the binlogs any more. A tablet keeps the file with the last trimmed entry.
-    pub(super) fn behind(&self, (tid, pid): (u32, u32), has: u64) -> Option<AppendEntries> {
+    pub(crate) fn behind(&self, (tid, pid): (u32, u32), has: u64) -> Option<AppendEntries> {
         let from = usize::try_from(has)
             .ok()
             .filter(|from| *from + 1 >= self.trimmed && !self.is_loading)?;
@@ -80,7 +80,7 @@ impl Partition {
     }
 
     /// The puts among the first `count` entries that have not been deleted.
-    pub(super) fn standing(&self, count: usize) -> Vec<Entry> {
+    pub(crate) fn standing(&self, count: usize) -> Vec<Entry> {
         let mut standing: Vec<Entry> = Vec::new();
         for entry in &self.log[self.emptied.min(count)..count] {
             if entry.method == Some(DELETE) {
@@ -93,19 +93,19 @@ impl Partition {
     }
 
     /// The rows of the first index.
-    pub(super) fn rows(&self) -> Vec<Entry> {
+    pub(crate) fn rows(&self) -> Vec<Entry> {
         let mut rows = self.standing(self.log.len());
         rows.retain(|put| put.dimensions.iter().any(|dimension| dimension.index == 0));
         rows
     }
 
     /// The last log index, as the tablet reports it.
-    pub(super) fn offset(&self) -> u64 {
+    pub(crate) fn offset(&self) -> u64 {
         if self.is_loading { 0 } else { self.log.len() as u64 }
     }
 
     /// The files of its newest snapshot, which covers what is not in the binlogs any more. The last one comes last.
-    pub(super) fn files(&self) -> Vec<(&'static str, Vec<u8>)> {
+    pub(crate) fn files(&self) -> Vec<(&'static str, Vec<u8>)> {
         let mut files = vec![("table_meta.txt", self.meta.clone().into_bytes())];
         if self.snapshot > 0 {
             let standing = self.standing(self.snapshot);
@@ -122,7 +122,7 @@ impl Partition {
     }
 
     /// Forgets the binlogs that a snapshot has replaced and that no replica needs.
-    pub(super) fn trim(&mut self) {
+    pub(crate) fn trim(&mut self) {
         let needed = self.replicas.iter().map(|replica| replica.has.lock().unwrap_or(0));
         let needed = needed.min().and_then(|has| usize::try_from(has).ok());
         let all = self.log.len();

@@ -1,8 +1,8 @@
 //! What happens to the partitions of a real tablet besides puts and deletions, and what the tablet reports about them.
 
 use super::tablet::{Shared, Tablet};
-use crate::entry::Entry;
-use crate::push::messages::{IndexStatus, LOADING, NORMAL, Status, Statuses};
+use stela_openmldb::entry::Entry;
+use stela_openmldb::push::messages::{IndexStatus, LOADING, NORMAL, Status, Statuses};
 
 impl Tablet {
     /// Restarts a leader after a power failure that cost up to `lost` entries after its snapshot. It takes its term from
@@ -76,7 +76,7 @@ impl Tablet {
 }
 
 impl Shared {
-    pub(super) fn statuses(&self) -> Statuses {
+    pub(crate) fn statuses(&self) -> Statuses {
         let partitions = self.partitions.lock();
         let statuses = partitions.iter().map(|(&(tid, pid), partition)| {
             let (state, rows) = match partition.is_loading {

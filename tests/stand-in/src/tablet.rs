@@ -15,13 +15,13 @@ use tokio::task::JoinHandle;
 
 use super::partition::{Partition, Replica};
 use super::push::push;
-use crate::entry::{DELETE, Dimension, Entry};
-use crate::push::call::authentication;
-use crate::push::messages::{
+use stela_openmldb::entry::{DELETE, Dimension, Entry};
+use stela_openmldb::push::call::authentication;
+use stela_openmldb::push::messages::{
     self, ADD_REPLICA, AppendEntries, DEL_REPLICA, Done, Follower, Followers, GET_FOLLOWERS,
     GET_STATUS, code,
 };
-use crate::push::server::{self, Failure, Service};
+use stela_openmldb::push::server::{self, Failure, Service};
 
 /// How a tablet behaves.
 #[derive(Clone, Debug)]
@@ -57,15 +57,15 @@ impl Default for Options {
 /// does not lead it.
 pub struct Tablet {
     address: String,
-    pub(super) shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
     server: JoinHandle<io::Result<()>>,
 }
 
-pub(super) struct Shared {
-    pub(super) options: Options,
-    pub(super) partitions: Mutex<BTreeMap<(u32, u32), Partition>>,
+pub(crate) struct Shared {
+    pub(crate) options: Options,
+    pub(crate) partitions: Mutex<BTreeMap<(u32, u32), Partition>>,
     /// Something about a partition or a replica is new.
-    pub(super) changed: watch::Sender<()>,
+    pub(crate) changed: watch::Sender<()>,
 }
 
 impl Tablet {
@@ -229,11 +229,11 @@ fn dimension((index, key): &(u32, &str)) -> Dimension {
 
 impl Shared {
     /// The entries to send to a replica that has those up to `has`, if there are any.
-    pub(super) fn behind(&self, place: (u32, u32), has: u64) -> Option<AppendEntries> {
+    pub(crate) fn behind(&self, place: (u32, u32), has: u64) -> Option<AppendEntries> {
         self.partitions.lock().get(&place)?.behind(place, has)
     }
 
-    pub(super) fn partition<T>(
+    pub(crate) fn partition<T>(
         &self,
         place @ (tid, pid): (u32, u32),
         use_it: impl FnOnce(&mut Partition) -> T,

@@ -9,19 +9,19 @@ use tokio::time::sleep;
 use super::partition::SNAPSHOT;
 use super::push::TABLET;
 use super::tablet::Shared;
-use crate::push::call::{Channel, Error};
-use crate::push::messages::{
+use stela_openmldb::push::call::{Channel, Error};
+use stela_openmldb::push::messages::{
     CHECK_FILE, CheckFile, Done, GET_MANIFEST, Manifest, PAUSE_SNAPSHOT, Partition,
     RECOVER_SNAPSHOT, SEND_DATA, SEND_SNAPSHOT, SERVICE, SendData, SendSnapshot, Shown, code,
 };
-use crate::push::server::Failure;
+use stela_openmldb::push::server::Failure;
 
 /// The bytes in a call.
 const BLOCK: usize = 1000;
 
 impl Shared {
     /// Answers a call that is about snapshots; `None`: it is another one.
-    pub(super) fn snapshot(
+    pub(crate) fn snapshot(
         self: &Arc<Self>,
         method: &str,
         request: &Bytes,

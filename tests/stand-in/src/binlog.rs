@@ -2,7 +2,7 @@
 
 use prost::Message as _;
 
-use crate::entry::Entry;
+use stela_openmldb::entry::Entry;
 
 const BLOCK: usize = 4096;
 const HEAD: usize = 7;

@@ -7,14 +7,14 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::tablet::Shared;
-use crate::push::call::Channel;
-use crate::push::messages::{APPEND_ENTRIES, AppendEntries, Appended, code};
+use stela_openmldb::push::call::Channel;
+use stela_openmldb::push::messages::{APPEND_ENTRIES, AppendEntries, Appended, code};
 
 /// What a tablet says about itself.
-pub(super) const TABLET: Bytes = Bytes::from_static(b"sdefault");
+pub(crate) const TABLET: Bytes = Bytes::from_static(b"sdefault");
 
 /// Asks the replica how far it is, and goes on from there, one call after the other. `acknowledged` is told what it has.
-pub(super) async fn push(
+pub(crate) async fn push(
     shared: Arc<Shared>,
     place: (u32, u32),
     question: AppendEntries,

@@ -8,8 +8,8 @@ use flate2::Compression;
 use flate2::write::ZlibEncoder;
 
 use super::Packing;
-use crate::blocks::{BLOCK, END, FIRST, Form, LAST, MIDDLE, WHOLE, masked};
-use crate::pack;
+use stela_openmldb::blocks::{BLOCK, END, FIRST, Form, LAST, MIDDLE, WHOLE, masked};
+use stela_openmldb::pack;
 
 /// Records in blocks.
 pub(super) struct LogWriter {

@@ -2,8 +2,8 @@
 
 use std::fmt::Write;
 
-use crate::schema::{Kind, TtlKind};
-use crate::survey::Table;
+use stela_openmldb::survey::Table;
+use stela_openmldb::survey::{Kind, TtlKind};
 
 /// What the copy of a partition says about its table.
 pub(super) fn meta(table: &Table, pid: u32) -> String {

@@ -1,0 +1,35 @@
+//! Tests of binlogs with more deletes than the reader holds in memory.
+
+use stela_openmldb::entry::{DELETE, Dimension, Entry};
+use stela_openmldb::rows::{Value, open};
+use stela_openmldb::survey::{Column, Index, Kind, Ttl};
+use stela_stand_in::write::{Packing, Writer, table};
+
+#[test]
+fn more_deletes_than_are_kept_at_once_are_applied_in_several_runs() {
+    let columns = vec![Column { name: "k".into(), kind: Kind::Text, not_null: true }];
+    let (name, columns_of) = ("first".into(), vec!["k".into()]);
+    let index =
+        Index { name, columns: columns_of, time: None, ttl: Ttl::default(), dropped: false };
+    let (table, root) = (table(1, "t", columns, vec![index], 1), tempfile::tempdir().unwrap());
+    let mut writer = Writer::new(root.path(), &table, 0).unwrap();
+    for time in 0..3000 {
+        writer.put(time, &[Value::Text(format!("{}", time % 10).into())]).unwrap();
+        if time == 1000 {
+            writer.snapshot(Packing::None).unwrap();
+        }
+    }
+    // One for each time, as OpenMLDB deletes rows that it found by another index.
+    for time in (0..3000u64).filter(|time| time % 3 == 0) {
+        let dimensions = vec![Dimension { key: format!("{}", time % 10).into(), index: 0 }];
+        let (time, after, method) = (Some(time), time.checked_sub(1), Some(DELETE));
+        writer.append(Entry { time, after, dimensions, method, ..Entry::default() }).unwrap();
+    }
+    writer.finish().unwrap();
+    for most in [10, 600, 2 << 20] {
+        let rows = open(&table, &root.path().join("1_0"), 0, most);
+        assert_eq!(rows.needed_several_passes(), most <= 600);
+        let found = rows.map(|row| row.unwrap().put);
+        assert!(found.eq((0..3000).filter(|time| time % 3 != 0)), "{most}");
+    }
+}
