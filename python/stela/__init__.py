@@ -19,6 +19,7 @@ from datetime import date, datetime
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from . import _frames, _questions
+from ._execution import BlockingExecution
 from ._questions import Aggregates, Columns
 from ._stela import Error, NotStoredError, RowError, UnknownOutcomeError, __version__
 from ._stela import connect as _connect
@@ -146,11 +147,11 @@ def _index(index: Index | str | Sequence[str]) -> tuple[str, list[str], str | No
 
 def _report_omitted(rows: int) -> int:
     if rows:
-        warnings.warn(f"the new index omits {rows} rows whose time is null or before 1970", stacklevel=3)
+        warnings.warn(f"the new index omits {rows} rows whose time is null or before 1970", stacklevel=4)
     return rows
 
 
-class Client:
+class Client(BlockingExecution):
     """A connection to a cluster. It can be used by several threads."""
 
     def __init__(self, connection: _Connection) -> None:
@@ -176,7 +177,10 @@ class Client:
 
     def table(self, name: str, *, db: str = "") -> Table:
         """Open a table."""
-        return Table(self._connection.table(db, name, True))
+        return self._then(self._connection.table(db, name, self._blocking), self._wrap_table)
+
+    def _wrap_table(self, table: _Table) -> Table:
+        return Table(table)
 
     def create_table(
         self,
@@ -203,39 +207,33 @@ class Client:
         """
         fields, found = _definition(columns or {}, indexes)
         ttl = (ttl_minutes, ttl_rows)
-        self._connection.create_table(db, name, fields, found, ttl, partitions, replicas, replace, exist_ok, True)
-        return self.table(name, db=db)
+        created = self._connection.create_table(
+            db, name, fields, found, ttl, partitions, replicas, replace, exist_ok, self._blocking
+        )
+        return self._then(created, lambda _: self.table(name, db=db))
 
     def drop_table(self, name: str, *, db: str = "") -> None:
         """Drop a table with all its rows."""
-        self._connection.drop_table(db, name, True)
+        return self._connection.drop_table(db, name, self._blocking)
 
     def tables(self, *, db: str = "") -> list[str]:
         """The names of the tables of a database."""
-        return self._connection.tables(db, True)
+        return self._connection.tables(db, self._blocking)
 
     def create_db(self, name: str) -> None:
         """Create a database."""
-        self._connection.create_db(name, True)
+        return self._connection.create_db(name, self._blocking)
 
     def drop_db(self, name: str) -> None:
         """Drop a database that has no tables."""
-        self._connection.drop_db(name, True)
+        return self._connection.drop_db(name, self._blocking)
 
     def databases(self) -> list[str]:
         """The names of all databases."""
-        return self._connection.databases(True)
+        return self._connection.databases(self._blocking)
 
 
-def _each(rows: _Rows) -> Iterator[dict[str, Any]]:
-    while rows.wait(True):
-        for row, error in rows.take():
-            if isinstance(error, Exception):
-                raise error
-            yield row
-
-
-class Table:
+class Table(BlockingExecution):
     """An open table. It stays usable while its partitions move, and when columns are added."""
 
     def __init__(self, table: _Table) -> None:
@@ -254,7 +252,7 @@ class Table:
 
     def put(self, row: Row, *, if_absent: bool = False, once: str | None = None) -> int:
         """Store a row: see :meth:`put_all`."""
-        return self._table.put([row], if_absent, once, True)
+        return self._table.put([row], if_absent, once, self._blocking)
 
     def put_all(self, rows: Any, *, if_absent: bool = False, once: str | None = None) -> int:
         """Store rows: an iterable of them, a pandas DataFrame, or anything with Arrow columns. Returns their number.
@@ -266,12 +264,11 @@ class Table:
         :class:`UnknownOutcomeError` if some rows may be stored.
         """
         if not _frames.is_frame(rows):
-            return self._table.put(rows, if_absent, once, True)
+            return self._table.put(rows, if_absent, once, self._blocking)
         stored = 0
-        for number, (names, columns) in enumerate(_frames.batches(rows, dict(self._table.fields))):
-            part = None if once is None else f"{number} {once}"
+        for names, columns, request_id in _frames.batches(rows, self.fields, once):
             with _frames.behind(stored):
-                stored += self._table.put_columns(names, columns, if_absent, part, True)
+                stored += self._table.put_columns(names, columns, if_absent, request_id, self._blocking)
         return stored
 
     def put_if_newest(self, expected: Row | None, row: Row) -> bool:
@@ -279,7 +276,7 @@ class Table:
 
         Returns whether it was stored. So of several programs that have read the same row, only one replaces it.
         """
-        return self._table.put_if_newest(expected, row, True)
+        return self._table.put_if_newest(expected, row, self._blocking)
 
     def get(
         self,
@@ -291,11 +288,11 @@ class Table:
         index: str | None = None,
     ) -> dict[str, Any] | None:
         """Read the newest row of a key: the one ``at`` a time, or the newest that is older than ``end``."""
-        return self._table.get(_which(key, index, end=end, until=until), at, True)
+        return self._table.get(_which(key, index, end=end, until=until), at, self._blocking)
 
     def get_all(self, keys: Iterable[Key]) -> list[dict[str, Any] | None]:
         """Read the newest row of each of these keys, in their order."""
-        return self._table.get_all(keys, True)
+        return self._table.get_all(keys, self._blocking)
 
     def scan(
         self,
@@ -316,7 +313,7 @@ class Table:
         a condition, such as ``celsius > 20 and room in ('hall', 'attic')``; ``limit`` counts the rows that meet it.
         """
         which = _which(key, index, start, end, after, until, where=where)
-        return self._table.scan(which, limit, oldest_first, False, True)
+        return self._table.scan(which, limit, oldest_first, False, self._blocking)
 
     def scan_all(
         self,
@@ -331,7 +328,7 @@ class Table:
     ) -> list[list[dict[str, Any]]]:
         """Read the rows of each of these keys, in their order: see :meth:`scan`. ``limit`` is that of each key."""
         whiches = [_which(key, index, start, end, where=where) for key in keys]
-        return self._table.scan_all(whiches, limit, oldest_first, True)
+        return self._table.scan_all(whiches, limit, oldest_first, self._blocking)
 
     def stream(
         self,
@@ -345,10 +342,11 @@ class Table:
         index: str | None = None,
     ) -> Iterator[dict[str, Any]]:
         """Read the rows of a key as they are taken, for more than fit into memory: see :meth:`scan`."""
-        return _each(self._table.stream(_which(key, index, start, end, where=where), limit, oldest_first))
+        return self._iterate(self._table.stream(_which(key, index, start, end, where=where), limit, oldest_first))
 
     def aggregate(
         self,
+        /,
         key: Key = _questions.ALL,
         *,
         keys: Iterable[Key] | None = None,
@@ -376,7 +374,8 @@ class Table:
         """
         words = _questions.words(where=where, every=every, window=window, zone=zone, fill=fill, by=by, **functions)
         which = _which("", index, start, end)
-        return Aggregates(*self._table.aggregate(which, _questions.keys_of(key, keys), words, True))
+        result = self._table.aggregate(which, _questions.keys_of(key, keys), words, self._blocking)
+        return self._then(result, lambda rows_and_fields: Aggregates(*rows_and_fields))
 
     def count(
         self,
@@ -390,7 +389,7 @@ class Table:
         until: Time | None = None,
     ) -> int:
         """Count the rows of a key: see :meth:`scan`."""
-        return self._table.count(_which(key, index, start, end, after, until, where=where), True)
+        return self._table.count(_which(key, index, start, end, after, until, where=where), self._blocking)
 
     def delete(
         self,
@@ -403,31 +402,31 @@ class Table:
         until: Time | None = None,
     ) -> None:
         """Delete rows of a key from all indexes: all of them, or those of a range as in :meth:`scan`."""
-        self._table.delete(_which(key, index, start, end, after, until), True)
+        return self._table.delete(_which(key, index, start, end, after, until), self._blocking)
 
     def add_column(self, name: str, kind: str) -> None:
         """Add a column, which is null in the rows that are there. The types are those of a new table."""
-        self._table.add_column(name, kind, True)
+        return self._table.add_column(name, kind, self._blocking)
 
     def add_index(self, index: Index | str | Sequence[str]) -> int:
         """Add an index, and wait until it is filled. Returns how many rows it omits for lack of a time, and warns."""
-        return _report_omitted(self._table.add_index(*_index(index), True))
+        return self._then(self._table.add_index(*_index(index), self._blocking), _report_omitted)
 
     def drop_index(self, name: str) -> None:
         """Delete an index. The rows stay in the others."""
-        self._table.drop_index(name, True)
+        return self._table.drop_index(name, self._blocking)
 
     def set_ttl(self, *, minutes: int = 0, rows: int = 0, index: str | None = None) -> None:
         """Say when rows expire: after so many minutes, or when so many rows of their key are newer. 0 is no limit."""
-        self._table.set_ttl((minutes, rows), index, True)
+        return self._table.set_ttl((minutes, rows), index, self._blocking)
 
     def rows(self, *, where: str | None = None) -> Iterator[dict[str, Any]]:
         """Read every row of the table, or those that meet a condition, in no particular order."""
-        return _each(self._table.rows(False, where, False))
+        return self._iterate(self._table.rows(False, where, False))
 
     def newest(self, *, where: str | None = None) -> Iterator[dict[str, Any]]:
         """Read the newest row of every key, in no particular order. With ``where``, only if that row meets it."""
-        return _each(self._table.rows(True, where, False))
+        return self._iterate(self._table.rows(True, where, False))
 
     def watch(self, *keys: Key, after: str | None = None, index: str | None = None, where: str | None = None) -> Watch:
         """Watch for new rows of these keys, or of the whole table.
@@ -436,7 +435,10 @@ class Table:
         come later. ``after`` is the token of an earlier watch of the same keys, to go on behind it. ``where`` is a
         condition as in :meth:`scan`.
         """
-        rows, token = self._table.watch(list(keys), index, after, where, True)
+        started = self._table.watch(list(keys), index, after, where, self._blocking)
+        return self._then(started, lambda rows_and_token: self._wrap_watch(*rows_and_token))
+
+    def _wrap_watch(self, rows: _Rows, token: str) -> Watch:
         return Watch(rows, token)
 
     def to_arrow(
@@ -476,26 +478,37 @@ class Table:
         )
 
 
-class Watch(Iterator[NewRow]):
-    """New rows, as they are committed: an iterator without an end."""
+class _WatchBuffer:
+    """Holds the rows that a watch has received but not yet returned, and the resume token."""
 
     def __init__(self, rows: _Rows, token: str) -> None:
         """Use :meth:`Table.watch`."""
         self._rows = rows
-        self._ready: list[Any] = []
-        #: Says which rows were returned: another watch can go on from there.
+        self._buffered: list[Any] = []
+        #: The resume token. Pass it as ``after`` to continue after the last row that this watch returned.
         self.token = token
 
-    def __next__(self) -> NewRow:
-        """Wait for the next row."""
-        while True:
-            while not self._ready:
-                if not self._rows.wait(True):
-                    raise StopIteration
-                self._ready = self._rows.take()[::-1]
-            row, token = self._ready.pop()
+    def _next_buffered(self) -> NewRow | None:
+        """Return the next row that has already arrived, if any, and advance the token."""
+        if not self._buffered:
+            self._buffered = self._rows.take()[::-1]
+        while self._buffered:
+            row, token = self._buffered.pop()
             if isinstance(token, Exception):
                 raise token
             self.token = token
+            # A token without a row only reports progress.
             if row is not None:
                 return NewRow(row, token)
+        return None
+
+
+class Watch(_WatchBuffer, Iterator[NewRow]):
+    """An endless iterator over new rows, as they are committed."""
+
+    def __next__(self) -> NewRow:
+        """Wait for the next row."""
+        while (row := self._next_buffered()) is None:
+            if not self._rows.wait(True):
+                raise StopIteration
+        return row

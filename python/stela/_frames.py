@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from ._stela import NotStoredError, UnknownOutcomeError
 
@@ -36,7 +36,15 @@ def _arrow() -> Any:
     return pyarrow
 
 
-def batches(rows: Any, kinds: dict[str, str]) -> Iterator[tuple[list[str], list[Values]]]:
+class Batch(NamedTuple):
+    """The rows of one write request, by column."""
+
+    names: list[str]
+    columns: list[Values]
+    request_id: str | None
+
+
+def batches(rows: Any, kinds: dict[str, str], request_id: str | None) -> Iterator[Batch]:
     """Convert a table to lists, some rows at a time. Times without a zone are taken as UTC.
 
     ``kinds`` has the types of the fields of the table that they are stored in.
@@ -47,9 +55,10 @@ def batches(rows: Any, kinds: dict[str, str]) -> Iterator[tuple[list[str], list[
         found = pa.Table.from_pandas(rows, preserve_index=_named_index(rows))
     else:
         found = pa.table(rows)
-    for batch in found.combine_chunks().to_batches(max_chunksize=ROWS):
+    for number, batch in enumerate(found.combine_chunks().to_batches(max_chunksize=ROWS)):
         columns = zip(found.column_names, batch.columns, strict=True)
-        yield found.column_names, [_list(pa, column, kinds.get(name)) for name, column in columns]
+        values = [_list(pa, column, kinds.get(name)) for name, column in columns]
+        yield Batch(found.column_names, values, None if request_id is None else f"{number} {request_id}")
 
 
 def _with_times(frame: pandas.DataFrame, kinds: dict[str, str]) -> pandas.DataFrame:
