@@ -173,7 +173,7 @@ pub fn main_with(args: impl Iterator<Item = OsString>) -> ExitCode {
     if first.to_str().is_some_and(own)
         && let Err(error) = credentials::take(&mut args)
     {
-        return fail(&error, USAGE);
+        return fail(&format!("{error:#}"), USAGE);
     }
     let Some(first) = args.first() else { return ExitCode::from(USAGE) };
     // The names of files may be any bytes.
@@ -253,7 +253,7 @@ fn with_role(role: Role, parsed: Parsed, usage: u8) -> ExitCode {
         );
     }
     if let Err(error) = credentials::apply(|name| flags.text(name).to_owned()) {
-        return fail(&error, usage);
+        return fail(&format!("{error:#}"), usage);
     }
     start(role, &flags, usage)
 }

@@ -297,8 +297,8 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
 }
 
 /// A period in seconds.
-fn period(text: &str) -> Result<u64, String> {
-    let wrong = || format!("'{text}' is not a valid period: write it as 30m, 1h or 1d");
+fn period(text: &str) -> Result<u64> {
+    let wrong = || anyhow::anyhow!("'{text}' is not a valid period: write it as 30m, 1h or 1d");
     let unit = match text.chars().last() {
         Some('m') => 60,
         Some('h') => 3600,
@@ -658,7 +658,7 @@ mod tests {
 
     #[test]
     fn periods_as_people_write_them() {
-        assert_eq!((period("30m"), period("1h"), period("2d")), (Ok(1800), Ok(3600), Ok(172_800)));
+        assert_eq!(["30m", "1h", "2d"].map(|text| period(text).unwrap()), [1800, 3600, 172_800]);
         for wrong in ["", "1", "h", "0h", "1.5h", "\u{e9}", "99999999999999999d"] {
             assert!(period(wrong).is_err(), "{wrong}");
         }

@@ -1,10 +1,9 @@
 //! The callers.
 
-use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Error, Result, bail, ensure};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use parking_lot::Mutex;
@@ -124,7 +123,7 @@ impl Job {
         table: &TableHandle,
         caller: u32,
         sent: u32,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         if self.workload == Workload::Metadata {
             return write_metadata(client, table.name(), caller, sent).await;
         }
@@ -134,21 +133,22 @@ impl Job {
             Workload::Get | Workload::Scan | Workload::Metadata => false,
         };
         if put {
-            return client.put(table, self.rows(table)).await.map(drop).map_err(text);
+            return client.put(table, self.rows(table)).await.map(drop).map_err(Error::msg);
         }
         let key = key(self.keys.choose());
         if self.workload == Workload::Scan {
             let range = Range { limit: self.scan, ..Range::default() };
-            let found = client.scan(table, 0, &key, range, ReadFrom::Leader).await.map_err(text)?;
+            let found =
+                client.scan(table, 0, &key, range, ReadFrom::Leader).await.map_err(Error::msg)?;
             return match found.rows.len() {
                 found if found == self.scan as usize => Ok(()),
-                found => Err(format!("a scan returned {found} rows instead of {}", self.scan)),
+                found => bail!("a scan returned {found} rows instead of {}", self.scan),
             };
         }
         match client.get(table, 0, &key, 0, ReadFrom::Leader).await {
             Ok(Some(_)) => Ok(()),
-            Ok(None) => Err("a key has no row".into()),
-            Err(error) => Err(text(error)),
+            Ok(None) => bail!("a key has no row"),
+            Err(error) => Err(Error::msg(error)),
         }
     }
 
@@ -178,37 +178,28 @@ impl Job {
                 if self.workload == Workload::Metadata && sent % 2 == 1 {
                     // The last request created a database.
                     if let Err(error) = write_metadata(&client, table.name(), caller, sent).await {
-                        measured.lock().failed(error);
+                        measured.lock().failed(format!("{error:#}"));
                     }
                 }
                 return;
             }
             match self.ask(&client, &table, caller, sent).await {
                 Ok(()) => measured.lock().answered(start),
-                Err(error) => measured.lock().failed(error),
+                Err(error) => measured.lock().failed(format!("{error:#}")),
             }
         }
     }
 }
 
-fn text(error: impl Display) -> String {
-    error.to_string()
-}
-
 /// Creates the caller's database, or drops it: each in turn.
-async fn write_metadata(
-    client: &Client,
-    table: &str,
-    caller: u32,
-    sent: u32,
-) -> Result<(), String> {
+async fn write_metadata(client: &Client, table: &str, caller: u32, sent: u32) -> Result<()> {
     let (admin, name) = (client.admin(), format!("{table}_{caller}"));
     let done = if sent.is_multiple_of(2) {
         admin.create_db(&name).await
     } else {
         admin.drop_db(&name).await
     };
-    done.map(drop).map_err(text)
+    done.map(drop).map_err(Error::msg)
 }
 
 /// Creates the table for all workloads, and stores the rows that they read.

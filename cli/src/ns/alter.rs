@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Result, bail};
 use stela_proto::nameserver::SetTtl;
 use stela_proto::nameserver::alter_table_request::Change;
 use stela_types::code::{Code, Refusal};
@@ -22,7 +23,7 @@ const LOOK: Duration = Duration::from_millis(20);
 pub(super) async fn setttl(session: &Session, args: &[&str]) -> Answer {
     let (table, ttl, index) = match read_ttl(args) {
         Ok(read) => read,
-        Err(text) => return Answer::failed(text),
+        Err(error) => return Answer::error(&error),
     };
     // A missing table is reported by the change itself.
     if let Ok(opened) = session.client.table(&session.db(), table).await {
@@ -50,22 +51,22 @@ fn unit_error(checked: Result<(), Refusal>) -> Option<Refusal> {
 }
 
 /// Parses the table, the time to live, and the index (empty: all indexes).
-fn read_ttl<'a>(args: &[&'a str]) -> Result<(&'a str, Ttl, &'a str), String> {
-    let [table, word, rest @ ..] = args else { return Err(TTL_USAGE.into()) };
-    let number = |text: &str| unsigned(text).ok_or_else(|| TTL_NUMBER.to_owned());
+fn read_ttl<'a>(args: &[&'a str]) -> Result<(&'a str, Ttl, &'a str)> {
+    let [table, word, rest @ ..] = args else { bail!(TTL_USAGE) };
+    let number = |text: &str| unsigned(text).context(TTL_NUMBER);
     let kind = match *word {
         "absolute" => TtlKind::Absolute,
         "latest" => TtlKind::Latest,
         "absandlat" => TtlKind::AbsAndLat,
         "absorlat" => TtlKind::AbsOrLat,
         // OpenMLDB takes any other word for `latest`, which may delete rows unintentionally.
-        other => return Err(format!("Set ttl failed! invalid ttl type {other}")),
+        other => bail!("Set ttl failed! invalid ttl type {other}"),
     };
     let (ttl, rest) = match (kind, rest) {
         (TtlKind::Absolute, [abs, rest @ ..]) => (Ttl { kind, abs: number(abs)?, lat: 0 }, rest),
         (TtlKind::Latest, [lat, rest @ ..]) => (Ttl { kind, abs: 0, lat: number(lat)? }, rest),
         (_, [abs, lat, rest @ ..]) => (Ttl { kind, abs: number(abs)?, lat: number(lat)? }, rest),
-        _ => return Err(TTL_USAGE.into()),
+        _ => bail!(TTL_USAGE),
     };
     Ok((table, ttl, rest.first().copied().unwrap_or_default()))
 }
@@ -201,10 +202,12 @@ mod tests {
     fn times_to_live_from_words() {
         let read = |line: &'static str| {
             let words: Vec<&str> = line.split(' ').collect();
-            read_ttl(&words).map(|(table, ttl, index)| {
-                assert_eq!(table, "t");
-                (ttl.kind, ttl.abs, ttl.lat, index)
-            })
+            read_ttl(&words)
+                .map(|(table, ttl, index)| {
+                    assert_eq!(table, "t");
+                    (ttl.kind, ttl.abs, ttl.lat, index)
+                })
+                .map_err(|e| e.to_string())
         };
         assert_eq!(read("t absolute 10"), Ok((TtlKind::Absolute, 10, 0, "")));
         assert_eq!(read("t latest 5 i"), Ok((TtlKind::Latest, 0, 5, "i")));

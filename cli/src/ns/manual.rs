@@ -110,7 +110,7 @@ pub(super) async fn migrate(session: &Session, args: &[&str]) -> Answer {
     }
     let pids = match pid_group(pids) {
         Ok(pids) => pids,
-        Err(text) => return Answer::failed(text),
+        Err(error) => return Answer::error(&error),
     };
     let said = session.client.admin().migrate(from, session.table(table), pids, to).await;
     told(said, "partition migrate ok", "failed to migrate partition. error msg: ")
@@ -136,7 +136,7 @@ pub(super) async fn delreplica(session: &Session, args: &[&str]) -> Answer {
 
 fn replicas<'a>(args: &[&'a str]) -> Result<(&'a str, Vec<u32>, &'a str), Answer> {
     let [table, pids, endpoint, ..] = args else { return Err(bad_format()) };
-    Ok((table, pid_group(pids).map_err(Answer::failed)?, endpoint))
+    Ok((table, pid_group(pids).map_err(|error| Answer::error(&error))?, endpoint))
 }
 
 pub(super) async fn updatetablealive(session: &Session, args: &[&str]) -> Answer {

@@ -115,7 +115,8 @@ pub(crate) fn reach(flags: &Flags, options: &Options, usage: u8) -> Result<Reach
     let timeout = Duration::from_millis(flags.number("request_timeout_ms"));
     let found = find(Cluster { cluster, timeout, ..Cluster::new(nameservers) }, by_list, patience);
     let found = runtime.block_on(Box::pin(found));
-    let failed = |(text, cause): (_, String)| shell::start_failed(options, text, Some(&cause));
+    let failed =
+        |error: StartFailure| shell::start_failed(options, error.summary, Some(&error.cause));
     let (client, leader) = found.map_err(failed)?;
     Ok(Reached { runtime, client, leader, by_list })
 }
@@ -148,32 +149,41 @@ pub(crate) fn main(flags: &Flags, usage: u8) -> ExitCode {
     shell::run(&mut session, &options, &runtime)
 }
 
-/// Connects and finds the leading nameserver. An error is the text for standard output, and the cause.
+/// The reason why the shell cannot reach its cluster.
+struct StartFailure {
+    /// OpenMLDB's message, which goes to standard output.
+    summary: &'static str,
+    /// The details, which go to standard error.
+    cause: String,
+}
+
+/// Connects and finds the leading nameserver.
 async fn find(
     cluster: Cluster,
     by_list: bool,
     patience: Duration,
-) -> Result<(Client, String), (&'static str, String)> {
+) -> Result<(Client, String), StartFailure> {
     let first = cluster.nameservers.first().cloned().unwrap_or_default();
-    let client = Client::connect(cluster).await.map_err(|e| match &e {
-        ConnectError::NoAnswer { .. } if by_list => ("zk client init failed", e.to_string()),
-        ConnectError::NoAnswer { .. } => ("client init failed", e.to_string()),
-        ConnectError::WrongCluster { .. } => ("get children failed", e.to_string()),
+    let client = Client::connect(cluster).await.map_err(|e| {
+        let summary = match &e {
+            ConnectError::NoAnswer { .. } if by_list => "zk client init failed",
+            ConnectError::NoAnswer { .. } => "client init failed",
+            ConnectError::WrongCluster { .. } => "get children failed",
+        };
+        StartFailure { summary, cause: e.to_string() }
     })?;
     if !by_list {
         return Ok((client, first));
     }
-    match tokio::time::timeout(patience, client.leader()).await {
-        Ok(Ok(leader)) => Ok((client, leader)),
-        Ok(Err(refusal)) => Err(("get leader failed", refusal.text)),
-        Err(_) => Err((
-            "get leader failed",
-            format!(
-                "no nameserver leads within {} ms: a majority of them must be up",
-                patience.as_millis()
-            ),
-        )),
-    }
+    let cause = match tokio::time::timeout(patience, client.leader()).await {
+        Ok(Ok(leader)) => return Ok((client, leader)),
+        Ok(Err(refusal)) => refusal.text,
+        Err(_) => format!(
+            "no nameserver leads within {} ms: a majority of them must be up",
+            patience.as_millis()
+        ),
+    };
+    Err(StartFailure { summary: "get leader failed", cause })
 }
 
 impl Shell for Session {

@@ -97,7 +97,7 @@ pub(super) fn nameserver(flags: &Flags) -> Result<stela_meta::Config, FlagError>
 
 fn guard(flags: &Flags, cluster: &str) -> Result<Arc<Guard>, FlagError> {
     let guard = credentials::guard(cluster, |name| flags.text(name).to_owned());
-    let guard = guard.map_err(FlagError::new)?;
+    let guard = guard.map_err(|error| FlagError::new(format!("{error:#}")))?;
     let pages = Some(flags.list("cors")).filter(|_| flags.is_given("cors")).unwrap_or_default();
     guard
         .browsers

@@ -50,7 +50,7 @@ pub(crate) fn nameserver(flags: &Flags) -> ExitCode {
                 StartError::Removed { .. } => USAGE,
                 _ => FAILED,
             };
-            async move { ended.await.map_err(|e| (e.to_string(), status(&e))) }
+            async move { ended.await.map_err(|e| ServerFailure { status: status(&e), error: e.into() }) }
         }),
         Err(error) => fail(&error.to_string(), USAGE),
     }
@@ -61,7 +61,7 @@ pub(crate) fn tablet(flags: &Flags) -> ExitCode {
     match config::tablet(flags) {
         Ok(config) => run(Role::Tablet, config.threads, flags, |stop| {
             let ended = stela_tablet::run(config, stop, |at| ready(Role::Tablet, at, flags));
-            async { ended.await.map_err(|e| (e.to_string(), FAILED)) }
+            async { ended.await.map_err(|e| ServerFailure { status: FAILED, error: e.into() }) }
         }),
         Err(error) => fail(&error.to_string(), USAGE),
     }
@@ -78,7 +78,13 @@ fn ready(role: Role, at: SocketAddr, flags: &Flags) {
     let _ = writeln!(out, "stela {} ready at {at}", role.word()).and_then(|()| out.flush());
 }
 
-/// Runs a server. Its error has the exit status.
+/// The error that stopped a server, and the exit status to report for it.
+struct ServerFailure {
+    error: anyhow::Error,
+    status: u8,
+}
+
+/// Runs a server until it stops, and returns the exit status of the process.
 fn run<F>(
     role: Role,
     threads: usize,
@@ -86,7 +92,7 @@ fn run<F>(
     server: impl FnOnce(CancellationToken) -> F,
 ) -> ExitCode
 where
-    F: Future<Output = Result<(), (String, u8)>>,
+    F: Future<Output = Result<(), ServerFailure>>,
 {
     let output = match log(flags) {
         Ok(output) => output,
@@ -111,7 +117,8 @@ where
             tracing::info!(role = role.word(), "stopped");
             ExitCode::SUCCESS
         }
-        Err((error, status)) => fail(&error, status),
+        // The messages of the servers already include their causes.
+        Err(ServerFailure { error, status }) => fail(&error.to_string(), status),
     }
 }
 

@@ -4,6 +4,8 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
+use anyhow::{Result, anyhow};
+
 /// The names of arguments whose value may be quoted: `key="New York"`.
 const NAMED: [&str; 8] =
     ["table_name", "key", "index_name", "ts", "st", "et", "limit", "filter_expired_data"];
@@ -166,15 +168,14 @@ pub(crate) fn unsigned<N: FromStr>(text: &str) -> Option<N> {
     text.parse().ok()
 }
 
-/// Parses partitions: `3`, `1-5` (inclusive) or `1,2,3`. The result is sorted, without duplicates. An error is the text
-/// to print.
-pub(crate) fn pid_group(text: &str) -> Result<Vec<u32>, String> {
-    let wrong = || format!("pid group[{text}] format error");
-    let number = |text: &str| -> Result<u32, String> {
+/// Parses partitions: `3`, `1-5` (inclusive) or `1,2,3`. The result is sorted, without duplicates.
+pub(crate) fn pid_group(text: &str) -> Result<Vec<u32>> {
+    let wrong = || anyhow!("pid group[{text}] format error");
+    let number = |text: &str| -> Result<u32> {
         let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
         match text.parse() {
             Ok(number) if digits => Ok(number),
-            _ if digits => Err(format!("Invalid args. pid should be uint32_t\n{}", wrong())),
+            _ if digits => Err(anyhow!("Invalid args. pid should be uint32_t\n{}", wrong())),
             _ => Err(wrong()),
         }
     };
@@ -187,7 +188,7 @@ pub(crate) fn pid_group(text: &str) -> Result<Vec<u32>, String> {
     } else {
         text.split(',').map(number).collect::<Result<_, _>>()?
     };
-    if pids.is_empty() { Err("has not valid pid".into()) } else { Ok(pids.into_iter().collect()) }
+    if pids.is_empty() { Err(anyhow!("has not valid pid")) } else { Ok(pids.into_iter().collect()) }
 }
 
 #[cfg(test)]
@@ -264,6 +265,7 @@ mod tests {
 
     #[test]
     fn pid_groups() {
+        let pid_group = |text: &str| pid_group(text).map_err(|e| e.to_string());
         assert_eq!(pid_group("3"), Ok(vec![3]));
         assert_eq!(pid_group("1-3"), Ok(vec![1, 2, 3]));
         assert_eq!(pid_group("3,1,3"), Ok(vec![1, 3]));

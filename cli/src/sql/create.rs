@@ -1,5 +1,6 @@
 //! Parses the definition in `CREATE TABLE`, and prints it again for `SHOW CREATE TABLE`.
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use stela_types::schema::{Column, ColumnType, Index, Options, Table, Ttl, TtlKind};
 
 use super::tokens::{Cursor, Token, quote_name};
@@ -22,9 +23,11 @@ pub(super) struct NewTable {
     pub(super) notes: Vec<String>,
 }
 
-pub(super) fn parse(at: &mut Cursor<'_>, name: &str) -> Result<NewTable, String> {
+pub(super) fn parse(at: &mut Cursor<'_>, name: &str) -> Result<NewTable> {
     if at.keywords("like") {
-        return Err("CREATE TABLE ... LIKE is not supported: list the columns, and load the file with stela import".into());
+        bail!(
+            "CREATE TABLE ... LIKE is not supported: list the columns, and load the file with stela import"
+        );
     }
     let table = Table { indexes: Vec::new(), ..Table::new(name, DEFAULT_PARTITIONS, 0) };
     let mut new = NewTable { table, notes: Vec::new() };
@@ -33,7 +36,7 @@ pub(super) fn parse(at: &mut Cursor<'_>, name: &str) -> Result<NewTable, String>
     if new.table.indexes.is_empty() {
         // As in OpenMLDB, the first column that can be a key becomes one.
         let key = new.table.columns.iter().find(|column| column.kind.is_key());
-        let key = key.ok_or(
+        let key = key.context(
             "a table needs a column that can be a key: add one that is not float or double",
         )?;
         new.table.indexes.push(Index::new(&default_name(0), &[&key.name]));
@@ -41,7 +44,7 @@ pub(super) fn parse(at: &mut Cursor<'_>, name: &str) -> Result<NewTable, String>
     if at.keywords("options") {
         at.expect('(')?;
         let words: Vec<String> = at.list(')', |at| new.option(at))?.into_iter().flatten().collect();
-        new.table.options = options::read_new(&words)?;
+        new.table.options = options::read_new(&words).map_err(anyhow::Error::msg)?;
     }
     Ok(new)
 }
@@ -51,14 +54,14 @@ fn default_name(position: usize) -> String {
 }
 
 impl NewTable {
-    fn column(&mut self, at: &mut Cursor<'_>) -> Result<(), String> {
+    fn column(&mut self, at: &mut Cursor<'_>) -> Result<()> {
         let name = at.text("a column or INDEX")?;
         let word = at.text(&format!("the type of column {name}"))?;
         let kind = ColumnType::parse(
             &word.to_lowercase().replace("boolean", "bool").replace("integer", "int"),
         );
         let kind = kind.ok_or_else(|| {
-            format!("column {name} has the unsupported type {word}: use bool, smallint, int, bigint, float, double, string, date or timestamp")
+            anyhow!("column {name} has the unsupported type {word}: use bool, smallint, int, bigint, float, double, string, date or timestamp")
         })?;
         if kind == ColumnType::Varchar && at.symbol('(') {
             at.list(')', |at| at.text("a length"))?;
@@ -79,7 +82,7 @@ impl NewTable {
         }
     }
 
-    fn index(&mut self, at: &mut Cursor<'_>) -> Result<(), String> {
+    fn index(&mut self, at: &mut Cursor<'_>) -> Result<()> {
         let name = match at.0.first() {
             Some(Token::Symbol(_)) => default_name(self.table.indexes.len()),
             _ => at.text("the name of an index")?,
@@ -89,7 +92,7 @@ impl NewTable {
         at.list(')', |at| {
             let option = at.text("KEY, TS, TTL or TTL_TYPE")?.to_uppercase();
             if given.contains(&option) {
-                return Err(format!("index {name} has {option} twice: give it once"));
+                bail!("index {name} has {option} twice: give it once");
             }
             at.expect('=')?;
             match &*option {
@@ -99,30 +102,29 @@ impl NewTable {
                 "TTL_TYPE" => {
                     let word = at.text("a TTL_TYPE")?;
                     let kind = TTL_TYPES.iter().find(|(name, _)| name.eq_ignore_ascii_case(&word));
-                    let invalid = || {
-                        format!(
+                    let invalid = || { anyhow!(
                             "invalid TTL_TYPE {word}: use ABSOLUTE, LATEST, ABSANDLAT or ABSORLAT"
                         )
                     };
                     index.ttl.kind = kind.ok_or_else(invalid)?.1;
                 }
-                "TIME_UNIT" => index.time_unit = Some(at.text("a unit")?.to_lowercase().parse()?),
+                "TIME_UNIT" => { let unit = at.text("a unit")?.to_lowercase(); index.time_unit = Some(unit.parse().map_err(anyhow::Error::msg)?); }
                 "CKEY" | "SKEY" => {
-                    return Err(format!(
+                    bail!(
                         "{option} is not supported: use KEY, and OPTIONS(REPLACE='time') for rows that replace each other"
-                    ));
+                    );
                 }
                 _ => {
-                    return Err(format!(
+                    bail!(
                         "unknown option {option} of an index: use KEY, TS, TTL, TTL_TYPE or TIME_UNIT"
-                    ));
+                    );
                 }
             }
             given.push(option);
             Ok(())
         })?;
         if index.columns.is_empty() {
-            return Err(format!("index {name} has no key: add KEY=column"));
+            bail!("index {name} has no key: add KEY=column");
         }
         index.ttl = ttl(index.ttl.kind, &limits)?;
         self.table.indexes.push(index);
@@ -130,7 +132,7 @@ impl NewTable {
     }
 
     /// Parses an option of the table. Returns it as `name=value` if it is one of Stela's own.
-    fn option(&mut self, at: &mut Cursor<'_>) -> Result<Option<String>, String> {
+    fn option(&mut self, at: &mut Cursor<'_>) -> Result<Option<String>> {
         let name = at.text("an option")?.to_lowercase();
         at.expect('=')?;
         if name == "distribution" {
@@ -142,7 +144,7 @@ impl NewTable {
                 .parse()
                 .ok()
                 .filter(|count| *count > 0)
-                .ok_or_else(|| format!("invalid {name} {value}: give a positive number"))
+                .ok_or_else(|| anyhow!("invalid {name} {value}: give a positive number"))
         };
         match (&*name, &*value) {
             ("partitionnum", _) => self.table.partition_num = count()?,
@@ -155,16 +157,16 @@ impl NewTable {
             }
             _ if options::is(&format!("{name}=")) => return Ok(Some(format!("{name}={value}"))),
             _ => {
-                return Err(format!(
+                bail!(
                     "invalid option {name}='{value}': use PARTITIONNUM, REPLICANUM, STORAGE_MODE, COMPRESS_TYPE, DISTRIBUTION, or those of stela table set"
-                ));
+                );
             }
         }
         Ok(None)
     }
 
     /// Takes the numbers of partitions and replicas from `[('leader', ['follower', ...]), ...]`.
-    fn distribution(&mut self, at: &mut Cursor<'_>) -> Result<(), String> {
+    fn distribution(&mut self, at: &mut Cursor<'_>) -> Result<()> {
         let endpoints = |at: &mut Cursor<'_>| match at.symbol('[') {
             true => at.list(']', |at| at.text("an endpoint")).map(|followers| followers.len()),
             false => at.text("an endpoint").map(|_| 1),
@@ -185,7 +187,7 @@ impl NewTable {
 }
 
 /// Skips a string, or a number with its sign, fraction and exponent.
-fn skip_literal(at: &mut Cursor<'_>) -> Result<(), String> {
+fn skip_literal(at: &mut Cursor<'_>) -> Result<()> {
     loop {
         while at.symbol('-') || at.symbol('+') || at.symbol('.') {}
         at.text("a default value")?;
@@ -206,11 +208,11 @@ fn skip_literal(at: &mut Cursor<'_>) -> Result<(), String> {
     }
 }
 
-fn one_or_several(at: &mut Cursor<'_>, expected: &str) -> Result<Vec<String>, String> {
+fn one_or_several(at: &mut Cursor<'_>, expected: &str) -> Result<Vec<String>> {
     if at.symbol('(') { at.list(')', |at| at.text(expected)) } else { Ok(vec![at.text(expected)?]) }
 }
 
-fn ttl(kind: TtlKind, limits: &[String]) -> Result<Ttl, String> {
+fn ttl(kind: TtlKind, limits: &[String]) -> Result<Ttl> {
     let minutes = |text: &str| {
         let units = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400)];
         let seconds = units.iter().find_map(|(unit, seconds)| {
@@ -228,7 +230,7 @@ fn ttl(kind: TtlKind, limits: &[String]) -> Result<Ttl, String> {
         _ => None,
     };
     let (abs, lat) =
-        limits.ok_or("the TTL does not fit the TTL_TYPE: write TTL=30d for ABSOLUTE (the default), TTL=10 for LATEST, and TTL=(30d, 10) for ABSANDLAT and ABSORLAT")?;
+        limits.context("the TTL does not fit the TTL_TYPE: write TTL=30d for ABSOLUTE (the default), TTL=10 for LATEST, and TTL=(30d, 10) for ABSANDLAT and ABSORLAT")?;
     Ok(Ttl { kind, abs, lat })
 }
 

@@ -17,7 +17,8 @@ use std::process::ExitCode;
 
 use stela_client::Client;
 
-use self::tokens::{Cursor, Token, tokenize};
+use self::statement::UnsupportedStatement;
+use self::tokens::{Cursor, Token, UnexpectedEnd, tokenize};
 use crate::flags::Flags;
 use crate::ns::{self, Reached};
 use crate::print::{Answer, Cell, Part, Table};
@@ -63,7 +64,7 @@ fn is_incomplete(text: &str) -> bool {
     let last = tokens.rsplit(|token| *token == Token::Symbol(';')).next().unwrap_or_default();
     let count = |symbol| last.iter().filter(|token| **token == Token::Symbol(symbol)).count();
     let lacks_end = || {
-        !last.is_empty() && statement::parse(last).is_err_and(|error| error.ends_with(tokens::END))
+        !last.is_empty() && statement::parse(last).is_err_and(|error| error.is::<UnexpectedEnd>())
     };
     count('(') > count(')')
         || ["create", "drop"].iter().any(|word| Cursor(last).keywords(word))
@@ -84,8 +85,8 @@ impl Session {
                 Ok(statement) => Box::pin(self.execute(statement, ask))
                     .await
                     .unwrap_or_else(|e| Answer::failed(format!("Error: {}", e.text))),
-                Err(text) if text.starts_with("unsupported") => Answer::failed(text),
-                Err(text) => Answer::failed(format!("Error: {text}")),
+                Err(error) if error.is::<UnsupportedStatement>() => Answer::error(&error),
+                Err(error) => Answer::failed(format!("Error: {error:#}")),
             };
             all.parts.extend(answer.parts);
             all.causes.extend(answer.causes);

@@ -1,5 +1,7 @@
 //! Parses a statement, or names Stela's counterpart of one that is not supported.
 
+use anyhow::Result;
+
 use super::create::{self, NewTable};
 use super::tokens::{Cursor, Token};
 
@@ -42,6 +44,13 @@ pub(super) enum Statement {
     },
 }
 
+/// The error for a statement that this shell does not implement.
+#[derive(Debug, thiserror::Error)]
+#[error("unsupported statement: {remedy}")]
+pub(super) struct UnsupportedStatement {
+    remedy: &'static str,
+}
+
 /// The first keywords of statements that are not supported, and what to use instead.
 const COUNTERPARTS: [(&str, &str); 19] = [
     (
@@ -74,7 +83,7 @@ const COUNTERPARTS: [(&str, &str); 19] = [
     ("show deployments", "Stela has no deployments"),
 ];
 
-pub(super) fn parse(tokens: &[Token]) -> Result<Statement, String> {
+pub(super) fn parse(tokens: &[Token]) -> Result<Statement> {
     let at = &mut Cursor(tokens);
     let database = |at: &mut Cursor<'_>| at.text("the name of a database");
     let statement = if at.keywords("exit") || at.keywords("quit") {
@@ -114,15 +123,13 @@ pub(super) fn parse(tokens: &[Token]) -> Result<Statement, String> {
     } else {
         let known = COUNTERPARTS.iter().find(|(keywords, _)| at.keywords(keywords));
         let other = "this shell has SHOW, USE, DESC, and CREATE and DROP of databases and tables; for other commands use --role=ns_client";
-        return Err(format!(
-            "unsupported statement: {}",
-            known.map_or(other, |(_, counterpart)| counterpart)
-        ));
+        let remedy = known.map_or(other, |(_, counterpart)| counterpart);
+        return Err(UnsupportedStatement { remedy }.into());
     };
     if at.0.is_empty() { Ok(statement) } else { Err(at.error("the end of the statement")) }
 }
 
-fn pattern(at: &mut Cursor<'_>) -> Result<String, String> {
+fn pattern(at: &mut Cursor<'_>) -> Result<String> {
     match (at.keywords("like"), at.0.first()) {
         (false, _) => Ok("%".into()),
         (true, Some(Token::String(_))) => at.text(""),
@@ -130,7 +137,7 @@ fn pattern(at: &mut Cursor<'_>) -> Result<String, String> {
     }
 }
 
-fn table_name(at: &mut Cursor<'_>) -> Result<TableName, String> {
+fn table_name(at: &mut Cursor<'_>) -> Result<TableName> {
     let first = at.text("the name of a table")?;
     Ok(match at.symbol('.') {
         true => TableName { db: Some(first), name: at.text("the name of a table")? },

@@ -5,7 +5,7 @@ use super::statement::{Statement, parse};
 use super::*;
 
 fn parsed(text: &str) -> Result<Statement, String> {
-    parse(&tokenize(text).map_err(|_| "not closed")?)
+    parse(&tokenize(text).map_err(|_| "not closed")?).map_err(|e| e.to_string())
 }
 
 #[test]

@@ -1,7 +1,14 @@
 //! Splits SQL into statements and tokens.
 
-/// Ends the error of a statement that stops too early.
-pub(super) const END: &str = "the end of the statement";
+use anyhow::{Result, anyhow};
+
+/// The syntax error of a statement that stops too early. The shell then reads another line.
+#[derive(Debug, thiserror::Error)]
+#[error("syntax error: expected {expected}, found the end of the statement")]
+pub(super) struct UnexpectedEnd {
+    expected: String,
+}
+
 /// A token. Words keep their case, because names are case-sensitive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Token {
@@ -86,12 +93,12 @@ impl Cursor<'_> {
         found
     }
 
-    pub(super) fn expect(&mut self, symbol: char) -> Result<(), String> {
+    pub(super) fn expect(&mut self, symbol: char) -> Result<()> {
         if self.symbol(symbol) { Ok(()) } else { Err(self.error(&format!("'{symbol}'"))) }
     }
 
     /// Consumes a word, a name or a string.
-    pub(super) fn text(&mut self, expected: &str) -> Result<String, String> {
+    pub(super) fn text(&mut self, expected: &str) -> Result<String> {
         let Some((Token::Word(text) | Token::Name(text) | Token::String(text), rest)) =
             self.0.split_first()
         else {
@@ -105,8 +112,8 @@ impl Cursor<'_> {
     pub(super) fn list<T>(
         &mut self,
         close: char,
-        mut item: impl FnMut(&mut Self) -> Result<T, String>,
-    ) -> Result<Vec<T>, String> {
+        mut item: impl FnMut(&mut Self) -> Result<T>,
+    ) -> Result<Vec<T>> {
         let mut items = Vec::new();
         while !self.symbol(close) {
             items.push(item(self)?);
@@ -117,14 +124,14 @@ impl Cursor<'_> {
         Ok(items)
     }
 
-    pub(super) fn error(&self, expected: &str) -> String {
+    pub(super) fn error(&self, expected: &str) -> anyhow::Error {
         let found = match self.0.first() {
-            None => END.into(),
+            None => return UnexpectedEnd { expected: expected.to_owned() }.into(),
             Some(Token::Symbol(symbol)) => format!("'{symbol}'"),
             Some(Token::Word(text) | Token::Name(text) | Token::String(text)) => {
                 format!("'{}'", crate::print::quoted(text, 60))
             }
         };
-        format!("syntax error: expected {expected}, found {found}")
+        anyhow!("syntax error: expected {expected}, found {found}")
     }
 }

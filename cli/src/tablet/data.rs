@@ -1,5 +1,6 @@
 //! Rows of one partition: `count` and `delete`. They use this tablet's replica, whether it leads or not.
 
+use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
@@ -24,7 +25,7 @@ struct Question<'a> {
 pub(super) async fn count(session: &Session, args: &[&str]) -> Answer {
     let question = match read(args) {
         Ok(question) => question,
-        Err(text) => return Answer::failed(text),
+        Err(error) => return Answer::error(&error),
     };
     let (tid, pid) = match partition(question.tid, question.pid) {
         Ok(both) => both,
@@ -56,16 +57,16 @@ async fn counted(
     Ok(session.ask(async |mut c| c.count(request).await).await?.count)
 }
 
-fn read<'a>(args: &[&'a str]) -> Result<Question<'a>, String> {
+fn read<'a>(args: &[&'a str]) -> Result<Question<'a>> {
     let filter = |word: &str| match word {
         "true" => Ok(true),
         "false" => Ok(false),
-        _ => Err(FILTER.to_owned()),
+        _ => Err(anyhow!(FILTER)),
     };
     if let Some(pairs) = Pairs::read(args, "tid") {
-        let pairs = pairs.map_err(|()| COUNT_USAGE)?;
+        let pairs = pairs.map_err(|()| anyhow!(COUNT_USAGE))?;
         let need = |key: &str| {
-            pairs.get(key).ok_or_else(|| format!("count format error: {key} does not exist!"))
+            pairs.get(key).ok_or_else(|| anyhow!("count format error: {key} does not exist!"))
         };
         let (tid, pid, key) = (need("tid")?, need("pid")?, need("key")?);
         let filter = pairs.get("filter_expired_data").map_or(Ok(false), filter)?;
@@ -80,7 +81,7 @@ fn read<'a>(args: &[&'a str]) -> Result<Question<'a>, String> {
         [tid, pid, key, index, word] => {
             Ok(Question { tid, pid, key, index: Some(index), filter: filter(word)? })
         }
-        _ => Err(COUNT_USAGE.into()),
+        _ => Err(anyhow!(COUNT_USAGE)),
     }
 }
 
@@ -140,6 +141,7 @@ mod tests {
         let read = |line: &'static str| {
             read(&line.split(' ').skip(1).collect::<Vec<_>>())
                 .map(|q| (q.tid, q.pid, q.key, q.index, q.filter))
+                .map_err(|e| e.to_string())
         };
         assert_eq!(read("count 1 2 k"), Ok(("1", "2", "k", None, false)));
         assert_eq!(read("count 1 2 k true"), Ok(("1", "2", "k", None, true)));

@@ -4,6 +4,7 @@
 //! A tablet cannot change its own role or replicas (R1, R22). So the client asks it for its nameservers, and sends them
 //! the request, even while `auto_failover` is on. "ok" means that the request is recorded there.
 
+use anyhow::{Context as _, Result, anyhow};
 use stela_client::{Admin, Client, Options};
 use stela_proto::nameserver as ns;
 use stela_proto::nameserver::alter_table_request::Change;
@@ -36,16 +37,16 @@ pub(super) async fn changerole(session: &Session, args: &[&str]) -> Answer {
 }
 
 /// Connects to the nameservers of the tablet's cluster. Also returns the endpoint under which they know the tablet.
-async fn nameservers(session: &Session) -> Result<(Admin, String), String> {
+async fn nameservers(session: &Session) -> Result<(Admin, String)> {
     let mut tablet = session.connect().await?;
     let identity = tablet.identity(pb::IdentityRequest {}).await;
-    let identity = identity.map_err(|e| e.message().to_owned())?.into_inner();
+    let identity = identity.map_err(|e| anyhow!("{}", e.message()))?.into_inner();
     let options = Options {
         cluster: Some(identity.cluster).filter(|c| !c.is_empty()),
         timeout: session.timeout,
         ..Options::new(identity.nameservers)
     };
-    let client = Client::connect(options).await.map_err(|e| e.to_string())?;
+    let client = Client::connect(options).await.map_err(anyhow::Error::msg)?;
     Ok((client.admin(), identity.endpoint))
 }
 
@@ -66,7 +67,7 @@ async fn change_role(session: &Session, tid: u32, pid: u32, leads: bool) -> Answ
     let failed = if leads { "Fail to change leader" } else { "Fail to change follower" };
     let (admin, endpoint) = match nameservers(session).await {
         Ok(known) => known,
-        Err(cause) => return Answer::failed(failed).because(cause),
+        Err(cause) => return Answer::failed(failed).because(format!("{cause:#}")),
     };
     let led = match admin.leads(tid, pid, &endpoint).await {
         Ok(led) => led,
@@ -95,7 +96,7 @@ async fn add_replica(session: &Session, tid: u32, pid: u32, endpoint: &str) -> A
             let said = admin.add_replica(table(tid), vec![pid], endpoint).await;
             answer(said, "AddReplica ok", FAILED)
         }
-        Err(cause) => Answer::failed(FAILED).because(cause),
+        Err(cause) => Answer::failed(FAILED).because(format!("{cause:#}")),
     }
 }
 
@@ -115,7 +116,7 @@ async fn del_replica(session: &Session, tid: u32, pid: u32, endpoint: &str) -> A
             let said = admin.del_replica(table(tid), vec![pid], endpoint).await;
             answer(said, "DelReplica ok", FAILED)
         }
-        Err(cause) => Answer::failed(FAILED).because(cause),
+        Err(cause) => Answer::failed(FAILED).because(format!("{cause:#}")),
     }
 }
 
@@ -135,7 +136,7 @@ pub(super) async fn setttl(session: &Session, args: &[&str]) -> Answer {
 /// Parses `absolute|latest n [index]` or `absandlat|absorlat n n [index]`. Other words are an error; OpenMLDB would
 /// then keep no row.
 fn ttl<'a>(words: &[&'a str]) -> Result<(Ttl, Option<&'a str>), &'static str> {
-    let number = |text| unsigned(text).ok_or("Invalid args ttl which should be uint64_t");
+    let number = |text| unsigned(text).context("Invalid args ttl which should be uint64_t");
     let (kind, abs, lat, index) = match *words {
         ["absolute", abs, ref rest @ ..] => (TtlKind::Absolute, number(abs)?, 0, rest),
         ["latest", lat, ref rest @ ..] => (TtlKind::Latest, 0, number(lat)?, rest),
@@ -160,7 +161,7 @@ async fn set_ttl(session: &Session, tid: u32, ttl: Ttl, index: Option<&str>) -> 
 async fn alter(session: &Session, tid: u32, change: Change, ok: &str, failed: &str) -> Answer {
     match nameservers(session).await {
         Ok((admin, _)) => answer(admin.alter_table(table(tid), change).await, ok, failed),
-        Err(cause) => Answer::failed(failed).because(cause),
+        Err(cause) => Answer::failed(failed).because(format!("{cause:#}")),
     }
 }
 

@@ -17,6 +17,7 @@ use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, anyhow};
 use stela_client::secure::{self, Channel, Security};
 use stela_proto::common::Status;
 use stela_proto::tablet as pb;
@@ -47,15 +48,11 @@ struct Session {
 impl Session {
     /// Connects for one command. A connection that stayed open would not answer the tablet's pings between two
     /// commands.
-    async fn connect(&self) -> Result<TabletClient<Channel>, String> {
+    async fn connect(&self) -> Result<TabletClient<Channel>> {
         let failed = |e: tonic::transport::Error| {
-            let mut text = format!("Fail to connect {}", self.endpoint);
-            let mut cause = std::error::Error::source(&e);
-            while let Some(error) = cause {
-                text = format!("{text}: {error}");
-                cause = error.source();
-            }
-            text
+            // The error itself only says "transport error", so only its causes are reported.
+            let causes = anyhow::Chain::new(&e).skip(1).map(|cause| format!(": {cause}"));
+            anyhow!("Fail to connect {}{}", self.endpoint, causes.collect::<String>())
         };
         let endpoint =
             Endpoint::from_shared(format!("http://{}", self.endpoint)).map_err(failed)?;
@@ -70,7 +67,7 @@ impl Session {
         call: impl AsyncFnOnce(TabletClient<Channel>) -> Result<tonic::Response<R>, tonic::Status>,
     ) -> Result<R, Refusal> {
         let silent = |text: String| Refusal::new(Code::RpcFailed, text);
-        let client = self.connect().await.map_err(silent)?;
+        let client = self.connect().await.map_err(|e| silent(format!("{e:#}")))?;
         let reply = match call(client).await {
             Ok(reply) => reply.into_inner(),
             Err(status) if status.code() == tonic::Code::Unimplemented => {
@@ -123,8 +120,8 @@ replies!(
 
 /// Parses the table and the partition. An error is the text to print.
 fn partition(tid: &str, pid: &str) -> Result<(u32, u32), &'static str> {
-    let tid = unsigned(tid).ok_or("Invalid args, tid should be uint32_t")?;
-    let pid = unsigned(pid).ok_or("Invalid args, pid should be uint32_t")?;
+    let tid = unsigned(tid).context("Invalid args, tid should be uint32_t")?;
+    let pid = unsigned(pid).context("Invalid args, pid should be uint32_t")?;
     Ok((tid, pid))
 }
 

@@ -5,6 +5,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use anyhow::{Result, anyhow, bail};
 use stela_client::secure::{Credentials, Security};
 use stela_common::fs;
 use stela_common::guard::{Files, Guard};
@@ -35,7 +36,7 @@ and --tls_cert FILE --tls_key FILE for a certificate of your own. The environmen
 ///
 /// # Errors
 /// A file cannot be read, or the flags do not fit together.
-pub fn apply(get: impl Fn(&str) -> String) -> Result<(), String> {
+pub fn apply(get: impl Fn(&str) -> String) -> Result<()> {
     let credentials = read(&get)?;
     if credentials.tls_ca.is_some()
         || credentials.tls_cert.is_some()
@@ -43,7 +44,7 @@ pub fn apply(get: impl Fn(&str) -> String) -> Result<(), String> {
         || credentials.token.is_some()
         || credentials.peer_secrets.is_some()
     {
-        Security::new(&credentials)?.for_process();
+        Security::new(&credentials).map_err(anyhow::Error::msg)?.for_process();
     }
     Ok(())
 }
@@ -52,25 +53,25 @@ fn path(get: &impl Fn(&str) -> String, name: &str) -> Option<PathBuf> {
     Some(get(name)).filter(|path| !path.is_empty()).map(Into::into)
 }
 
-fn certificate(get: &impl Fn(&str) -> String) -> Result<Option<(PathBuf, PathBuf)>, String> {
+fn certificate(get: &impl Fn(&str) -> String) -> Result<Option<(PathBuf, PathBuf)>> {
     match (path(get, "tls_cert"), path(get, "tls_key")) {
         (Some(cert), Some(key)) => Ok(Some((cert, key))),
         (None, None) => Ok(None),
-        (Some(_), None) => Err("--tls_cert needs its key: give --tls_key".into()),
-        (None, Some(_)) => Err("--tls_key needs its certificate: give --tls_cert".into()),
+        (Some(_), None) => Err(anyhow!("--tls_cert needs its key: give --tls_key")),
+        (None, Some(_)) => Err(anyhow!("--tls_key needs its certificate: give --tls_cert")),
     }
 }
 
-fn read(get: &impl Fn(&str) -> String) -> Result<Credentials, String> {
+fn read(get: &impl Fn(&str) -> String) -> Result<Credentials> {
     let secret = |name: &str| {
         let file = format!("{name}_file");
         let Some(path) = path(get, &file) else { return Ok(get(name)) };
         let text = fs::read_to_string(&path)
-            .map_err(|e| format!("cannot read --{file}={}: {e}", path.display()))?;
+            .map_err(|e| anyhow!("cannot read --{file}={}: {e}", path.display()))?;
         // An editor ends the line, and may begin the file with a byte-order mark.
         let text = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
         match text.is_empty() {
-            true => Err(format!("--{file}={} is empty", path.display())),
+            true => Err(anyhow!("--{file}={} is empty", path.display())),
             false => Ok(text.to_owned()),
         }
     };
@@ -95,21 +96,21 @@ fn read(get: &impl Fn(&str) -> String) -> Result<Credentials, String> {
 ///
 /// # Errors
 /// As for [`apply`].
-pub fn guard(cluster: &str, get: impl Fn(&str) -> String) -> Result<Guard, String> {
+pub fn guard(cluster: &str, get: impl Fn(&str) -> String) -> Result<Guard> {
     let files = Files {
         tls: certificate(&get)?,
         tls_ca: path(&get, "tls_ca"),
         tls_crl: path(&get, "tls_crl"),
         peer_secrets: path(&get, SECRETS),
     };
-    Guard::new(cluster, &files)
+    Guard::new(cluster, &files).map_err(anyhow::Error::msg)
 }
 
 /// Takes the flags out of the arguments of a command, and applies them with those of the environment.
 ///
 /// # Errors
 /// As for [`apply`], or a flag has no value.
-pub fn take(args: &mut Vec<OsString>) -> Result<(), String> {
+pub fn take(args: &mut Vec<OsString>) -> Result<()> {
     let mut given: Vec<(&str, String)> = Vec::new();
     let mut at = 0;
     while at < args.len() {
@@ -134,7 +135,7 @@ pub fn take(args: &mut Vec<OsString>) -> Result<(), String> {
         let value = match value {
             Some(value) => value,
             None if at < args.len() => args.remove(at).to_string_lossy().into_owned(),
-            None => return Err(format!("--{name} needs a value")),
+            None => bail!("--{name} needs a value"),
         };
         given.push((name, value));
     }
@@ -199,14 +200,14 @@ mod tests {
         let mut args = words("backup list --user=ann --from x --password pw --all -- --user=bob");
         take(&mut args).unwrap();
         assert_eq!(args, words("backup list --from x --all -- --user=bob"));
-        assert_eq!(take(&mut words("x --password=pw")), Ok(()));
+        take(&mut words("x --password=pw")).unwrap();
         for (wrong, why) in [
             ("x --tls-cert=a", "give --tls_key"),
             ("x --tls_cert=a --tls_key=b --endpoint=c:1", "give --tls_ca"),
             ("x --token_file=/nowhere/t", "/nowhere/t"),
             ("x --user", "needs a value"),
         ] {
-            let error = take(&mut words(wrong)).unwrap_err();
+            let error = take(&mut words(wrong)).unwrap_err().to_string();
             assert!(error.contains(why), "{wrong}: {error}");
         }
     }

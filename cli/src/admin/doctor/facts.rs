@@ -52,13 +52,13 @@ impl Figures {
 const AGAIN: Duration = Duration::from_secs(2);
 
 /// Asks these servers for their figures.
-async fn figures(endpoints: Vec<String>) -> BTreeMap<String, Result<Figures, String>> {
+async fn figures(endpoints: Vec<String>) -> BTreeMap<String, anyhow::Result<Figures>> {
     let security = Security::of_process();
     let figures = join_all(endpoints.iter().map(|endpoint| async {
         let begun = wall_ms();
         let text = security.get(endpoint, "/metrics").await;
         let middle = (begun + wall_ms()) as f64 / 2000.0;
-        text.map(|text| Figures::parse(text, middle))
+        text.map(|text| Figures::parse(text, middle)).map_err(anyhow::Error::msg)
     }));
     let figures = figures.await;
     endpoints.into_iter().zip(figures).collect()
@@ -78,7 +78,7 @@ pub(super) struct Facts {
     /// Figures of the same servers from some seconds before.
     pub(super) earlier: BTreeMap<String, Figures>,
     /// The figures of each server by its address, or why there are none.
-    pub(super) servers: BTreeMap<String, Result<Figures, String>>,
+    pub(super) servers: BTreeMap<String, anyhow::Result<Figures>>,
     /// What the leading nameserver did not tell, and why.
     pub(super) missing: Vec<String>,
 }

@@ -10,6 +10,7 @@
 
 use std::path::Path;
 
+use anyhow::{Result, anyhow, bail};
 use stela_common::fs;
 use stela_types::schema::{Column, ColumnType, Index, Replace, Table, Ttl, TtlKind};
 
@@ -21,9 +22,9 @@ const REPLICAS: u32 = 3;
 /// The limit of OpenMLDB's skip lists. Stela has none, but refuses the same files.
 const HEIGHT: u64 = 12;
 
-pub(super) fn read(path: &str) -> Result<Table, String> {
+pub(super) fn read(path: &str) -> Result<Table> {
     let text =
-        fs::read_to_string(Path::new(path)).map_err(|_| format!("can not open file {path}"))?;
+        fs::read_to_string(Path::new(path)).map_err(|_| anyhow!("can not open file {path}"))?;
     // Editors on Windows begin a file with a byte-order mark.
     let message = text::parse(text.trim_start_matches('\u{feff}')).ok_or_else(malformed)?;
     let table = build(&message)?;
@@ -31,11 +32,11 @@ pub(super) fn read(path: &str) -> Result<Table, String> {
     Ok(table)
 }
 
-fn malformed() -> String {
-    "table meta file format error".into()
+fn malformed() -> anyhow::Error {
+    anyhow!("table meta file format error")
 }
 
-fn build(message: &Message) -> Result<Table, String> {
+fn build(message: &Message) -> Result<Table> {
     let mut made = Table { indexes: vec![], ..Table::new("", PARTITIONS, REPLICAS) };
     // Older descriptions have one time to live for the whole table, and its limit as a plain number.
     let (mut of_table, mut limit, mut kind) = (None, None, TtlKind::Absolute);
@@ -47,15 +48,11 @@ fn build(message: &Message) -> Result<Table, String> {
             ("replica_num", Value::Word(word)) => made.replica_num = number(word)?,
             ("key_entry_max_height", Value::Word(word)) => match number::<u64>(word)? {
                 0 => {
-                    return Err(
-                        "Fail to create table. key_entry_max_height must be greater than 0".into(),
-                    );
+                    bail!("Fail to create table. key_entry_max_height must be greater than 0");
                 }
                 height if height > HEIGHT => {
                     let text = "is greater than the max heght";
-                    return Err(format!(
-                        "Fail to create table. key_entry_max_height {height} {text} {HEIGHT}"
-                    ));
+                    bail!("Fail to create table. key_entry_max_height {height} {text} {HEIGHT}");
                 }
                 _ => {}
             },
@@ -95,11 +92,11 @@ fn build(message: &Message) -> Result<Table, String> {
     Ok(made)
 }
 
-fn number<N: std::str::FromStr>(word: &str) -> Result<N, String> {
+fn number<N: std::str::FromStr>(word: &str) -> Result<N> {
     crate::shell::unsigned(word).ok_or_else(malformed)
 }
 
-fn column(message: &Message) -> Result<Column, String> {
+fn column(message: &Message) -> Result<Column> {
     let (mut name, mut kind, mut not_null) = (String::new(), None, false);
     for (field, value) in message {
         match (field.as_str(), value) {
@@ -108,7 +105,7 @@ fn column(message: &Message) -> Result<Column, String> {
                 let plain =
                     word.strip_prefix('k').map_or_else(|| word.clone(), str::to_ascii_lowercase);
                 kind = Some(
-                    ColumnType::parse(&plain).ok_or_else(|| format!("type {word} is invalid"))?,
+                    ColumnType::parse(&plain).ok_or_else(|| anyhow!("type {word} is invalid"))?,
                 );
             }
             ("not_null", Value::Word(word)) => not_null = word == "true",
@@ -120,14 +117,16 @@ fn column(message: &Message) -> Result<Column, String> {
     Ok(Column { name, kind: kind.ok_or_else(malformed)?, not_null })
 }
 
-fn index(message: &Message) -> Result<Index, String> {
+fn index(message: &Message) -> Result<Index> {
     let mut made = Index::new("", &[]);
     for (field, value) in message {
         match (field.as_str(), value) {
             ("index_name", Value::Word(word)) => made.name.clone_from(word),
             ("col_name", Value::Word(word)) => made.columns.push(word.clone()),
             ("ts_name", Value::Word(word)) => made.ts = Some(word.clone()),
-            ("time_unit", Value::Word(word)) => made.time_unit = Some(word.parse()?),
+            ("time_unit", Value::Word(word)) => {
+                made.time_unit = Some(word.parse().map_err(anyhow::Error::msg)?)
+            }
             ("ttl", Value::Message(message)) => made.ttl = ttl(message)?,
             ("flag" | "type", _) => {}
             _ => return Err(malformed()),
@@ -139,7 +138,7 @@ fn index(message: &Message) -> Result<Index, String> {
     Ok(made)
 }
 
-fn ttl(message: &Message) -> Result<Ttl, String> {
+fn ttl(message: &Message) -> Result<Ttl> {
     let mut made = Ttl::default();
     for (field, value) in message {
         let Value::Word(word) = value else { return Err(malformed()) };
@@ -153,7 +152,7 @@ fn ttl(message: &Message) -> Result<Ttl, String> {
     Ok(made)
 }
 
-fn ttl_kind(word: &str) -> Result<TtlKind, String> {
+fn ttl_kind(word: &str) -> Result<TtlKind> {
     Ok(match word {
         "kAbsoluteTime" => TtlKind::Absolute,
         "kLatestTime" => TtlKind::Latest,
@@ -164,15 +163,15 @@ fn ttl_kind(word: &str) -> Result<TtlKind, String> {
 }
 
 /// Checks that the catalog makes as well, with the texts of OpenMLDB for files.
-fn check(table: &Table) -> Result<(), String> {
+fn check(table: &Table) -> Result<()> {
     for (at, index) in table.indexes.iter().enumerate() {
         if table.has_schema()
             && table.indexes[..at].iter().any(|i| i.columns == index.columns && i.ts == index.ts)
         {
-            return Err("duplicate column_key".into());
+            bail!("duplicate column_key");
         }
     }
-    table.check()
+    table.check().map_err(anyhow::Error::msg)
 }
 
 #[cfg(test)]
@@ -183,7 +182,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("meta");
         fs::write(&path, text.as_bytes()).unwrap();
-        read(&path.display().to_string())
+        read(&path.display().to_string()).map_err(|e| e.to_string())
     }
 
     const COLUMNS: &str = "name: 't' column_desc { name: 'card' data_type: kString } column_desc { name: 'at' data_type: kTimestamp not_null: true } column_desc { name: 'f' type: 'float' }";
@@ -249,7 +248,10 @@ mod tests {
         ] {
             assert_eq!(read_text(&format!("{COLUMNS} {more}")).unwrap_err(), text, "{more}");
         }
-        assert_eq!(read("/no/such/file").unwrap_err(), "can not open file /no/such/file");
+        assert_eq!(
+            read("/no/such/file").unwrap_err().to_string(),
+            "can not open file /no/such/file"
+        );
         assert_eq!(read_text("name").unwrap_err(), "table meta file format error");
     }
 }

@@ -4,6 +4,7 @@ mod file;
 
 use std::collections::BTreeSet;
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use stela_types::schema::{Column, ColumnType, Index, Table, Ttl, TtlKind};
 
 use super::Session;
@@ -20,11 +21,11 @@ pub(super) async fn create(session: &Session, args: &[&str]) -> Answer {
         [name, ttl, partitions, replicas, columns @ ..] => {
             from_words(name, ttl, partitions, replicas, columns)
         }
-        _ => Err(USAGE.into()),
+        _ => Err(anyhow!(USAGE)),
     };
     let table = match table {
         Ok(table) => Table { db: session.db(), ..table },
-        Err(text) => return Answer::failed(text),
+        Err(error) => return Answer::error(&error),
     };
     match session.client.admin().create(&table).await {
         Ok(_) => Answer::done("Create table ok"),
@@ -38,25 +39,25 @@ fn from_words(
     partitions: &str,
     replicas: &str,
     columns: &[&str],
-) -> Result<Table, String> {
+) -> Result<Table> {
     let ttl = read_ttl(ttl)?;
-    let number = |text: &str| unsigned::<u32>(text).ok_or_else(|| NUMBER.to_owned());
+    let number = |text: &str| unsigned::<u32>(text).context(NUMBER);
     let (partitions, replicas) = (number(partitions)?, number(replicas)?);
     if partitions == 0 {
-        return Err("partition_num should be large than zero".into());
+        bail!("partition_num should be large than zero");
     }
     if replicas == 0 {
-        return Err("replica_num should be large than zero".into());
+        bail!("replica_num should be large than zero");
     }
     let (columns, words) =
         columns.split_at(columns.iter().position(|w| options::is(w)).unwrap_or(columns.len()));
     let (columns, indexes) = read_columns(columns, ttl)?;
-    let options = options::read_new(words)?;
+    let options = options::read_new(words).map_err(anyhow::Error::msg)?;
     Ok(Table { options, columns, indexes, ..Table::new(name, partitions, replicas) })
 }
 
 /// Parses `10`, `absolute:10`, `latest:3`, `absandlat:10:3`, `absorlat:10:3`, and OpenMLDB's own words for these.
-pub(super) fn read_ttl(text: &str) -> Result<Ttl, String> {
+pub(super) fn read_ttl(text: &str) -> Result<Ttl> {
     let (word, numbers) = match text.split_once(':') {
         Some((word, numbers)) => (word, numbers),
         None => ("absolute", text),
@@ -66,38 +67,36 @@ pub(super) fn read_ttl(text: &str) -> Result<Ttl, String> {
         "latest" | "kLatestTime" => TtlKind::Latest,
         "absandlat" | "kAbsAndLat" => TtlKind::AbsAndLat,
         "absorlat" | "kAbsOrLat" => TtlKind::AbsOrLat,
-        _ => return Err("invalid ttl type".into()),
+        _ => bail!("invalid ttl type"),
     };
-    let numbers: Vec<u64> = numbers
-        .split(':')
-        .map(|n| unsigned(n).ok_or_else(|| NUMBER.to_owned()))
-        .collect::<Result<_, _>>()?;
+    let numbers: Vec<u64> =
+        numbers.split(':').map(|n| unsigned(n).context(NUMBER)).collect::<Result<_>>()?;
     match (kind, &numbers[..]) {
         (TtlKind::Absolute, [abs]) => Ok(Ttl { kind, abs: *abs, lat: 0 }),
         (TtlKind::Latest, [lat]) => Ok(Ttl { kind, abs: 0, lat: *lat }),
         (TtlKind::AbsAndLat | TtlKind::AbsOrLat, [abs, lat]) => {
             Ok(Ttl { kind, abs: *abs, lat: *lat })
         }
-        _ => Err("invalid ttl type".into()),
+        _ => Err(anyhow!("invalid ttl type")),
     }
 }
 
 /// Parses `name:type` and `name:type:index`. Each indexed column gets an index of the same name.
-fn read_columns(words: &[&str], ttl: Ttl) -> Result<(Vec<Column>, Vec<Index>), String> {
+fn read_columns(words: &[&str], ttl: Ttl) -> Result<(Vec<Column>, Vec<Index>)> {
     let (mut columns, mut indexes): (Vec<Column>, Vec<Index>) = (Vec::new(), Vec::new());
     let mut names = BTreeSet::new();
     for word in words {
         let (name, kind, indexed) = match word.split(':').collect::<Vec<_>>()[..] {
             [name, kind] if !name.is_empty() => (name, kind, false),
             [name, kind, "index"] if !name.is_empty() => (name, kind, true),
-            _ => return Err("create failed! schema format is illegal".into()),
+            _ => bail!("create failed! schema format is illegal"),
         };
         if !names.insert(name) {
-            return Err(format!("Duplicated column {name}"));
+            bail!("Duplicated column {name}");
         }
-        let kind = ColumnType::parse(kind).ok_or_else(|| format!("type {kind} is invalid"))?;
+        let kind = ColumnType::parse(kind).ok_or_else(|| anyhow!("type {kind} is invalid"))?;
         if indexed && !kind.is_key() {
-            return Err("float or double column can not be index".into());
+            bail!("float or double column can not be index");
         }
         columns.push(Column { name: name.into(), kind, not_null: false });
         if indexed {
@@ -107,7 +106,7 @@ fn read_columns(words: &[&str], ttl: Ttl) -> Result<(Vec<Column>, Vec<Index>), S
     if columns.is_empty() {
         indexes.push(Index { ttl, ..Index::new(Table::KEY, &[]) });
     } else if indexes.is_empty() {
-        return Err("create failed! schema has no index".into());
+        bail!("create failed! schema has no index");
     }
     Ok((columns, indexes))
 }
@@ -120,7 +119,7 @@ mod tests {
 
     fn read(line: &str) -> Result<Table, String> {
         let words: Vec<&str> = line.split(' ').collect();
-        from_words(words[0], words[1], words[2], words[3], &words[4..])
+        from_words(words[0], words[1], words[2], words[3], &words[4..]).map_err(|e| e.to_string())
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! `count`.
 
+use anyhow::{Result, anyhow};
 use stela_client::{CountRows, Filter, ReadFrom};
 
 use super::super::Session;
@@ -22,7 +23,7 @@ pub(crate) async fn count(session: &Session, args: &[&str]) -> Answer {
     let (args, conditions) = without_conditions(args);
     let question = match read(&args) {
         Ok(question) => question,
-        Err(text) => return Answer::failed(text),
+        Err(error) => return Answer::error(&error),
     };
     // The text says "get" in OpenMLDB as well.
     let table = match open(session, "get", args[0], question.table).await {
@@ -50,16 +51,16 @@ pub(crate) async fn count(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
-fn read<'a>(args: &[&'a str]) -> Result<Question<'a>, String> {
+fn read<'a>(args: &[&'a str]) -> Result<Question<'a>> {
     let filter = |word: &str| match word {
         "true" => Ok(true),
         "false" => Ok(false),
-        _ => Err(FILTER.to_owned()),
+        _ => Err(anyhow!(FILTER)),
     };
     if let Some(pairs) = Pairs::read(args, "table_name") {
-        let pairs = pairs.map_err(|()| USAGE)?;
+        let pairs = pairs.map_err(|()| anyhow!(USAGE))?;
         let need = |key: &str| {
-            pairs.get(key).ok_or_else(|| format!("count format error: {key} does not exist!"))
+            pairs.get(key).ok_or_else(|| anyhow!("count format error: {key} does not exist!"))
         };
         let (table, key) = (need("table_name")?, need("key")?);
         let filter = pairs.get("filter_expired_data").map_or(Ok(false), filter)?;
@@ -74,8 +75,8 @@ fn read<'a>(args: &[&'a str]) -> Result<Question<'a>, String> {
         [table, key, index, word] => {
             Ok(Question { table, key, index: Some(index), filter: filter(word)? })
         }
-        [_, _, ..] => Err("count format error".into()),
-        _ => Err(USAGE.into()),
+        [_, _, ..] => Err(anyhow!("count format error")),
+        _ => Err(anyhow!(USAGE)),
     }
 }
 
@@ -88,6 +89,7 @@ mod tests {
         let read = |line: &'static str| {
             read(&line.split(' ').skip(1).collect::<Vec<_>>())
                 .map(|q| (q.table, q.key, q.index, q.filter))
+                .map_err(|e| e.to_string())
         };
         assert_eq!(read("count t k"), Ok(("t", "k", None, false)));
         assert_eq!(read("count t k true"), Ok(("t", "k", None, true)));

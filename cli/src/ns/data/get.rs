@@ -1,5 +1,6 @@
 //! `get`.
 
+use anyhow::{Result, anyhow};
 use stela_client::{ReadFrom, TableHandle};
 use stela_types::code::{Code, Refusal};
 
@@ -27,7 +28,7 @@ pub(crate) async fn get(session: &Session, args: &[&str]) -> Answer {
     }
     let question = match read(args) {
         Ok(question) => question,
-        Err(text) => return Answer::failed(text),
+        Err(error) => return Answer::error(&error),
     };
     let table = match open(session, "get", args[0], question.table).await {
         Ok(table) => table,
@@ -55,11 +56,11 @@ pub(crate) async fn get(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
-fn read<'a>(args: &[&'a str]) -> Result<Question<'a>, String> {
+fn read<'a>(args: &[&'a str]) -> Result<Question<'a>> {
     if let Some(pairs) = Pairs::read(args, "table_name") {
-        let pairs = pairs.map_err(|()| USAGE)?;
+        let pairs = pairs.map_err(|()| anyhow!(USAGE))?;
         let need = |key: &str| {
-            pairs.get(key).ok_or_else(|| format!("get format error: {key} does not exist!"))
+            pairs.get(key).ok_or_else(|| anyhow!("get format error: {key} does not exist!"))
         };
         let (table, key, ts) = (need("table_name")?, need("key")?, need("ts")?);
         return Ok(Question { table, key, index: pairs.get("index_name"), ts });
@@ -67,7 +68,7 @@ fn read<'a>(args: &[&'a str]) -> Result<Question<'a>, String> {
     match *args {
         [table, key, ts] => Ok(Question { table, key, index: None, ts }),
         [table, key, index, ts, ..] => Ok(Question { table, key, index: Some(index), ts }),
-        _ => Err(USAGE.into()),
+        _ => Err(anyhow!(USAGE)),
     }
 }
 
@@ -92,6 +93,7 @@ mod tests {
         let read = |line: &'static str| {
             read(&line.split(' ').skip(1).collect::<Vec<_>>())
                 .map(|q| (q.table, q.key, q.index, q.ts))
+                .map_err(|e| e.to_string())
         };
         assert_eq!(read("get t k 0"), Ok(("t", "k", None, "0")));
         assert_eq!(read("get t k i 5"), Ok(("t", "k", Some("i"), "5")));

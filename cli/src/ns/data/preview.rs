@@ -1,5 +1,6 @@
 //! `preview`.
 
+use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
 use stela_client::TableHandle;
 
@@ -28,7 +29,7 @@ pub(crate) async fn preview(session: &Session, args: &[&str]) -> Answer {
     };
     let limit = match limit(session.preview, rest.first().copied()) {
         Ok(limit) => limit,
-        Err(text) => return Answer::failed(text),
+        Err(error) => return Answer::error(&error),
     };
     let table = match open(session, "preview", name, name).await {
         Ok(table) => table,
@@ -41,12 +42,12 @@ pub(crate) async fn preview(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
-fn limit(limits: Limits, word: Option<&str>) -> Result<u32, String> {
+fn limit(limits: Limits, word: Option<&str>) -> Result<u32> {
     let limit = word.map_or(Some(limits.default), unsigned);
-    match limit.ok_or("preview error. limit should be unsigned int")? {
-        0 => Err("preview error. limit must be greater than zero".into()),
+    match limit.context("preview error. limit should be unsigned int")? {
+        0 => Err(anyhow!("preview error. limit must be greater than zero")),
         limit if limit > limits.most => {
-            Err(format!("preview error. limit is greater than the max num {}", limits.most))
+            Err(anyhow!("preview error. limit is greater than the max num {}", limits.most))
         }
         limit => Ok(limit),
     }

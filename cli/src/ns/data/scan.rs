@@ -1,5 +1,6 @@
 //! `scan`.
 
+use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use stela_client::{Range, ReadFrom, ScanRows, TableHandle};
 use stela_types::code::{Code, Refusal};
@@ -47,7 +48,7 @@ pub(crate) async fn scan(session: &Session, args: &[&str]) -> Answer {
     };
     let (question, range) = match question.and_then(|q| range(&q).map(|r| (q, r))) {
         Ok(both) => both,
-        Err(text) => return Answer::failed(text),
+        Err(error) => return Answer::error(&error),
     };
     let words = "Fail to scan table. error msg: ";
     let rows = async {
@@ -73,9 +74,9 @@ pub(crate) async fn scan(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
-fn by_name<'a>(pairs: &Pairs<'a>) -> Result<Question<'a>, String> {
+fn by_name<'a>(pairs: &Pairs<'a>) -> Result<Question<'a>> {
     let need = |key: &str| {
-        pairs.get(key).ok_or_else(|| format!("scan format error: {key} does not exist!"))
+        pairs.get(key).ok_or_else(|| anyhow!("scan format error: {key} does not exist!"))
     };
     Ok(Question {
         key: need("key")?,
@@ -87,23 +88,23 @@ fn by_name<'a>(pairs: &Pairs<'a>) -> Result<Question<'a>, String> {
     })
 }
 
-fn by_position<'a>(args: &[&'a str], schema: bool) -> Result<Question<'a>, String> {
+fn by_position<'a>(args: &[&'a str], schema: bool) -> Result<Question<'a>> {
     match *args {
         [_, key, index, st, et, ref rest @ ..] if schema => {
             let wrong = "Invalid args. st and et should be uint64_t, limit should be uint32_t";
             Ok(Question { key, index: Some(index), st, et, limit: rest.first().copied(), wrong })
         }
-        _ if schema => Err(USAGE_SCHEMA.into()),
+        _ if schema => Err(anyhow!(USAGE_SCHEMA)),
         [_, key, st, et, ref rest @ ..] => {
             let wrong = "Invalid args. st and et shouldbe uint64_t, limit should be uint32_t";
             Ok(Question { key, index: None, st, et, limit: rest.first().copied(), wrong })
         }
-        _ => Err(USAGE.into()),
+        _ => Err(anyhow!(USAGE)),
     }
 }
 
-fn range(q: &Question) -> Result<Range, String> {
-    let wrong = || q.wrong.to_owned();
+fn range(q: &Question) -> Result<Range> {
+    let wrong = || anyhow!(q.wrong);
     let limit = q.limit.map_or(Some(0), unsigned).ok_or_else(wrong)?;
     Ok(Range {
         st: unsigned(q.st).ok_or_else(wrong)?,
@@ -193,14 +194,18 @@ mod tests {
 
     #[test]
     fn questions() {
-        let read =
-            |args: &[&'static str], schema| by_position(args, schema).and_then(|q| range(&q));
+        let read = |args: &[&'static str], schema| {
+            by_position(args, schema).and_then(|q| range(&q)).map_err(|e| e.to_string())
+        };
         assert_eq!(read(&["t", "k", "9", "1"], false), Ok(of(9, 0)));
         assert_eq!(read(&["t", "k", "9", "1", "5"], false), Ok(of(9, 5)));
         assert_eq!(read(&["t", "k", "i", "9", "1", "5"], true), Ok(of(9, 5)));
         assert_eq!(read(&["t", "k", "9", "1"], true), Err(USAGE_SCHEMA.into()));
         assert!(read(&["t", "k", "x", "1"], false).unwrap_err().contains("shouldbe"));
         let pairs = Pairs::read(&["table_name=t", "key=k", "st=0"], "table_name").unwrap().unwrap();
-        assert_eq!(by_name(&pairs).err(), Some("scan format error: et does not exist!".into()));
+        assert_eq!(
+            by_name(&pairs).err().unwrap().to_string(),
+            "scan format error: et does not exist!"
+        );
     }
 }

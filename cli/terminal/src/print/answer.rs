@@ -41,6 +41,11 @@ impl Answer {
         Self { failed: true, ..Self::done(line) }
     }
 
+    /// A failed answer whose line is the error, followed by its causes.
+    pub fn error(error: &anyhow::Error) -> Self {
+        Self::failed(format!("{error:#}"))
+    }
+
     /// A table.
     pub fn table(table: Table) -> Self {
         Self { parts: vec![Part::Plain(table)], ..Self::default() }

@@ -197,13 +197,13 @@ pub(in super::super) fn slow_syncs(figures: &Figures, earlier: Option<&Figures>)
 }
 
 /// Whether a server has no figures because its version is the first one.
-fn is_first_release(why: &str) -> bool {
-    why.starts_with("404 ")
+fn is_first_release(why: &anyhow::Error) -> bool {
+    why.to_string().starts_with("404 ")
 }
 
 /// The servers with each version.
 fn versions(facts: &Facts) -> BTreeMap<String, Vec<String>> {
-    let version = |figures: &Result<Figures, String>| match figures {
+    let version = |figures: &anyhow::Result<Figures>| match figures {
         Ok(figures) => {
             let version = figures.label("stela_info", "version")?;
             Some(match figures.label("stela_build_info", "commit") {

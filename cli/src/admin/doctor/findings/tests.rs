@@ -85,14 +85,14 @@ fn a_healthy_cluster_has_none_and_each_trouble_is_found() {
     facts.members[1].answers = false;
     facts.tablets[0].healthy = false;
     facts.tables[0].partitions[0].replicas[1].in_sync = false;
-    facts.servers.insert("t2:1".into(), Err("it does not answer".into()));
+    facts.servers.insert("t2:1".into(), Err(anyhow::anyhow!("it does not answer")));
     assert_eq!(found(&facts).len(), 4, "{:?}", found(&facts));
     let mut facts = healthy();
     let build = |commit| format!("{HEALTHY}stela_build_info{{commit=\"{commit}\"}} 1\n");
     let figures = |text| Ok(Figures::parse(text, 100.0));
     facts.servers.insert("t2:1".into(), figures(build("a")));
     facts.servers.insert("t3:1".into(), figures(build("a")));
-    facts.servers.insert("t4:1".into(), Err("404 Not Found: ".into()));
+    facts.servers.insert("t4:1".into(), Err(anyhow::anyhow!("404 Not Found: ")));
     let [differ] = &findings(&facts)[..] else { panic!("{:?}", found(&facts)) };
     let versions = "1 (an earlier one) at t1:1; 1+a at t2:1, t3:1; the first release at t4:1";
     assert_eq!(differ.what, format!("the servers run different versions: {versions}"));
