@@ -1,16 +1,17 @@
 //! The processor time of servers and clients.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use stela_client::Client;
 use stela_client::secure::Security;
-use stela_common::clock::thread_time;
+use stela_client::{Client, TableHandle};
+use stela_common::clock::{process_time, thread_time};
 
 /// The standard name of the metric.
 const NAME: &str = "process_cpu_seconds_total ";
 
 /// The processor time that these servers have used in total. `None`: one of them does not say so.
-pub(super) async fn of_servers(endpoints: &[String]) -> Option<Duration> {
+async fn of_servers(endpoints: &[String]) -> Option<Duration> {
     let mut total = Duration::ZERO;
     for endpoint in endpoints {
         total += read(&Security::of_process().get(endpoint, "/metrics").await.ok()?)?;
@@ -24,9 +25,39 @@ fn read(metrics: &str) -> Option<Duration> {
 }
 
 /// The processor time of a client's thread.
-pub(super) async fn of_client(client: &Client) -> Duration {
+async fn of_client(client: &Client) -> Duration {
     let read = client.runtime().spawn(async { thread_time() });
     read.await.unwrap_or_default()
+}
+
+/// Processor time.
+pub(super) struct Used {
+    /// Of all tablets; `None`: not known.
+    pub(super) tablets: Option<Duration>,
+    /// Of this process.
+    pub(super) here: Duration,
+    /// Of the thread of each client.
+    pub(super) clients: Vec<Duration>,
+}
+
+impl Used {
+    pub(super) async fn now(tablets: &[String], clients: &[(Client, Arc<TableHandle>)]) -> Self {
+        let mut threads = Vec::new();
+        for (client, _) in clients {
+            threads.push(of_client(client).await);
+        }
+        let tablets = of_servers(tablets).await;
+        Self { tablets, here: process_time(), clients: threads }
+    }
+
+    pub(super) fn since(self, before: &Self) -> Self {
+        let clients = self.clients.iter().zip(&before.clients);
+        Self {
+            tablets: self.tablets.zip(before.tablets).map(|(now, then)| now.saturating_sub(then)),
+            here: self.here.saturating_sub(before.here),
+            clients: clients.map(|(now, then)| now.saturating_sub(*then)).collect(),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -10,15 +10,17 @@ use parking_lot::Mutex;
 use rand::distr::Distribution as _;
 use rand::distr::weighted::WeightedIndex;
 use stela_client::{Client, Range, ReadFrom, Row, TableHandle};
-use stela_common::clock::{process_time, wall_ms};
+use stela_common::clock::wall_ms;
 use stela_proto::nameserver::PartitionRow;
 use stela_types::schema::{Options, Table};
 use tokio::task::JoinSet;
 
+use super::Args;
+use super::cpu::Used;
 use super::measure::Measured;
 use super::report::Report;
 use super::target::Target;
-use super::{Args, cpu};
+use super::workload::Workload;
 use crate::local::whole::{self, Goal};
 
 /// The share of its time that a client's thread may use. Above it, the client may have been what limited the load.
@@ -27,33 +29,6 @@ const SPARE: f64 = 0.95;
 const WHOLE: Duration = Duration::from_secs(60);
 /// The most rows in one put while rows are stored before reads are measured.
 const CHUNK: u64 = 100;
-
-/// What the callers do.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub(super) enum Workload {
-    /// Store rows
-    Put,
-    /// Read the newest row of a key
-    Get,
-    /// Read the newest rows of a key
-    Scan,
-    /// Both puts and gets
-    Mixed,
-    /// Create and drop databases: writes to the nameservers
-    Metadata,
-}
-
-impl Workload {
-    pub(super) fn word(self) -> &'static str {
-        match self {
-            Self::Put => "put",
-            Self::Get => "get",
-            Self::Scan => "scan",
-            Self::Mixed => "mixed",
-            Self::Metadata => "metadata",
-        }
-    }
-}
 
 /// How often each key is chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -364,34 +339,4 @@ async fn run(
         );
     }
     Ok(Report::new(args, workload, all, &used, time))
-}
-
-/// Processor time.
-pub(super) struct Used {
-    /// Of all tablets; `None`: not known.
-    pub(super) tablets: Option<Duration>,
-    /// Of this process.
-    pub(super) here: Duration,
-    /// Of the thread of each client.
-    clients: Vec<Duration>,
-}
-
-impl Used {
-    async fn now(tablets: &[String], clients: &[(Client, Arc<TableHandle>)]) -> Self {
-        let mut threads = Vec::new();
-        for (client, _) in clients {
-            threads.push(cpu::of_client(client).await);
-        }
-        let tablets = cpu::of_servers(tablets).await;
-        Self { tablets, here: process_time(), clients: threads }
-    }
-
-    fn since(self, before: &Self) -> Self {
-        let clients = self.clients.iter().zip(&before.clients);
-        Self {
-            tablets: self.tablets.zip(before.tablets).map(|(now, then)| now.saturating_sub(then)),
-            here: self.here.saturating_sub(before.here),
-            clients: clients.map(|(now, then)| now.saturating_sub(*then)).collect(),
-        }
-    }
 }

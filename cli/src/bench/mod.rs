@@ -17,6 +17,7 @@ mod report;
 mod target;
 #[cfg(test)]
 mod tests;
+mod workload;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -24,9 +25,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use self::load::Workload;
 use self::report::Report;
 use self::target::Target;
+use self::workload::Workload;
 use crate::local::screen::Screen;
 use stela_terminal::signals::Signals;
 

@@ -7,8 +7,9 @@ use hdrhistogram::Histogram;
 use serde_json::json;
 
 use super::Args;
-use super::load::{Used, Workload};
+use super::cpu::Used;
 use super::measure::Measured;
+use super::workload::Workload;
 use crate::local::screen::count;
 
 /// The quantiles of latency that are reported.

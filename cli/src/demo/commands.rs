@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use super::story::{DB, TABLE};
+use super::{DB, TABLE};
 use crate::local::cluster::Cluster;
 use crate::local::home::quoted;
 use crate::local::screen::Screen;

@@ -35,6 +35,11 @@ use crate::local::home::Home;
 use crate::local::screen::Screen;
 use stela_terminal::signals::{Caught, Signals};
 
+/// The database that the demo creates.
+const DB: &str = "demo";
+/// The table in which the demo stores its metrics.
+const TABLE: &str = "metrics";
+
 /// The time limit of the whole demo.
 const LIMIT: Duration = Duration::from_secs(54);
 

@@ -13,15 +13,13 @@ use super::commands::ns_client;
 use super::load::{Load, PER_PARTITION};
 use super::metrics::{self, PER_SECOND};
 use super::outcome::Outcome;
+use super::{DB, TABLE};
 use crate::local::cluster::Cluster;
 use crate::local::screen::{self, Screen, count, seconds, table, things};
 use crate::local::server::Role;
 use crate::local::whole::{self, Goal};
 use stela_files::import::time;
 
-/// The demo's database and table.
-pub(super) const DB: &str = "demo";
-pub(super) const TABLE: &str = "metrics";
 const PARTITIONS: u32 = 4;
 const REPLICAS: u32 = 3;
 /// How long the load runs before the kill, and how long after it until the rows are read back.

@@ -9,44 +9,8 @@ use stela_client::secure::Security;
 use stela_common::clock::wall_ms;
 use stela_proto::nameserver as pb;
 
-use super::findings::{quoted, slow_syncs};
-
-/// The figures of one server, as `/metrics` has them.
-#[derive(Clone, Default, Debug)]
-pub(super) struct Figures {
-    /// The text.
-    pub(super) text: String,
-    /// Values by name, with their labels.
-    pub(super) values: BTreeMap<String, f64>,
-    /// How far its clock is ahead of the one here, in seconds.
-    pub(super) ahead: f64,
-}
-
-impl Figures {
-    /// Reads the text. `asked` is the time in the middle of the request, in seconds.
-    pub(super) fn parse(text: String, asked: f64) -> Self {
-        let line = |line: &str| {
-            let (name, value) = line.rsplit_once(' ')?;
-            Some((name.to_owned(), value.parse().ok()?))
-        };
-        let lines = text.lines().filter(|line| !line.starts_with('#'));
-        let values: BTreeMap<String, f64> = lines.filter_map(line).collect();
-        let ahead = values.get("stela_clock_seconds").map_or(0.0, |clock| clock - asked);
-        Self { text, values, ahead }
-    }
-
-    /// A value without labels.
-    pub(super) fn get(&self, name: &str) -> Option<f64> {
-        self.values.get(name).copied()
-    }
-
-    /// The label of a value that has it.
-    pub(super) fn label(&self, name: &str, label: &str) -> Option<&str> {
-        let found = self.values.keys().find_map(|key| key.strip_prefix(name)?.strip_prefix('{'))?;
-        let rest = found.split_once(&format!("{label}=\""))?.1;
-        rest.split('"').next()
-    }
-}
+use super::metrics::{Figures, slow_syncs};
+use super::quoting::quoted;
 
 /// The time between two looks at a disk that seems to be slow.
 const AGAIN: Duration = Duration::from_secs(2);

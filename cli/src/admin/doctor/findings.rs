@@ -11,8 +11,9 @@ mod tables;
 #[cfg(test)]
 mod tests;
 
-pub(super) use self::servers::slow_syncs;
-use super::facts::{Facts, Figures};
+use super::facts::Facts;
+use super::metrics::{Figures, slow_syncs};
+use super::quoting::quoted;
 use crate::print::age;
 
 /// How urgent a finding is.
@@ -138,15 +139,6 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
 fn start<'a>(endpoints: impl IntoIterator<Item = &'a str>) -> String {
     let endpoints: Vec<String> = endpoints.into_iter().map(quoted).collect();
     format!("deploy/start-all.sh {}", endpoints.join(" "))
-}
-
-/// A word as a shell takes it: users choose the names of tables, and servers their addresses.
-pub(super) fn quoted(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._:/,@-".contains(c);
-    match !word.is_empty() && word.chars().all(is_plain) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', "'\\''")),
-    }
 }
 
 /// How many things have a trouble, and the names of some.

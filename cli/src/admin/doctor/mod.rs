@@ -6,6 +6,8 @@
 mod bundle;
 mod facts;
 mod findings;
+mod metrics;
+mod quoting;
 mod watch;
 
 use std::path::PathBuf;

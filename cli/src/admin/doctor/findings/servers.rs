@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{DAY, Facts, Figures, Findings, Level, duration, named, quoted};
+use super::{DAY, Facts, Figures, Findings, Level, duration, named, quoted, slow_syncs};
 
 /// The difference of two clocks that is no trouble, in seconds.
 const CLOCKS: f64 = 0.5;
@@ -177,23 +177,6 @@ fn slowness(facts: &Facts, endpoint: &str, figures: &Figures, found: &mut Findin
             cure,
         );
     }
-}
-
-/// The share of syncs that took longer than 0.1 s: since the earlier figures, or of all.
-pub(in super::super) fn slow_syncs(figures: &Figures, earlier: Option<&Figures>) -> f64 {
-    let share = |name: &str| {
-        let since = |name: &str| {
-            let before = earlier.and_then(|figures| figures.get(name)).unwrap_or(0.0);
-            figures.get(name).map(|now| now - before)
-        };
-        let enough = if earlier.is_some() { 1.0 } else { 100.0 };
-        let all = since(&format!("{name}_count")).filter(|all| *all >= enough)?;
-        let fast = since(&format!("{name}_bucket{{le=\"0.1\"}}"))?;
-        Some(1.0 - fast / all)
-    };
-    let all =
-        ["stela_tablet_sync_seconds", "stela_raft_sync_seconds"].into_iter().filter_map(share);
-    all.fold(0.0, f64::max)
 }
 
 /// Whether a server has no figures because its version is the first one.
