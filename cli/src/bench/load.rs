@@ -327,8 +327,8 @@ async fn run(
 
     let mut all = Measured::new(begin, args.duration());
     measured.iter().for_each(|one| all.add(&one.lock()));
-    if let (failed, Some(first)) = &all.failed {
-        bail!("{failed} requests failed; the first: {first}");
+    if let Some(first) = &all.first_error {
+        bail!("{} requests failed; the first: {first}", all.failures);
     }
     ensure!(!all.total.is_empty(), "no request was answered in time: give a longer --duration");
     let busiest = used.clients.iter().max().copied().unwrap_or_default();

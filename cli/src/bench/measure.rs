@@ -17,8 +17,10 @@ pub(super) struct Measured {
     pub(super) total: Histogram<u64>,
     /// The same for each part of the time.
     pub(super) parts: Vec<Histogram<u64>>,
-    /// The errors: how many, and the first one.
-    pub(super) failed: (u64, Option<String>),
+    /// The number of failed requests.
+    pub(super) failures: u64,
+    /// The error message of the first failed request.
+    pub(super) first_error: Option<String>,
 }
 
 fn histogram(digits: u8) -> Histogram<u64> {
@@ -30,7 +32,7 @@ impl Measured {
     pub(super) fn new(begin: Instant, time: Duration) -> Self {
         let part = time / u32::try_from(PARTS).unwrap_or(1);
         let parts = (0..PARTS).map(|_| histogram(2)).collect();
-        Self { begin, part, total: histogram(3), parts, failed: (0, None) }
+        Self { begin, part, total: histogram(3), parts, failures: 0, first_error: None }
     }
 
     /// A request that began at `start` was answered now.
@@ -45,8 +47,8 @@ impl Measured {
 
     /// A request failed.
     pub(super) fn failed(&mut self, error: String) {
-        self.failed.0 += 1;
-        self.failed.1.get_or_insert(error);
+        self.failures += 1;
+        self.first_error.get_or_insert(error);
     }
 
     /// Adds what another client measured at the same time.
@@ -57,8 +59,8 @@ impl Measured {
             let added = part.add(other);
             debug_assert!(added.is_ok(), "the bounds are the same");
         }
-        self.failed.0 += other.failed.0;
-        self.failed.1 = self.failed.1.take().or_else(|| other.failed.1.clone());
+        self.failures += other.failures;
+        self.first_error = self.first_error.take().or_else(|| other.first_error.clone());
     }
 
     /// Adds the latencies of the requests that callers would have sent while they waited for a late answer (coordinated

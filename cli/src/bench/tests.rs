@@ -33,5 +33,6 @@ fn only_requests_of_the_measured_time_count() {
     other.failed("first".into());
     other.failed("second".into());
     other.add(&measured);
-    assert_eq!((other.total.len(), other.failed), (2, (2, Some("first".into()))));
+    assert_eq!((other.total.len(), other.failures), (2, 2));
+    assert_eq!(other.first_error.as_deref(), Some("first"));
 }

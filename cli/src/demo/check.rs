@@ -7,7 +7,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use stela_client::{Client, Range, ReadFrom, TableHandle};
 use stela_types::row::Value;
 
-use super::ledger::{Ledger, Series};
+use super::ledger::{DataPoint, Ledger, Series};
 
 /// The number of series that are read at the same time.
 const AT_ONCE: usize = 16;
@@ -72,19 +72,19 @@ async fn read_series(
     Ok(judge(metric, series, &found, place))
 }
 
-fn judge(metric: &str, series: &Series, found: &[(u64, f64)], place: Place<'_>) -> Finding {
+fn judge(metric: &str, series: &Series, found: &[DataPoint], place: Place<'_>) -> Finding {
     let place = match place {
         Place::Leaders => "the leader",
         Place::Replica(endpoint) => endpoint,
     };
     let mut finding = Finding { rows: series.acked.len() as u64, ..Finding::default() };
     let mut there: BTreeMap<u64, f64> = BTreeMap::new();
-    for (time, value) in found.iter().copied().filter(|(time, _)| *time <= series.until) {
+    for &DataPoint { time, value } in found.iter().filter(|point| point.time <= series.until) {
         if there.insert(time, value).is_some() {
             finding.foreign.push(format!("{metric} at {time}: there twice at {place}"));
         }
     }
-    for (time, value) in &series.acked {
+    for DataPoint { time, value } in &series.acked {
         match there.remove(time) {
             None => finding.lost.push(format!("{metric} at {time}: not at {place}")),
             Some(other) if other.to_bits() != value.to_bits() => {
@@ -96,7 +96,10 @@ fn judge(metric: &str, series: &Series, found: &[(u64, f64)], place: Place<'_>) 
         }
     }
     for (time, value) in there {
-        let open = series.open.iter().any(|(t, v)| *t == time && v.to_bits() == value.to_bits());
+        let open = series
+            .open
+            .iter()
+            .any(|point| point.time == time && point.value.to_bits() == value.to_bits());
         if !open {
             finding
                 .foreign
@@ -112,7 +115,7 @@ async fn scan(
     table: &TableHandle,
     metric: &str,
     place: Place<'_>,
-) -> Result<Vec<(u64, f64)>> {
+) -> Result<Vec<DataPoint>> {
     let mut rows = Vec::new();
     let mut range = Range::default();
     loop {
@@ -125,11 +128,11 @@ async fn scan(
             }
         };
         for (time, bytes) in scanned.rows {
-            rows.push((time, value(table, metric, time, &bytes)?));
+            rows.push(DataPoint { time, value: value(table, metric, time, &bytes)? });
         }
         match rows.last() {
             // Each time has only one row, so the next page begins before the last one.
-            Some((time, _)) if !scanned.finished && *time > 1 => range.st = time - 1,
+            Some(DataPoint { time, .. }) if !scanned.finished && *time > 1 => range.st = time - 1,
             _ => return Ok(rows),
         }
     }
@@ -140,10 +143,12 @@ pub(super) async fn newest(
     client: &Client,
     table: &TableHandle,
     metric: &str,
-) -> Result<Option<(u64, f64)>> {
+) -> Result<Option<DataPoint>> {
     match client.get(table, 0, metric.as_bytes(), 0, ReadFrom::Leader).await? {
         None => Ok(None),
-        Some((time, bytes)) => Ok(Some((time, value(table, metric, time, &bytes)?))),
+        Some((time, bytes)) => {
+            Ok(Some(DataPoint { time, value: value(table, metric, time, &bytes)? }))
+        }
     }
 }
 
@@ -163,16 +168,20 @@ fn value(table: &TableHandle, metric: &str, time: u64, bytes: &[u8]) -> Result<f
 mod tests {
     use super::*;
 
+    fn points(pairs: &[(u64, f64)]) -> Vec<DataPoint> {
+        pairs.iter().map(|&(time, value)| DataPoint { time, value }).collect()
+    }
+
     fn series() -> Series {
         Series {
-            acked: vec![(1, 1.0), (2, 2.0), (5, 5.0)],
-            open: vec![(3, 3.0), (4, 4.0)],
+            acked: points(&[(1, 1.0), (2, 2.0), (5, 5.0)]),
+            open: points(&[(3, 3.0), (4, 4.0)]),
             until: 5,
         }
     }
 
     fn judged(found: &[(u64, f64)]) -> Finding {
-        judge("m", &series(), found, Place::Replica("a:1"))
+        judge("m", &series(), &points(found), Place::Replica("a:1"))
     }
 
     #[test]

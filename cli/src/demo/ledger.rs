@@ -10,13 +10,21 @@ use stela_client::WriteError;
 
 use super::turns::Acks;
 
-/// The rows of one metric: time (ms since 1970) and value.
+/// One row of a metric.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DataPoint {
+    /// The time in milliseconds since 1970.
+    pub(super) time: u64,
+    pub(super) value: f64,
+}
+
+/// The rows of one metric.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Series {
     /// Acknowledged rows, which must exist.
-    pub(super) acked: Vec<(u64, f64)>,
+    pub(super) acked: Vec<DataPoint>,
     /// Rows with an unknown outcome, which may exist.
-    pub(super) open: Vec<(u64, f64)>,
+    pub(super) open: Vec<DataPoint>,
     /// Every row up to this time is recorded.
     pub(super) until: u64,
 }
@@ -57,12 +65,12 @@ impl Ledger {
     pub(super) fn acknowledged(
         &mut self,
         metric: &str,
-        row: (u64, f64),
+        row: DataPoint,
         pid: u32,
         epoch: u64,
         at: Instant,
     ) {
-        let series = self.series(metric, row.0);
+        let series = self.series(metric, row.time);
         series.acked.push(row);
         self.acked += 1;
         if let Some(acks) = self.partitions.get_mut(pid as usize) {
@@ -70,8 +78,8 @@ impl Ledger {
         }
     }
 
-    pub(super) fn failed(&mut self, metric: &str, row: (u64, f64), error: &WriteError) {
-        let series = self.series(metric, row.0);
+    pub(super) fn failed(&mut self, metric: &str, row: DataPoint, error: &WriteError) {
+        let series = self.series(metric, row.time);
         if matches!(error, WriteError::Unknown(_)) {
             series.open.push(row);
             self.open += 1;
@@ -85,7 +93,7 @@ impl Ledger {
     }
 
     /// The number of metrics per family. The family is the part of the name before the first dot.
-    pub(super) fn families(&self) -> Vec<(String, u64)> {
+    pub(super) fn families(&self) -> BTreeMap<String, u64> {
         let mut families: BTreeMap<&str, u64> = BTreeMap::new();
         for metric in self.series.keys() {
             *families.entry(metric.split('.').next().unwrap_or(metric)).or_default() += 1;

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::ledger::{Ledger, Shared};
+use super::ledger::{DataPoint, Ledger, Shared};
 use super::metrics::Sample;
 use crate::local::screen::{Screen, count};
 
@@ -120,9 +120,9 @@ impl Writer {
                     .iter()
                     .find(|part| part.pid == self.pid)
                     .map_or(0, |part| part.epoch);
-                ledger.acknowledged(metric, (at, value), self.pid, epoch, now);
+                ledger.acknowledged(metric, DataPoint { time: at, value }, self.pid, epoch, now);
             }
-            Err(error) => ledger.failed(metric, (at, value), &error),
+            Err(error) => ledger.failed(metric, DataPoint { time: at, value }, &error),
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use stela_common::clock::wall_ms;
 use stela_common::fs;
 use tokio::sync::watch;
 
-use crate::local::cluster::Processes;
+use crate::local::cluster::{Processes, RunningProcess};
 
 /// A metric and its value.
 pub(super) type Metric = (String, f64);
@@ -78,7 +78,7 @@ fn read(processes: &Processes) -> Vec<Metric> {
             parse(&text, &mut metrics);
         }
     }
-    for (name, pid) in processes {
+    for RunningProcess { name, pid } in processes {
         let file = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
         process(name, &file("stat"), &file("status"), &mut metrics);
     }

@@ -142,11 +142,11 @@ async fn fill(
     screen.detail("the newest of some, read back from their leaders:")?;
     let mut rows = Vec::new();
     for metric in SHOWN {
-        if let Some((at, value)) = check::newest(client, table, metric).await? {
+        if let Some(point) = check::newest(client, table, metric).await? {
             rows.push(vec![
                 metric.to_owned(),
-                format!("{} UTC", time::format(at)),
-                screen::number(value),
+                format!("{} UTC", time::format(point.time)),
+                screen::number(point.value),
             ]);
         }
     }

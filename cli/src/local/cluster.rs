@@ -17,8 +17,17 @@ const STOP: Duration = Duration::from_secs(3);
 /// The request timeout of the client: longer than any failover.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The running processes by name.
-pub(crate) type Processes = Vec<(String, u32)>;
+/// A running server process.
+#[derive(Clone, Debug)]
+pub(crate) struct RunningProcess {
+    /// The role and number of the server, such as `tablet1`.
+    pub(crate) name: String,
+    /// The process ID.
+    pub(crate) pid: u32,
+}
+
+/// All running server processes.
+pub(crate) type Processes = Vec<RunningProcess>;
 
 /// Three nameservers and three tablets.
 pub(crate) struct Cluster {
@@ -169,7 +178,9 @@ impl Cluster {
     }
 
     fn note_processes(&self) {
-        let name = |s: &Server| Some((format!("{}{}", s.role.word(), s.number), s.pid()?));
-        self.processes.send_replace(self.servers.iter().filter_map(name).collect());
+        let running = |s: &Server| {
+            Some(RunningProcess { name: format!("{}{}", s.role.word(), s.number), pid: s.pid()? })
+        };
+        self.processes.send_replace(self.servers.iter().filter_map(running).collect());
     }
 }
