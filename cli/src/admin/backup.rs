@@ -538,7 +538,7 @@ fn since(first: Option<u64>, backup: &Backup) -> Cell {
 fn cluster(backup: &Backup, all: &[BackupFolder]) -> String {
     let is_other = |found: &BackupFolder| match found {
         BackupFolder::Complete(other) => other.cluster == backup.cluster && other.id != backup.id,
-        _ => false,
+        BackupFolder::Unfinished(_) | BackupFolder::Damaged(..) => false,
     };
     match all.iter().any(is_other) {
         true => format!("{} ({})", backup.cluster, backup.id),
@@ -549,6 +549,10 @@ fn cluster(backup: &Backup, all: &[BackupFolder]) -> String {
 fn listed(all: &[BackupFolder]) -> Table {
     let columns = ["backup", "cluster", "of", "state_of", "any_since", "tables", "size", "status"];
     let mut table = Table::new(&columns);
+    let status_only = |status: String| {
+        let none = || Cell::none();
+        vec![none(), none(), none(), none(), none(), none(), Cell::text(status)]
+    };
     for found in all {
         let row = match found {
             BackupFolder::Complete(backup) => vec![
@@ -563,14 +567,10 @@ fn listed(all: &[BackupFolder]) -> Table {
                 Cell::bytes(backup.bytes()),
                 Cell::text("complete"),
             ],
-            BackupFolder::Unfinished(_) | BackupFolder::Damaged(..) => {
-                let status = match found {
-                    BackupFolder::Damaged(_, why) => format!("damaged: {why}"),
-                    _ => "interrupted: the next backup continues it".into(),
-                };
-                let none = || Cell::none();
-                vec![none(), none(), none(), none(), none(), none(), Cell::text(status)]
+            BackupFolder::Unfinished(_) => {
+                status_only("interrupted: the next backup continues it".into())
             }
+            BackupFolder::Damaged(_, why) => status_only(format!("damaged: {why}")),
         };
         table.push([vec![Cell::text(found.name())], row].concat());
     }

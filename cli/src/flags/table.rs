@@ -38,7 +38,7 @@ impl Role {
         match self {
             Self::NsClient => "ns-client",
             Self::SqlClient => "sql-client",
-            _ => self.word(),
+            Self::Nameserver | Self::Tablet | Self::Client => self.word(),
         }
     }
 

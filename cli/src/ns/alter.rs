@@ -65,7 +65,9 @@ fn read_ttl<'a>(args: &[&'a str]) -> Result<(&'a str, Ttl, &'a str)> {
     let (ttl, rest) = match (kind, rest) {
         (TtlKind::Absolute, [abs, rest @ ..]) => (Ttl { kind, abs: number(abs)?, lat: 0 }, rest),
         (TtlKind::Latest, [lat, rest @ ..]) => (Ttl { kind, abs: 0, lat: number(lat)? }, rest),
-        (_, [abs, lat, rest @ ..]) => (Ttl { kind, abs: number(abs)?, lat: number(lat)? }, rest),
+        (TtlKind::AbsAndLat | TtlKind::AbsOrLat, [abs, lat, rest @ ..]) => {
+            (Ttl { kind, abs: number(abs)?, lat: number(lat)? }, rest)
+        }
         _ => bail!(TTL_USAGE),
     };
     Ok((table, ttl, rest.first().copied().unwrap_or_default()))

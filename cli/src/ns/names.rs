@@ -42,10 +42,12 @@ impl Cluster {
                     .show_tablet()
                     .await
                     .map(|r| r.tablets.into_iter().map(|t| t.endpoint).collect()),
-                _ => admin
+                Place::Table => admin
                     .show_table(&db, "", false)
                     .await
                     .map(|r| r.tables.into_iter().filter_map(|t| Some(t.table?.name)).collect()),
+                // `complete` resolves these without the cluster.
+                Place::Command | Place::Words(_) | Place::Free => Ok(Vec::new()),
             };
             let _ = found.send(names.unwrap_or_default());
         });

@@ -29,7 +29,7 @@ fn message(answer: &Answer) -> String {
         .filter_map(|part| match part {
             Part::Line(line) => Some(line.clone()),
             Part::Value(label, value) => Some(format!("{label}{value}")),
-            _ => None,
+            Part::Plain(_) | Part::Ruled(_) => None,
         })
         .collect();
     if lines.is_empty() && !answer.failed {
