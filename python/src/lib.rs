@@ -8,6 +8,7 @@ mod threads;
 mod time;
 mod value;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -209,6 +210,7 @@ impl Connection {
         replicas: Option<u32>,
         replace: Option<&str>,
         exist_ok: bool,
+        options: BTreeMap<String, String>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         let mut table = NewTable::new(name).in_db(db);
@@ -230,6 +232,9 @@ impl Connection {
                 pyo3::exceptions::PyValueError::new_err(text)
             })?;
             table = table.replace(replace);
+        }
+        for (name, value) in &options {
+            table = table.option(name, value);
         }
         if exist_ok {
             table = table.exist_ok();

@@ -184,6 +184,7 @@ class Client(BlockingExecution):
 
     def create_table(
         self,
+        /,
         name: str,
         columns: Mapping[str, str] | None = None,
         indexes: Index | str | Iterable[Index | str | Sequence[str]] = (),
@@ -195,6 +196,7 @@ class Client(BlockingExecution):
         replicas: int | None = None,
         replace: str | None = None,
         exist_ok: bool = False,
+        **options: str | int | None,
     ) -> Table:
         """Create a table, and open it.
 
@@ -204,11 +206,23 @@ class Client(BlockingExecution):
         expire after ``ttl_minutes``; a key keeps its newest ``ttl_rows``. With ``replace="time"``, a row takes the
         place of an earlier one with the same time and the same key in the first index. With ``exist_ok``, a table that
         exists is opened if it has these columns and indexes.
+
+        Any other keyword argument sets the table option of that name, and ``None`` keeps its default. The durability
+        options, with their defaults first, are:
+
+        * ``ack``: ``"all"`` acknowledges a write when every in-sync replica has it. ``"leader"`` does so when the
+          leader has it, so a failover may lose acknowledged writes.
+        * ``sync``: ``"commit"`` syncs a write to disk before acknowledging it. ``"interval:100"`` syncs every 100 ms,
+          so a power loss may lose the writes of that interval.
+        * ``min_insync``: 1 or more. Writes are rejected while fewer replicas are in sync.
+        * ``read``: ``"permit"`` serves reads under a lease. ``"confirm"`` confirms leadership for each batch of reads,
+          for machines with unreliable clocks.
         """
         fields, found = _definition(columns or {}, indexes)
         ttl = (ttl_minutes, ttl_rows)
+        table_options = {option: str(value) for option, value in options.items() if value is not None}
         created = self._connection.create_table(
-            db, name, fields, found, ttl, partitions, replicas, replace, exist_ok, self._blocking
+            db, name, fields, found, ttl, partitions, replicas, replace, exist_ok, table_options, self._blocking
         )
         return self._then(created, lambda _: self.table(name, db=db))
 

@@ -42,6 +42,7 @@ class Connection:
         replicas: int | None,
         replace: str | None,
         exist_ok: bool,
+        options: dict[str, str],
         blocking: bool,
     ) -> Any: ...
     def drop_table(self, db: str, name: str, blocking: bool) -> Any: ...

@@ -60,6 +60,8 @@ final class ReadsTest {
         var rows = table.key("a").end(Reading.minute(5));
         Check.equal(List.of(new All(5, 5, 10, 2, 0, Reading.minute(4), 0, 4, 1, 2, 2.5)),
                 rows.aggregate(all, All.class));
+        record Sum(long sum_n) {}
+        Check.equal(List.of(new Sum(10)), rows.aggregate(new Aggregates().function("sum", "n"), Sum.class));
         Check.invalid("name a function", () -> rows.aggregate(new Aggregates(), All.class));
         Check.invalid("count_n is not in the answer", () -> rows.aggregate(new Aggregates().count(), All.class));
         record Rounded(long p62_5_n) {}

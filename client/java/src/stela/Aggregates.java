@@ -104,7 +104,9 @@ public final class Aggregates {
         return grouped("by", column);
     }
 
-    private Aggregates function(String name, String column) {
+    /** Adds any aggregate function that the server supports. Its result is in the field {@code NAME_COLUMN}. */
+    public Aggregates function(String name, String column) {
+        Objects.requireNonNull(name, "name");
         return new Aggregates(functions.with(name, Objects.requireNonNull(column, "column")), grouping);
     }
 

@@ -6,10 +6,14 @@ import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.time.Duration;
 import java.util.List;
 import java.util.Objects;
+import java.util.Set;
 import java.util.concurrent.TimeUnit;
 
 /** Builds the definition for {@link Client#createTable}. */
 public final class NewTable<R extends Record> {
+    /** The fields of the request that define the table itself, which {@link #option} must not overwrite. */
+    private static final Set<String> DEFINITION_FIELDS = Set.of("name", "columns", "indexes");
+
     final String name;
     final RowType<R> rows;
     final ObjectNode json = JsonNodeFactory.instance.objectNode();
@@ -116,5 +120,54 @@ public final class NewTable<R extends Record> {
     public NewTable<R> existOk() {
         json.put("exist_ok", true);
         return this;
+    }
+
+    /**
+     * Sets when a write is acknowledged: with {@code "all"}, the default, when every in-sync replica has it; with
+     * {@code "leader"}, when the leader has it, so that a failover may lose acknowledged writes.
+     */
+    public NewTable<R> ack(String mode) {
+        return option("ack", mode);
+    }
+
+    /**
+     * Sets when replicas sync to disk: with {@code "commit"}, the default, before a write is acknowledged; with
+     * {@code "interval:100"}, every 100 ms, so that a power loss may lose the writes of that interval.
+     */
+    public NewTable<R> sync(String mode) {
+        return option("sync", mode);
+    }
+
+    /** Rejects writes while fewer than this many replicas are in sync. The default is 1. */
+    public NewTable<R> minInsync(int replicas) {
+        return option("min_insync", replicas);
+    }
+
+    /**
+     * Sets how the leader keeps reads consistent: {@code "permit"}, the default, relies on a lease; {@code "confirm"}
+     * confirms leadership for each batch of reads, for machines with unreliable clocks.
+     */
+    public NewTable<R> read(String mode) {
+        return option("read", mode);
+    }
+
+    /** Sets any table option by name. The server validates the name and the value when the table is created. */
+    public NewTable<R> option(String optionName, String value) {
+        json.put(checkOptionName(optionName), Objects.requireNonNull(value, optionName));
+        return this;
+    }
+
+    /** Sets a numeric table option by name: see {@link #option(String, String)}. */
+    public NewTable<R> option(String optionName, long value) {
+        json.put(checkOptionName(optionName), value);
+        return this;
+    }
+
+    private static String checkOptionName(String optionName) {
+        if (DEFINITION_FIELDS.contains(Objects.requireNonNull(optionName, "optionName"))) {
+            throw new IllegalArgumentException(
+                    "'" + optionName + "' is not a table option: set it with NewTable.of or index");
+        }
+        return optionName;
     }
 }
