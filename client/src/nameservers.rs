@@ -462,7 +462,7 @@ impl Failed {
 }
 
 fn peer(driver: &Driver, endpoint: &str, given: bool) -> Result<Arc<Peer>, String> {
-    endpoint::check_listen(endpoint)?;
+    endpoint::check_listen(endpoint).map_err(|error| error.to_string())?;
     let address = Endpoint::from_shared(format!("http://{endpoint}"))
         .map_err(|e| format!("'{endpoint}' is not host:port: {}", describe(&e)))?
         .connect_timeout(Duration::from_millis(500))

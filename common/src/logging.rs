@@ -16,7 +16,7 @@ use crate::http::rejected;
 const LONGEST: usize = 4096;
 
 /// Sets a filter, or says what is wrong with it.
-type Set = Box<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
+type Set = Box<dyn Fn(&str) -> Result<(), Box<dyn std::error::Error>> + Send + Sync>;
 
 /// What shows and sets the filter of the log.
 pub struct Control {
@@ -49,7 +49,7 @@ async fn set(request: Request) -> Response {
     };
     match (control.set)(String::from_utf8_lossy(&body).trim()) {
         Ok(()) => show().await,
-        Err(why) => wrong(why),
+        Err(why) => wrong(why.to_string()),
     }
 }
 

@@ -10,7 +10,35 @@ const LOOK: Duration = Duration::from_secs(1);
 
 /// What tells that a file has changed: its length and time. A link leads to another file with others.
 type Stamp = Option<(u64, SystemTime)>;
-type Make<T> = Box<dyn Fn(&[Vec<u8>]) -> Result<T, String> + Send + Sync>;
+type ParseError = Box<dyn std::error::Error + Send + Sync>;
+type Make<T> = Box<dyn Fn(&[Vec<u8>]) -> Result<T, ParseError> + Send + Sync>;
+
+/// The reason why a value cannot be loaded from its files.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum FileError {
+    /// A file cannot be read.
+    #[error("cannot read {}: {cause}", path.display())]
+    Unreadable {
+        /// The file.
+        path: PathBuf,
+        /// The error of the operating system.
+        cause: std::io::Error,
+    },
+    /// The contents of the files are invalid.
+    #[error("cannot use {}: {cause}", join_paths(paths))]
+    Invalid {
+        /// All files that the value is loaded from.
+        paths: Vec<PathBuf>,
+        /// The error of the parser.
+        cause: ParseError,
+    },
+}
+
+fn join_paths(paths: &[PathBuf]) -> String {
+    let names: Vec<_> = paths.iter().map(|path| path.display().to_string()).collect();
+    names.join(" and ")
+}
 
 /// A value that is made from files. A change that cannot be used is logged, and the last value that could be stays.
 pub struct Reloaded<T> {
@@ -40,6 +68,17 @@ impl<T> Reloaded<T> {
         paths: Vec<PathBuf>,
         make: impl Fn(&[Vec<u8>]) -> Result<T, String> + Send + Sync + 'static,
     ) -> Result<Self, String> {
+        Self::load(paths, move |files| Ok(make(files)?)).map_err(|error| error.to_string())
+    }
+
+    /// Like [`new`](Self::new), with typed errors.
+    ///
+    /// # Errors
+    /// A file cannot be read, or `make` rejects the contents.
+    pub fn load(
+        paths: Vec<PathBuf>,
+        make: impl Fn(&[Vec<u8>]) -> Result<T, ParseError> + Send + Sync + 'static,
+    ) -> Result<Self, FileError> {
         let make: Make<T> = Box::new(make);
         let stamps = stamps(&paths);
         let value = Arc::new(made(&paths, &make)?);
@@ -78,14 +117,11 @@ fn stamps(paths: &[PathBuf]) -> Vec<Stamp> {
     paths.iter().map(stamp).collect()
 }
 
-fn made<T>(paths: &[PathBuf], make: &Make<T>) -> Result<T, String> {
+fn made<T>(paths: &[PathBuf], make: &Make<T>) -> Result<T, FileError> {
     #[expect(clippy::disallowed_methods, reason = "it is no data of the cluster")]
     let read = |path: &PathBuf| {
-        std::fs::read(path).map_err(|e| format!("cannot read {}: {e}", path.display()))
+        std::fs::read(path).map_err(|cause| FileError::Unreadable { path: path.clone(), cause })
     };
     let bytes: Vec<_> = paths.iter().map(read).collect::<Result<_, _>>()?;
-    make(&bytes).map_err(|why| {
-        let names: Vec<_> = paths.iter().map(|path| path.display().to_string()).collect();
-        format!("cannot use {}: {why}", names.join(" and "))
-    })
+    make(&bytes).map_err(|cause| FileError::Invalid { paths: paths.to_vec(), cause })
 }

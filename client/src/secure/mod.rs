@@ -31,7 +31,7 @@ use rustls::ClientConfig;
 use tonic::codegen::http::HeaderValue;
 
 pub use self::channel::{CLUSTER_ID_HEADER, Channel, connect, connect_lazy};
-pub use self::files::Reloaded;
+pub use self::files::{FileError, Reloaded};
 pub use self::link::{answer_link, asks_for_link};
 pub use self::stream::canonical;
 pub use self::tls::{SYSTEM, certificates, key, provider, roots, trusted};
@@ -63,6 +63,24 @@ impl fmt::Debug for Credentials {
             .field("user", &user)
             .finish_non_exhaustive()
     }
+}
+
+/// The reason why [`Credentials`] cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum CredentialsError {
+    /// A certificate, key or secrets file cannot be loaded.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// A client certificate is given without a CA certificate.
+    #[error("a certificate needs the one of the authority, too: give --tls_ca")]
+    MissingCa,
+    /// The user name contains a colon, which basic authentication uses as its separator.
+    #[error("the name of a user has no colon")]
+    ColonInUserName(String),
+    /// A secret or token cannot be sent in an HTTP header.
+    #[error("a secret or token has only visible ASCII characters")]
+    InvalidCharacters,
 }
 
 /// How this side proves who it is.
@@ -118,6 +136,14 @@ impl Security {
     /// # Errors
     /// One of them cannot be read or used. The text names it, and says what to do.
     pub fn new(credentials: &Credentials) -> Result<Self, String> {
+        Self::load(credentials).map_err(|error| error.to_string())
+    }
+
+    /// Like [`new`](Self::new), with a typed error.
+    ///
+    /// # Errors
+    /// The credentials are invalid, or one of their files cannot be loaded.
+    pub fn load(credentials: &Credentials) -> Result<Self, CredentialsError> {
         // A certificate that only servers may show proves nothing here.
         let otherwise = credentials.peer_secrets.is_some()
             || credentials.token.is_some()
@@ -125,14 +151,12 @@ impl Security {
         let tls = match (&credentials.tls_ca, &credentials.tls_cert) {
             (Some(ca), cert) => Some(tls::client(ca, cert.as_ref(), otherwise)?),
             (None, Some(_)) => {
-                return Err(
-                    "a certificate needs the one of the authority, too: give --tls_ca".into()
-                );
+                return Err(CredentialsError::MissingCa);
             }
             (None, None) => None,
         };
         let proof = if let Some(path) = &credentials.peer_secrets {
-            Proof::Secrets(Reloaded::new(vec![path.clone()], |files| {
+            Proof::Secrets(Reloaded::load(vec![path.clone()], |files| {
                 let secrets = secrets(&files[0])?;
                 secrets.iter().try_for_each(|secret| peer_header(secret).map(drop))?;
                 Ok(secrets)
@@ -141,7 +165,7 @@ impl Security {
             Proof::Header(header(&format!("Bearer {}", token.trim()))?)
         } else if let Some((name, password)) = &credentials.user {
             if name.contains(':') {
-                return Err("the name of a user has no colon".into());
+                return Err(CredentialsError::ColonInUserName(name.clone()));
             }
             Proof::Header(header(&format!(
                 "Basic {}",
@@ -220,13 +244,13 @@ impl Security {
 }
 
 /// What servers of the first versions expect from others.
-fn peer_header(secret: &str) -> Result<HeaderValue, String> {
+fn peer_header(secret: &str) -> Result<HeaderValue, CredentialsError> {
     header(&format!("Peer {secret}"))
 }
 
-fn header(text: &str) -> Result<HeaderValue, String> {
-    let mut header = HeaderValue::from_str(text)
-        .map_err(|_| "a secret or token has only visible ASCII characters".to_owned())?;
+fn header(text: &str) -> Result<HeaderValue, CredentialsError> {
+    let mut header =
+        HeaderValue::from_str(text).map_err(|_| CredentialsError::InvalidCharacters)?;
     header.set_sensitive(true);
     Ok(header)
 }

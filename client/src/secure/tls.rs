@@ -9,7 +9,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, NamedGroup, RootCertStore};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::files::Reloaded;
+use super::files::{FileError, Reloaded};
 
 /// Instead of a file: the authorities that this machine trusts.
 pub const SYSTEM: &str = "system";
@@ -87,28 +87,26 @@ pub(super) fn client(
     ca: &Path,
     cert: Option<&(PathBuf, PathBuf)>,
     otherwise: bool,
-) -> Result<Reloaded<Arc<ClientConfig>>, String> {
+) -> Result<Reloaded<Arc<ClientConfig>>, FileError> {
     let of_system = ca == Path::new(SYSTEM);
     let mut paths = if of_system { Vec::new() } else { vec![ca.to_owned()] };
     let own = cert.is_some();
     paths.extend(cert.into_iter().flat_map(|(cert, key)| [cert.clone(), key.clone()]));
-    Reloaded::new(paths, move |files| {
+    Reloaded::load(paths, move |files| {
         let provider = provider();
         let begun = ClientConfig::builder_with_provider(provider.clone())
-            .with_safe_default_protocol_versions()
-            .map_err(|e| e.to_string())?;
+            .with_safe_default_protocol_versions()?;
         let (begun, files) = if of_system {
-            let verifier = rustls_platform_verifier::Verifier::new(provider);
-            let verifier = verifier.map_err(|e| e.to_string())?;
+            let verifier = rustls_platform_verifier::Verifier::new(provider)?;
             let begun = begun.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
             (begun, files)
         } else {
             (begun.with_root_certificates(roots(&files[0])?), &files[1..])
         };
-        let own = own.then(|| Ok::<_, String>((certificates(&files[0])?, key(&files[1])?)));
-        let mut config = match own.transpose()? {
+        let own = if own { Some((certificates(&files[0])?, key(&files[1])?)) } else { None };
+        let mut config = match own {
             Some((cert, key)) if is_for_clients(&cert[0]) => {
-                begun.with_client_auth_cert(cert, key).map_err(|e| e.to_string())?
+                begun.with_client_auth_cert(cert, key)?
             }
             Some(_) if !otherwise => return Err(FOR_SERVERS.into()),
             _ => begun.with_no_client_auth(),

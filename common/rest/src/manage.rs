@@ -66,7 +66,8 @@ pub(super) struct Index {
 
 impl Index {
     pub(super) fn time_unit(&self) -> Result<Option<TimeUnit>> {
-        self.time_unit.as_deref().map(str::parse::<TimeUnit>).transpose().map_err(Failure::invalid)
+        let unit = self.time_unit.as_deref().map(str::parse::<TimeUnit>).transpose();
+        unit.map_err(|error| Failure::invalid(error.to_string()))
     }
 
     pub(super) fn name(&self) -> String {

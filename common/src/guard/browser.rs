@@ -17,6 +17,11 @@ use axum::http::{HeaderMap, HeaderValue, Method, Uri, request};
 /// Names that end like this are never those of a machine on the Internet.
 const PRIVATE: [&str; 4] = [".localhost", ".local", ".internal", ".home.arpa"];
 
+/// A value of `--cors` that is not a web origin.
+#[derive(Debug, thiserror::Error)]
+#[error("'{0}' is not the origin of a page, as https://app.example.com is")]
+pub struct InvalidOrigin(pub String);
+
 /// The pages and names that are known.
 #[derive(Default)]
 pub struct Browsers {
@@ -57,7 +62,7 @@ impl Browsers {
     ///
     /// # Errors
     /// One of them is no origin.
-    pub fn allow(&self, pages: &[String]) -> Result<(), String> {
+    pub fn allow(&self, pages: &[String]) -> Result<(), InvalidOrigin> {
         let origin = |page: &String| {
             let parsed: Option<Uri> = page.parse().ok();
             let is_origin = parsed.is_some_and(|uri| {
@@ -66,9 +71,7 @@ impl Browsers {
             let trimmed = page.trim_end_matches('/').to_ascii_lowercase();
             match HeaderValue::from_str(&trimmed) {
                 Ok(origin) if is_origin => Ok(origin),
-                _ => Err(format!(
-                    "'{page}' is not the origin of a page, as https://app.example.com is"
-                )),
+                _ => Err(InvalidOrigin(page.clone())),
             }
         };
         let _ = self.pages.set(pages.iter().map(origin).collect::<Result<_, _>>()?);
@@ -180,7 +183,7 @@ mod tests {
     #[test]
     fn a_page_is_named_by_its_origin() {
         for wrong in ["*", "app.example.com", "https://a.example/page", "https://", ""] {
-            let error = Browsers::default().allow(&[wrong.to_owned()]).unwrap_err();
+            let error = Browsers::default().allow(&[wrong.to_owned()]).unwrap_err().to_string();
             assert!(error.contains("is not the origin"), "{wrong}: {error}");
         }
     }

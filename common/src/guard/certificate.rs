@@ -111,22 +111,32 @@ fn has_issued(authority: &X509Certificate<'_>, certificate: &X509Certificate<'_>
     authority.subject().as_raw() == certificate.issuer().as_raw()
 }
 
+/// The reason why a file of certificate revocation lists is invalid.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CrlError {
+    #[error("its lists cannot be read: {0}")]
+    Pem(rustls::pki_types::pem::Error),
+    #[error("it has no list of revoked certificates (X509 CRL) in PEM")]
+    Empty,
+    #[error("a list in it cannot be read: {0}")]
+    Der(x509_parser::nom::Err<x509_parser::error::X509Error>),
+}
+
 /// Certificates that their authority has revoked.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Revoked(HashSet<Id>);
 
 impl Revoked {
     /// Reads the lists in a file, in PEM.
-    pub(super) fn read(file: &[u8]) -> Result<Self, String> {
+    pub(super) fn read(file: &[u8]) -> Result<Self, CrlError> {
         let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(file).collect();
-        let lists = lists.map_err(|e| format!("its lists cannot be read: {e}"))?;
+        let lists = lists.map_err(CrlError::Pem)?;
         if lists.is_empty() {
-            return Err("it has no list of revoked certificates (X509 CRL) in PEM".into());
+            return Err(CrlError::Empty);
         }
         let mut all = HashSet::new();
         for list in &lists {
-            let (_, list) = CertificateRevocationList::from_der(list)
-                .map_err(|e| format!("a list in it cannot be read: {e}"))?;
+            let (_, list) = CertificateRevocationList::from_der(list).map_err(CrlError::Der)?;
             let issuer = list.issuer().as_raw();
             let numbers = list.iter_revoked_certificates().map(|one| one.raw_serial().to_vec());
             all.extend(numbers.map(|number| (issuer.to_vec(), number)));

@@ -38,14 +38,15 @@ use parking_lot::RwLock;
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
 use rustls::server::WebPkiClientVerifier;
-use stela_client::secure::{self, Reloaded};
+use stela_client::secure::{self, FileError, Reloaded};
 use tokio::sync::watch;
 
+pub use self::browser::InvalidOrigin;
 pub use self::caller::{Caller, PEER, Rights, may_read};
 pub use self::certificate::{Named, server_uri, user_uri};
 pub use self::connection::Proven;
 pub use self::layer::{Origin, UNKNOWN, WHO, check};
-pub use self::passwords::{hashed, new_token, token_hash};
+pub use self::passwords::{PasswordError, hashed, new_token, token_hash};
 pub use stela_types::access::{ALL, Access, Role, Token, User};
 
 use self::browser::Browsers;
@@ -66,6 +67,17 @@ pub struct Files {
     pub tls_crl: Option<PathBuf>,
     /// The secrets of the cluster's servers.
     pub peer_secrets: Option<PathBuf>,
+}
+
+/// The reason why a [`Guard`] cannot be created from its [`Files`].
+#[derive(Debug, thiserror::Error)]
+pub enum GuardError {
+    /// A certificate, key, revocation list or secrets file cannot be loaded.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// A certificate revocation list is given without a CA certificate.
+    #[error("--tls_crl needs the authority that has revoked them: give --tls_ca")]
+    CrlWithoutCa,
 }
 
 /// The access rules, and the user of each token.
@@ -163,13 +175,15 @@ impl Guard {
     ///
     /// # Errors
     /// One of them cannot be read or used. The text names it.
-    pub fn new(cluster: &str, files: &Files) -> Result<Self, String> {
-        let secrets =
-            |path: &PathBuf| Reloaded::new(vec![path.clone()], |files| secure::secrets(&files[0]));
-        let revoked =
-            |path: &PathBuf| Reloaded::new(vec![path.clone()], |files| Revoked::read(&files[0]));
+    pub fn new(cluster: &str, files: &Files) -> Result<Self, GuardError> {
+        let secrets = |path: &PathBuf| {
+            Reloaded::load(vec![path.clone()], |files| Ok(secure::secrets(&files[0])?))
+        };
+        let revoked = |path: &PathBuf| {
+            Reloaded::load(vec![path.clone()], |files| Ok(Revoked::read(&files[0])?))
+        };
         if files.tls_crl.is_some() && files.tls_ca.is_none() {
-            return Err("--tls_crl needs the authority that has revoked them: give --tls_ca".into());
+            return Err(GuardError::CrlWithoutCa);
         }
         let this = Self {
             cluster: cluster.to_owned(),
@@ -269,16 +283,15 @@ fn tls(
     cluster: &str,
     (cert, key): &(PathBuf, PathBuf),
     ca: Option<&PathBuf>,
-) -> Result<Reloaded<Served>, String> {
+) -> Result<Reloaded<Served>, FileError> {
     let of_file = ca.filter(|ca| ca.as_os_str() != secure::SYSTEM);
     let paths = [cert, key].into_iter().chain(of_file).cloned().collect();
     let (ca, cluster) = (ca.cloned(), cluster.to_owned());
-    Reloaded::new(paths, move |files| {
+    Reloaded::load(paths, move |files| {
         let provider = secure::provider();
-        let text = |e: &dyn fmt::Display| e.to_string();
+
         let begun = ServerConfig::builder_with_provider(provider.clone())
-            .with_safe_default_protocol_versions()
-            .map_err(|e| text(&e))?;
+            .with_safe_default_protocol_versions()?;
         let begun = match &ca {
             // Who has no certificate may log in otherwise.
             Some(ca) => begun.with_client_cert_verifier(
@@ -287,8 +300,7 @@ fn tls(
                     provider,
                 )
                 .allow_unauthenticated()
-                .build()
-                .map_err(|e| text(&e))?,
+                .build()?,
             ),
             None => begun.with_no_client_auth(),
         };
@@ -296,8 +308,7 @@ fn tls(
         let ends = certificate::ends(&chain);
         let shown = chain.first().and_then(|der| certificate::Shown::read(der, [], &cluster));
         let proves = shown.is_some_and(|shown| shown.whom == Some(Named::Server));
-        let own = begun.with_single_cert(chain, secure::key(&files[1])?);
-        let mut config = own.map_err(|e| text(&e))?;
+        let mut config = begun.with_single_cert(chain, secure::key(&files[1])?)?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let authorities =
             files.get(2).map(|ca| secure::certificates(ca)).transpose()?.unwrap_or_default();

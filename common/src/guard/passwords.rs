@@ -22,16 +22,27 @@ const PAUSE: Duration = Duration::from_millis(300);
 /// The longest password, in bytes.
 const LONGEST: usize = 1024;
 
+/// The reason why a password cannot be hashed.
+#[derive(Debug, thiserror::Error)]
+pub enum PasswordError {
+    /// The password is empty or too long.
+    #[error("a password has 1 to {LONGEST} bytes")]
+    InvalidLength,
+    /// Argon2 failed.
+    #[error("{0}")]
+    Hashing(argon2::password_hash::Error),
+}
+
 /// The hash of a password.
 ///
 /// # Errors
 /// It is empty or too long.
-pub fn hashed(password: &str) -> Result<String, String> {
+pub fn hashed(password: &str) -> Result<String, PasswordError> {
     if password.is_empty() || password.len() > LONGEST {
-        return Err(format!("a password has 1 to {LONGEST} bytes"));
+        return Err(PasswordError::InvalidLength);
     }
     let hash = Argon2::default().hash_password(password.as_bytes());
-    hash.map(|hash| hash.to_string()).map_err(|e| e.to_string())
+    hash.map(|hash| hash.to_string()).map_err(PasswordError::Hashing)
 }
 
 /// Every token begins with this.

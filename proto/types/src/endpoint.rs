@@ -2,14 +2,40 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
+/// The reason why a string is not a usable server address.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum EndpointError {
+    /// The address lacks a valid host or port.
+    #[error("'{0}' is not ip:port")]
+    Malformed(String),
+    /// The address is a URL.
+    #[error("'{0}' is not ip:port: leave out what stands before the host")]
+    HasScheme(String),
+    /// The host is an IPv6 address without brackets.
+    #[error(
+        "'{host}:{port}' is not ip:port: an IPv6 address is written in brackets, as [{host}]:{port}"
+    )]
+    MissingBrackets {
+        /// The part before the last colon.
+        host: String,
+        /// The part after the last colon.
+        port: String,
+    },
+    /// The host is `0.0.0.0` or `[::]`, to which other machines cannot connect.
+    #[error(
+        "'{0}' means every address of a machine, and others cannot connect to it: give the address at which they reach the server, and --listen={0}"
+    )]
+    Unspecified(String),
+}
+
 /// Checks an address at which a server listens.
 ///
 /// # Errors
 /// What is wrong, and how it is written.
-pub fn check_listen(text: &str) -> Result<(), String> {
-    let wrong = || Err(format!("'{text}' is not ip:port"));
+pub fn check_listen(text: &str) -> Result<(), EndpointError> {
+    let wrong = || Err(EndpointError::Malformed(text.into()));
     if text.contains("://") {
-        return Err(format!("'{text}' is not ip:port: leave out what stands before the host"));
+        return Err(EndpointError::HasScheme(text.into()));
     }
     let Some((host, port)) = text.rsplit_once(':') else { return wrong() };
     if !port.parse::<u16>().is_ok_and(|port| port != 0) {
@@ -22,9 +48,7 @@ pub fn check_listen(text: &str) -> Result<(), String> {
         };
     }
     if host.contains(':') {
-        return Err(format!(
-            "'{text}' is not ip:port: an IPv6 address is written in brackets, as [{host}]:{port}"
-        ));
+        return Err(EndpointError::MissingBrackets { host: host.into(), port: port.into() });
     }
     let good = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
     if host.is_empty() || !host.chars().all(good) { wrong() } else { Ok(()) }
@@ -34,12 +58,10 @@ pub fn check_listen(text: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// What is wrong, and how it is written.
-pub fn check(text: &str) -> Result<(), String> {
+pub fn check(text: &str) -> Result<(), EndpointError> {
     check_listen(text)?;
     if is_unspecified(text) {
-        return Err(format!(
-            "'{text}' means every address of a machine, and others cannot connect to it: give the address at which they reach the server, and --listen={text}"
-        ));
+        return Err(EndpointError::Unspecified(text.into()));
     }
     Ok(())
 }
@@ -70,11 +92,11 @@ mod tests {
         for bad in all.split('|') {
             assert!(check(bad).is_err_and(|why| why.contains("is not ip:port")), "{bad}");
         }
-        assert!(check("::1:6527").unwrap_err().ends_with("as [::1]:6527"));
-        assert!(check("fe80::2:9527").unwrap_err().ends_with("as [fe80::2]:9527"));
-        assert!(check("http://a:1").unwrap_err().contains("leave out"));
+        assert!(check("::1:6527").unwrap_err().to_string().ends_with("as [::1]:6527"));
+        assert!(check("fe80::2:9527").unwrap_err().to_string().ends_with("as [fe80::2]:9527"));
+        assert!(check("http://a:1").unwrap_err().to_string().contains("leave out"));
         for every in ["0.0.0.0:6527", "[::]:6527"] {
-            let why = check(every).unwrap_err();
+            let why = check(every).unwrap_err().to_string();
             assert!(why.contains(&format!("--listen={every}")), "{why}");
         }
     }

@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::level::Level;
-use crate::schema::Table;
 
 /// When a replica counts a write as stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -71,34 +70,6 @@ impl Replace {
     }
 }
 
-impl Table {
-    /// Checks that a row which replaces others has one time, and all of its entries in one partition: only there can
-    /// they change together.
-    ///
-    /// # Errors
-    /// What is wrong, and the cure.
-    pub(crate) fn check_replace(&self) -> Result<(), String> {
-        let Some((_, first)) = self.live_indexes().next() else { return Ok(()) };
-        if self.options.replace.is_nothing() {
-            return Ok(());
-        }
-        let indexes = self.live_indexes().count();
-        if self.partition_num > 1 && indexes > 1 {
-            return Err(format!(
-                "replace=time needs a single index or a single partition, but there are {indexes} indexes and {} partitions",
-                self.partition_num
-            ));
-        }
-        match self.live_indexes().find(|(_, index)| index.ts != first.ts) {
-            None => Ok(()),
-            Some((_, other)) => Err(format!(
-                "replace=time needs the same time in all indexes, but {} and {} have different ones",
-                first.name, other.name
-            )),
-        }
-    }
-}
-
 /// The options of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Options {
@@ -159,39 +130,5 @@ impl OptionChanges {
             read: self.read.unwrap_or(options.read),
             replace: options.replace,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::schema::{Column, ColumnType, Index};
-
-    #[test]
-    fn rows_that_replace_others_have_one_time_and_one_partition() {
-        let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
-        let table = |partitions, indexes: &[(&str, Option<&str>)]| {
-            let index = |(name, ts): &(&str, Option<&str>)| Index {
-                ts: ts.map(Into::into),
-                ..Index::new(name, &[name])
-            };
-            let options = Options { replace: Replace::Time, ..Options::default() };
-            let kinds = [("a", ColumnType::Varchar), ("b", ColumnType::Varchar)];
-            let columns = kinds.into_iter().chain([("at", ColumnType::Timestamp)]);
-            let columns = columns.map(|(name, kind)| column(name, kind)).collect();
-            let indexes = indexes.iter().map(index).collect();
-            Table { columns, indexes, options, ..Table::new("t", partitions, 1) }
-        };
-        let one = [("a", Some("at"))];
-        let two = [("a", Some("at")), ("b", Some("at"))];
-        assert_eq!(table(8, &one).check(), Ok(()));
-        assert_eq!(table(1, &two).check(), Ok(()));
-        let told = table(8, &two).check().unwrap_err();
-        assert!(told.contains("2 indexes and 8 partitions"), "{told}");
-        let told = table(1, &[one[0], ("b", None)]).check().unwrap_err();
-        assert!(told.contains("the same time in all indexes"), "{told}");
-        let mut dropped = table(8, &two);
-        dropped.indexes[1].deleted = true;
-        assert_eq!(dropped.check(), Ok(()));
     }
 }

@@ -95,16 +95,21 @@ impl fmt::Display for TimeUnit {
     }
 }
 
-impl FromStr for TimeUnit {
-    type Err = String;
+/// A string that is not the name of a [`TimeUnit`].
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("invalid time unit '{0}': it must be s, ms, us or ns")]
+pub struct InvalidTimeUnit(pub String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for TimeUnit {
+    type Err = InvalidTimeUnit;
+
+    fn from_str(text: &str) -> Result<Self, InvalidTimeUnit> {
         match text {
             "s" => Ok(Self::Seconds),
             "ms" => Ok(Self::Milliseconds),
             "us" => Ok(Self::Microseconds),
             "ns" => Ok(Self::Nanoseconds),
-            _ => Err(format!("invalid time unit '{text}': it must be s, ms, us or ns")),
+            _ => Err(InvalidTimeUnit(text.into())),
         }
     }
 }

@@ -4,11 +4,13 @@
 //! default. [`Table`], [`Index`] and [`Options`] can grow: programs that use the client have their own types in
 //! [`table`](crate::table). They share the others, so those need a copy there before they get a field.
 
-use std::collections::HashMap;
+mod validate;
+
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::validate::{InvalidName, SchemaError, check_name};
 use crate::code::{Code, Refusal};
 use crate::history::Before;
 use crate::ids::TableId;
@@ -305,19 +307,6 @@ pub mod limits {
     pub const SYNC_INTERVAL: u32 = 60_000;
 }
 
-/// Checks the name of a new database, table or column. `kind` says which of them it is.
-///
-/// # Errors
-/// The name and the rule for names.
-pub fn check_name(kind: &str, name: &str) -> Result<(), String> {
-    let wrong = |c: char| c.is_whitespace() || c.is_control() || c == '/';
-    if !name.is_empty() && name.len() <= limits::NAME && !name.contains(wrong) {
-        return Ok(());
-    }
-    let most = limits::NAME;
-    Err(format!("{kind} name '{name}' is not valid: 1 to {most} bytes without blanks and '/'"))
-}
-
 impl Table {
     /// The index of a table without a schema.
     pub const KEY: &str = "key";
@@ -495,107 +484,6 @@ impl Table {
     #[must_use]
     pub fn time_from_request(&self) -> bool {
         self.live_indexes().all(|(_, i)| i.ts.is_none())
-    }
-
-    /// Checks the definition. The error text is that of `ns_client`.
-    ///
-    /// # Errors
-    /// The first mistake.
-    pub fn check(&self) -> Result<(), String> {
-        check_name("table", &self.name)?;
-        if self.partition_num == 0 || self.partition_num > limits::PARTITIONS {
-            return Err(format!("partition_num must be between 1 and {}", limits::PARTITIONS));
-        }
-        if self.replica_num == 0 {
-            return Err("replica_num should be large than zero".into());
-        }
-        if self.options.min_insync == 0 || self.options.min_insync > self.replica_num {
-            return Err("min_insync must be between 1 and replica_num".into());
-        }
-        if let Sync::Interval(ms) = self.options.sync
-            && !(1..=limits::SYNC_INTERVAL).contains(&ms)
-        {
-            return Err(format!("sync=interval takes 1 to {} ms", limits::SYNC_INTERVAL));
-        }
-        let mut columns = HashMap::with_capacity(self.columns.len());
-        for column in &self.columns {
-            if check_name("column", &column.name).is_err() {
-                return Err(format!("check column_desc name failed. name is {}", column.name));
-            }
-            if columns.insert(column.name.as_str(), column.kind).is_some() {
-                return Err(format!("Duplicated column {}", column.name));
-            }
-        }
-        if self.first_index().is_none() {
-            return Err("no index".into());
-        }
-        if self.indexes.len() > limits::INDEXES {
-            return Err(format!(
-                "a table has at most {} indexes, deleted ones included",
-                limits::INDEXES
-            ));
-        }
-        // Deleted indexes are not checked, and their names are free.
-        for (at, index) in self.live_indexes() {
-            if index.name.is_empty() {
-                return Err("not set index_name in column_key".into());
-            }
-            if self.index(&index.name) != Some(at) {
-                return Err(format!("duplicate index_name {}", index.name));
-            }
-            if index.ttl.abs > 30 * 365 * 24 * 60 || index.ttl.lat > u32::MAX.into() {
-                return Err(format!(
-                    "ttl of index {} is too large: at most 30 years and 4294967295 records",
-                    index.name
-                ));
-            }
-            self.check_columns_of(index, &columns)?;
-        }
-        self.check_replace()
-    }
-
-    fn check_columns_of(
-        &self,
-        index: &Index,
-        columns: &HashMap<&str, ColumnType>,
-    ) -> Result<(), String> {
-        if self.has_schema() == index.columns.is_empty() {
-            return Err(format!("index {} names no column", index.name));
-        }
-        for name in &index.columns {
-            match columns.get(name.as_str()) {
-                None => return Err(format!("column :{name} is not member of columns")),
-                Some(kind) if !kind.is_key() => {
-                    return Err("float or double column can not be index".into());
-                }
-                Some(_) => {}
-            }
-        }
-        let same_column = self.live_indexes().filter(|(_, other)| other.ts == index.ts);
-        if let Some(unit) = index.time_unit
-            && let Some(other) =
-                same_column.filter_map(|(_, other)| other.time_unit).find(|other| *other != unit)
-        {
-            return Err(format!(
-                "the time column of index {} is declared in both {unit} and {other}: a column has one time_unit",
-                index.name
-            ));
-        }
-        let time_kind = index.ts.as_ref().and_then(|ts| columns.get(ts.as_str()));
-        if index.time_unit.is_some() && time_kind != Some(&ColumnType::BigInt) {
-            return Err(format!(
-                "index {} has a time_unit, so its time must be a column of type bigint",
-                index.name
-            ));
-        }
-        if let Some(ts) = &index.ts {
-            match columns.get(ts.as_str()) {
-                None => return Err(format!("invalid ts_name {ts}")),
-                Some(ColumnType::BigInt | ColumnType::Timestamp) => {}
-                Some(_) => return Err(format!("invalid ts type ts_name {ts}")),
-            }
-        }
-        Ok(())
     }
 }
 

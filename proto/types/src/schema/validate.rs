@@ -1,0 +1,276 @@
+//! Validation of table definitions. The error messages are those of `ns_client`.
+
+use std::collections::HashMap;
+
+use super::{ColumnType, Index, Sync, Table, TimeUnit, limits};
+use crate::code::{Code, Refusal};
+
+/// The longest ttl by age: 30 years.
+const MAX_TTL_MINUTES: u64 = 30 * 365 * 24 * 60;
+
+/// A name that a database, table or column must not have.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{kind} name '{name}' is not valid: 1 to {} bytes without blanks and '/'", limits::NAME)]
+pub struct InvalidName {
+    /// The kind of object: `database`, `table` or `column`.
+    pub kind: &'static str,
+    /// The rejected name.
+    pub name: String,
+}
+
+/// The reason why a table definition is invalid.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum SchemaError {
+    /// The name of the table is invalid.
+    #[error(transparent)]
+    TableName(#[from] InvalidName),
+    /// The table has no partition, or too many.
+    #[error("partition_num must be between 1 and {}", limits::PARTITIONS)]
+    PartitionCount,
+    /// The table has no replica.
+    #[error("replica_num should be large than zero")]
+    NoReplicas,
+    /// `min_insync` is 0, or greater than the number of replicas.
+    #[error("min_insync must be between 1 and replica_num")]
+    MinInsync,
+    /// The sync interval is out of range.
+    #[error("sync=interval takes 1 to {} ms", limits::SYNC_INTERVAL)]
+    SyncInterval,
+    /// The name of a column is invalid.
+    #[error("check column_desc name failed. name is {0}")]
+    ColumnName(String),
+    /// Two columns have this name.
+    #[error("Duplicated column {0}")]
+    DuplicateColumn(String),
+    /// The table has no index.
+    #[error("no index")]
+    NoIndex,
+    /// The table has too many indexes.
+    #[error("a table has at most {} indexes, deleted ones included", limits::INDEXES)]
+    TooManyIndexes,
+    /// An index has no name.
+    #[error("not set index_name in column_key")]
+    UnnamedIndex,
+    /// Two indexes have this name.
+    #[error("duplicate index_name {0}")]
+    DuplicateIndex(String),
+    /// The ttl of this index is out of range.
+    #[error("ttl of index {0} is too large: at most 30 years and 4294967295 records")]
+    TtlTooLarge(String),
+    /// This index has no key columns although the table has a schema, or the reverse.
+    #[error("index {0} names no column")]
+    KeyColumnCount(String),
+    /// This key column does not exist.
+    #[error("column :{0} is not member of columns")]
+    UnknownKeyColumn(String),
+    /// A key column has a floating-point type.
+    #[error("float or double column can not be index")]
+    FloatKeyColumn,
+    /// Two indexes declare different units for the same time column.
+    #[error(
+        "the time column of index {index} is declared in both {unit} and {other}: a column has one time_unit"
+    )]
+    ConflictingTimeUnits {
+        /// The name of the first index.
+        index: String,
+        /// The unit that the first index declares.
+        unit: TimeUnit,
+        /// The unit that the second index declares.
+        other: TimeUnit,
+    },
+    /// This index declares a time unit, but has no `bigint` time column.
+    #[error("index {0} has a time_unit, so its time must be a column of type bigint")]
+    TimeUnitWithoutBigInt(String),
+    /// This time column does not exist.
+    #[error("invalid ts_name {0}")]
+    UnknownTimeColumn(String),
+    /// This time column is neither a `bigint` nor a `timestamp`.
+    #[error("invalid ts type ts_name {0}")]
+    TimeColumnType(String),
+    /// With `replace=time`, the index entries of a row could lie in different partitions.
+    #[error(
+        "replace=time needs a single index or a single partition, but there are {indexes} indexes and {partitions} partitions"
+    )]
+    ReplaceAcrossPartitions {
+        /// The number of indexes.
+        indexes: usize,
+        /// The number of partitions.
+        partitions: u32,
+    },
+    /// With `replace=time`, these two indexes have different time columns.
+    #[error("replace=time needs the same time in all indexes, but {0} and {1} have different ones")]
+    ReplaceWithDifferentTimes(String, String),
+}
+
+impl From<SchemaError> for Refusal {
+    fn from(error: SchemaError) -> Self {
+        Self::new(Code::InvalidParameter, error.to_string())
+    }
+}
+
+/// Checks the name of a new database, table or column. `kind` says which of them it is.
+///
+/// # Errors
+/// The name is empty or too long, or contains whitespace, a control character or `/`.
+pub fn check_name(kind: &'static str, name: &str) -> Result<(), InvalidName> {
+    let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || c == '/';
+    if name.is_empty() || name.len() > limits::NAME || name.contains(is_forbidden) {
+        return Err(InvalidName { kind, name: name.to_owned() });
+    }
+    Ok(())
+}
+
+impl Table {
+    /// Like [`validate`](Self::validate), with the error as a string. Released applications call this method.
+    ///
+    /// # Errors
+    /// The message of the first [`SchemaError`].
+    pub fn check(&self) -> Result<(), String> {
+        self.validate().map_err(|error| error.to_string())
+    }
+
+    /// Validates the definition.
+    ///
+    /// # Errors
+    /// The first rule that the definition violates.
+    pub fn validate(&self) -> Result<(), SchemaError> {
+        check_name("table", &self.name)?;
+        if self.partition_num == 0 || self.partition_num > limits::PARTITIONS {
+            return Err(SchemaError::PartitionCount);
+        }
+        if self.replica_num == 0 {
+            return Err(SchemaError::NoReplicas);
+        }
+        if self.options.min_insync == 0 || self.options.min_insync > self.replica_num {
+            return Err(SchemaError::MinInsync);
+        }
+        if let Sync::Interval(ms) = self.options.sync
+            && !(1..=limits::SYNC_INTERVAL).contains(&ms)
+        {
+            return Err(SchemaError::SyncInterval);
+        }
+        let mut columns = HashMap::with_capacity(self.columns.len());
+        for column in &self.columns {
+            if check_name("column", &column.name).is_err() {
+                return Err(SchemaError::ColumnName(column.name.clone()));
+            }
+            if columns.insert(column.name.as_str(), column.kind).is_some() {
+                return Err(SchemaError::DuplicateColumn(column.name.clone()));
+            }
+        }
+        if self.first_index().is_none() {
+            return Err(SchemaError::NoIndex);
+        }
+        if self.indexes.len() > limits::INDEXES {
+            return Err(SchemaError::TooManyIndexes);
+        }
+        // Deleted indexes are not checked, and their names are free.
+        for (at, index) in self.live_indexes() {
+            if index.name.is_empty() {
+                return Err(SchemaError::UnnamedIndex);
+            }
+            if self.index(&index.name) != Some(at) {
+                return Err(SchemaError::DuplicateIndex(index.name.clone()));
+            }
+            if index.ttl.abs > MAX_TTL_MINUTES || index.ttl.lat > u32::MAX.into() {
+                return Err(SchemaError::TtlTooLarge(index.name.clone()));
+            }
+            self.validate_index_columns(index, &columns)?;
+        }
+        self.validate_replace()
+    }
+
+    fn validate_index_columns(
+        &self,
+        index: &Index,
+        columns: &HashMap<&str, ColumnType>,
+    ) -> Result<(), SchemaError> {
+        if self.has_schema() == index.columns.is_empty() {
+            return Err(SchemaError::KeyColumnCount(index.name.clone()));
+        }
+        for name in &index.columns {
+            match columns.get(name.as_str()) {
+                None => return Err(SchemaError::UnknownKeyColumn(name.clone())),
+                Some(kind) if !kind.is_key() => return Err(SchemaError::FloatKeyColumn),
+                Some(_) => {}
+            }
+        }
+        let same_column = self.live_indexes().filter(|(_, other)| other.ts == index.ts);
+        if let Some(unit) = index.time_unit
+            && let Some(other) =
+                same_column.filter_map(|(_, other)| other.time_unit).find(|other| *other != unit)
+        {
+            return Err(SchemaError::ConflictingTimeUnits {
+                index: index.name.clone(),
+                unit,
+                other,
+            });
+        }
+        let time_kind = index.ts.as_ref().and_then(|ts| columns.get(ts.as_str()));
+        if index.time_unit.is_some() && time_kind != Some(&ColumnType::BigInt) {
+            return Err(SchemaError::TimeUnitWithoutBigInt(index.name.clone()));
+        }
+        if let Some(ts) = &index.ts {
+            match time_kind {
+                None => return Err(SchemaError::UnknownTimeColumn(ts.clone())),
+                Some(ColumnType::BigInt | ColumnType::Timestamp) => {}
+                Some(_) => return Err(SchemaError::TimeColumnType(ts.clone())),
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a row which replaces others has one time and all of its index entries in one partition, because only
+    /// entries in one partition can change atomically.
+    fn validate_replace(&self) -> Result<(), SchemaError> {
+        let Some((_, first)) = self.live_indexes().next() else { return Ok(()) };
+        if self.options.replace.is_nothing() {
+            return Ok(());
+        }
+        let (indexes, partitions) = (self.live_indexes().count(), self.partition_num);
+        if partitions > 1 && indexes > 1 {
+            return Err(SchemaError::ReplaceAcrossPartitions { indexes, partitions });
+        }
+        match self.live_indexes().find(|(_, index)| index.ts != first.ts) {
+            None => Ok(()),
+            Some((_, other)) => {
+                Err(SchemaError::ReplaceWithDifferentTimes(first.name.clone(), other.name.clone()))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::schema::{Column, Options, Replace};
+
+    #[test]
+    fn rows_that_replace_others_have_one_time_and_one_partition() {
+        let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
+        let table = |partitions, indexes: &[(&str, Option<&str>)]| {
+            let index = |(name, ts): &(&str, Option<&str>)| Index {
+                ts: ts.map(Into::into),
+                ..Index::new(name, &[name])
+            };
+            let options = Options { replace: Replace::Time, ..Options::default() };
+            let kinds = [("a", ColumnType::Varchar), ("b", ColumnType::Varchar)];
+            let columns = kinds.into_iter().chain([("at", ColumnType::Timestamp)]);
+            let columns = columns.map(|(name, kind)| column(name, kind)).collect();
+            let indexes = indexes.iter().map(index).collect();
+            Table { columns, indexes, options, ..Table::new("t", partitions, 1) }
+        };
+        let one = [("a", Some("at"))];
+        let two = [("a", Some("at")), ("b", Some("at"))];
+        assert_eq!(table(8, &one).check(), Ok(()));
+        assert_eq!(table(1, &two).check(), Ok(()));
+        let told = table(8, &two).check().unwrap_err();
+        assert!(told.contains("2 indexes and 8 partitions"), "{told}");
+        let told = table(1, &[one[0], ("b", None)]).check().unwrap_err();
+        assert!(told.contains("the same time in all indexes"), "{told}");
+        let mut dropped = table(8, &two);
+        dropped.indexes[1].deleted = true;
+        assert_eq!(dropped.check(), Ok(()));
+    }
+}
