@@ -1,115 +1,46 @@
-//! A table's options as text: `ack=all|leader`, `sync=commit|interval:MS`, `min_insync=N`, `read=permit|confirm`, and
-//! for a new table `replace=nothing|time`.
+//! Table options on the command line. [`TableOption::ALL`] defines their names, values and help.
 
-use stela_types::schema::{Ack, OptionChanges, Options, Read, Replace, Sync};
+use stela_types::options::{OptionChanges, OptionError, Options, TableOption};
 
 use crate::print::{Cell, Table};
 
-/// What the help of `stela table set` says of each option.
-pub(crate) const HELP: &str = "\
-ack=all           a write is acknowledged when the whole in-sync set has it (the default)
-ack=leader        when the leader has it: a failover may lose acknowledged writes
-sync=commit       each replica syncs before it counts (the default)
-sync=interval:MS  each replica syncs every MS ms: a power cut of all may lose the last writes
-min_insync=N      writes are refused while fewer than N replicas are in sync
-read=permit       a leader reads while the in-sync set permits it, 300 ms at a time (the default)
-read=confirm      it asks the set for each batch of reads: for clocks that cannot be trusted
-replace=time      is fixed when the table is created: a row takes the place of the one with its key and time
-
-Example: stela table set db1.orders sync=interval:100 min_insync=2 --nameservers 10.0.0.1:6527";
+/// The description of each option in the help of `stela table set`.
+pub(crate) fn help() -> String {
+    let mut help = String::new();
+    for option in TableOption::ALL {
+        for (value, description) in option.help {
+            let assignment = format!("{}={value}", option.name);
+            help += &format!("{assignment:<16}  {description}\n");
+        }
+    }
+    help + "\nExample: stela table set db1.orders sync=interval:100 min_insync=2 --nameservers 10.0.0.1:6527"
+}
 
 /// Whether the word is an option.
 pub(crate) fn is(word: &str) -> bool {
-    word.split_once('=')
-        .is_some_and(|(name, _)| ["ack", "sync", "min_insync", "read", "replace"].contains(&name))
+    word.split_once('=').is_some_and(|(name, _)| TableOption::named(name).is_some())
 }
 
 /// Parses the options of a new table.
-///
-/// # Errors
-/// The wrong word, and what it should be.
-pub(crate) fn read_new(words: &[impl AsRef<str>]) -> Result<Options, String> {
-    let words = words.iter().map(AsRef::as_ref);
-    let (fixed, others): (Vec<&str>, Vec<&str>) =
-        words.partition(|word| word.starts_with("replace="));
-    let mut replace = None;
-    for word in fixed {
-        match word.split_once('=').and_then(|(_, value)| Replace::parse(value)) {
-            Some(value) => set(&mut replace, value, word)?,
-            None => {
-                let want = "replace=nothing or replace=time";
-                return Err(format!("'{word}' is wrong: it takes {want}"));
-            }
-        }
-    }
-    let options = read(&others)?.apply(Options::default());
-    Ok(Options { replace: replace.unwrap_or_default(), ..options })
+pub(crate) fn read_new(words: &[impl AsRef<str>]) -> Result<Options, OptionError> {
+    Options::parse(words)
 }
 
 /// Parses changes of options.
-///
-/// # Errors
-/// The wrong word, and what it should be.
-pub(crate) fn read(words: &[impl AsRef<str>]) -> Result<OptionChanges, String> {
-    let mut read = OptionChanges::default();
-    for word in words.iter().map(AsRef::as_ref) {
-        let wrong = |want: &str| Err(format!("'{word}' is wrong: it takes {want}"));
-        let (name, value) = word.split_once('=').unwrap_or((word, ""));
-        match (name, value, value.split_once(':')) {
-            ("ack", "all", _) => set(&mut read.ack, Ack::All, word)?,
-            ("ack", "leader", _) => set(&mut read.ack, Ack::Leader, word)?,
-            ("ack", ..) => return wrong("ack=all or ack=leader"),
-            ("sync", "commit", _) => set(&mut read.sync, Sync::Commit, word)?,
-            ("sync", _, Some(("interval", ms))) => match ms.parse() {
-                Ok(ms @ 1..=60_000) => set(&mut read.sync, Sync::Interval(ms), word)?,
-                _ => return wrong("sync=interval:MS with 1 to 60000 ms"),
-            },
-            ("sync", ..) => return wrong("sync=commit or sync=interval:MS"),
-            ("min_insync", number, _) => match number.parse() {
-                Ok(number @ 1..) => set(&mut read.min_insync, number, word)?,
-                _ => return wrong("min_insync=N with a number of replicas from 1"),
-            },
-            ("read", "permit", _) => set(&mut read.read, Read::Permit, word)?,
-            ("read", "confirm", _) => set(&mut read.read, Read::Confirm, word)?,
-            ("read", ..) => return wrong("read=permit or read=confirm"),
-            ("replace", ..) => {
-                return Err(format!(
-                    "'{word}' is not possible here: it is fixed when the table is created, so create another one with \
-                     it and import the rows"
-                ));
-            }
-            _ => {
-                return wrong(
-                    "ack=all|leader, sync=commit|interval:MS, min_insync=N or read=permit|confirm",
-                );
-            }
-        }
-    }
-    Ok(read)
+pub(crate) fn read(words: &[impl AsRef<str>]) -> Result<OptionChanges, OptionError> {
+    OptionChanges::parse(words)
 }
 
 /// The name and the value of each option, as they are parsed.
 pub(crate) fn words(options: &Options) -> Vec<(&'static str, String)> {
-    let ack = match options.ack {
-        Ack::All => "all",
-        Ack::Leader => "leader",
+    let is_displayed = |option: &&TableOption| {
+        option.is_displayed_at_default || option.value(options) != option.value(&Options::default())
     };
-    let sync = match options.sync {
-        Sync::Commit => "commit".to_owned(),
-        Sync::Interval(ms) => format!("interval:{ms}"),
-    };
-    let read = match options.read {
-        Read::Permit => "permit",
-        Read::Confirm => "confirm",
-    };
-    let mut words = vec![
-        ("ack", ack.into()),
-        ("sync", sync),
-        ("min_insync", options.min_insync.to_string()),
-        ("read", read.into()),
-    ];
-    words.extend((options.replace == Replace::Time).then(|| ("replace", "time".into())));
-    words
+    TableOption::ALL
+        .iter()
+        .filter(is_displayed)
+        .map(|option| (option.name, option.value(options)))
+        .collect()
 }
 
 /// The table that `stela table show` prints.
@@ -124,15 +55,10 @@ pub(crate) fn shown(options: &Options) -> Table {
     table
 }
 
-fn set<T>(place: &mut Option<T>, value: T, word: &str) -> Result<(), String> {
-    match place.replace(value) {
-        None => Ok(()),
-        Some(_) => Err(format!("'{word}' gives an option twice; give it once")),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use stela_types::options::{Ack, Read, Replace, Sync};
+
     use super::*;
 
     #[test]
@@ -164,7 +90,7 @@ mod tests {
             (&["replace=time", "replace=time"], "gives an option twice"),
             (&["replace=time", "x"], "ack=all|leader"),
         ] {
-            let error = read_new(words).unwrap_err();
+            let error = read_new(words).unwrap_err().to_string();
             assert!(error.contains(text), "{words:?}: {error}");
         }
     }
@@ -183,10 +109,10 @@ mod tests {
             ("ttl=4", "ack=all|leader"),
             ("x", "ack=all|leader"),
         ] {
-            let error = read(&[word]).unwrap_err();
+            let error = read(&[word]).unwrap_err().to_string();
             assert!(error.contains(text), "{word}: {error}");
         }
-        let twice = read(&["ack=all", "ack=leader"]).unwrap_err();
+        let twice = read(&["ack=all", "ack=leader"]).unwrap_err().to_string();
         assert!(twice.contains("gives an option twice"), "{twice}");
     }
 }

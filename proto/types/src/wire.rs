@@ -9,10 +9,7 @@ use stela_proto::nameserver as ns;
 use crate::code::{Code, Refusal};
 use crate::history::{Before, IndexBefore};
 use crate::ids::{Epoch, Incarnation, PartitionId, PartitionKey, TableId, TabletId, Version};
-use crate::schema::{
-    Ack, Added, Column, ColumnType, Hidden, Index, OptionChanges, Options, Read, Replace, Sync,
-    Table, Ttl, TtlKind,
-};
+use crate::schema::{Added, Column, ColumnType, Hidden, Index, Options, Table, Ttl, TtlKind};
 
 /// A field of a message is missing or out of range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -291,21 +288,6 @@ impl TryFrom<&pb::Index> for Index {
     }
 }
 
-fn ack_of(leader: bool) -> Ack {
-    if leader { Ack::Leader } else { Ack::All }
-}
-
-fn sync_interval(sync: Sync) -> u32 {
-    match sync {
-        Sync::Commit => 0,
-        Sync::Interval(ms) => ms,
-    }
-}
-
-fn sync_of(interval: u32) -> Sync {
-    if interval == 0 { Sync::Commit } else { Sync::Interval(interval) }
-}
-
 impl From<&Table> for pb::Table {
     fn from(t: &Table) -> Self {
         Self {
@@ -316,23 +298,19 @@ impl From<&Table> for pb::Table {
             indexes: t.indexes.iter().map(Into::into).collect(),
             partition_num: t.partition_num,
             replica_num: t.replica_num,
-            min_insync: t.options.min_insync,
-            sync_interval_ms: sync_interval(t.options.sync),
-            ack_leader: t.options.ack == Ack::Leader,
-            read_confirm: t.options.read == Read::Confirm,
             created_index: t.created_index,
             added_columns: t.added_columns,
             dropped: match t.hidden {
                 Some(Hidden::Dropped(at)) => at.max(1),
-                _ => 0,
+                Some(Hidden::Restoring(_)) | None => 0,
             },
             restoring: match t.hidden {
                 Some(Hidden::Restoring(since)) => since.max(1),
-                _ => 0,
+                Some(Hidden::Dropped(_)) | None => 0,
             },
             created: t.created,
             before: t.before.iter().map(Into::into).collect(),
-            replace_time: t.options.replace == Replace::Time,
+            ..t.options.to_wire()
         }
     }
 }
@@ -349,13 +327,7 @@ impl TryFrom<&pb::Table> for Table {
             indexes: t.indexes.iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             partition_num: t.partition_num,
             replica_num: t.replica_num,
-            options: Options {
-                ack: ack_of(t.ack_leader),
-                sync: sync_of(t.sync_interval_ms),
-                min_insync: t.min_insync.max(1),
-                read: Read::from_flag(t.read_confirm),
-                replace: if t.replace_time { Replace::Time } else { Replace::Nothing },
-            },
+            options: Options::from_wire(t),
             created_index: t.created_index,
             // Whoever creates a table could send any number.
             added_columns: t.added_columns.min(u32::try_from(t.columns.len()).unwrap_or(u32::MAX)),
@@ -398,33 +370,10 @@ impl TryFrom<&pb::TableBefore> for Before {
     }
 }
 
-/// The changes in a request. The names of the table and the id of the request are left empty.
-impl From<&OptionChanges> for ns::SetTableRequest {
-    fn from(c: &OptionChanges) -> Self {
-        Self {
-            ack_leader: c.ack.map(|ack| ack == Ack::Leader),
-            sync_interval_ms: c.sync.map(sync_interval),
-            min_insync: c.min_insync,
-            read_confirm: c.read.map(|read| read == Read::Confirm),
-            ..Self::default()
-        }
-    }
-}
-
-impl From<&ns::SetTableRequest> for OptionChanges {
-    fn from(r: &ns::SetTableRequest) -> Self {
-        Self {
-            ack: r.ack_leader.map(ack_of),
-            sync: r.sync_interval_ms.map(sync_of),
-            min_insync: r.min_insync,
-            read: r.read_confirm.map(Read::from_flag),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::schema::{Ack, OptionChanges, Read, Replace, Sync};
 
     /// Found while the fuzz target `wire` was written: a column that was added to such a table ended a nameserver that
     /// checks for overflows, and was counted as one of the first columns by others.

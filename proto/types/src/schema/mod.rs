@@ -304,7 +304,7 @@ pub mod limits {
     /// The longest name of a database, table, column or index, in bytes.
     pub const NAME: usize = 255;
     /// The longest interval of `sync=interval`, in ms.
-    pub const SYNC_INTERVAL: u32 = 60_000;
+    pub const SYNC_INTERVAL: u32 = crate::options::MAX_SYNC_INTERVAL_MS;
 }
 
 impl Table {
