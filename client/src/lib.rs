@@ -100,6 +100,9 @@ pub use self::watch::{NewRow, Watch, WatchRows, WatchToken};
 pub use self::write::{PutOutcome, WriteToken};
 pub use stela_query::{Function, QuestionText};
 pub use stela_types::code::{Code, Refusal};
+pub use stela_types::options::TableOption;
+// Under their own names, these would shadow `std::io::Read` and `std::marker::Sync` in glob imports.
+pub use stela_types::options::{Read as ReadMode, Sync as SyncMode};
 pub use stela_types::row::Value;
 pub use stela_types::schema::{Ack, ColumnType, Replace, TimeUnit, Ttl, TtlKind};
 

@@ -2,10 +2,11 @@
 
 use stela_proto::nameserver as pb;
 use stela_types::code::{Code, Refusal};
+use stela_types::options::{OptionError, TableOption};
 use stela_types::schema::{Column, ColumnType, Index, Replace, Table, TimeUnit, Ttl};
 use stela_types::wire::Malformed;
 
-use super::Client;
+use super::{Ack, Client, ReadMode, SyncMode};
 
 /// The number of partitions of a new table, unless it says another one.
 const PARTITIONS: u32 = 8;
@@ -22,6 +23,8 @@ pub struct NewTable {
     partitions: Option<u32>,
     ttl: Ttl,
     exist_ok: bool,
+    /// The first error of [`option`](Self::option), which [`Client::create_table`] reports.
+    invalid_option: Option<OptionError>,
 }
 
 impl NewTable {
@@ -29,11 +32,11 @@ impl NewTable {
     /// not expire.
     pub fn new(name: &str) -> Self {
         let table = Table { indexes: Vec::new(), ..Table::new(name, PARTITIONS, 0) };
-        Self { table, partitions: None, ttl: Ttl::default(), exist_ok: false }
+        Self { table, partitions: None, ttl: Ttl::default(), exist_ok: false, invalid_option: None }
     }
 
     /// It is no error if the table exists, as long as it has these columns and indexes, and replaces rows alike. It may
-    /// have more, and keeps its ttl, partitions and replicas.
+    /// have more, and keeps its ttl, partitions, replicas and durability options.
     pub fn exist_ok(mut self) -> Self {
         self.exist_ok = true;
         self
@@ -85,6 +88,44 @@ impl NewTable {
     /// keep all rows.
     pub fn replace(mut self, replace: Replace) -> Self {
         self.table.options.replace = replace;
+        self
+    }
+
+    /// Sets a table option by name, with its value written as in `ns_client`: `option("sync", "interval:100")`. An unknown
+    /// name or an invalid value makes [`Client::create_table`] fail with [`Code::InvalidParameter`].
+    pub fn option(mut self, name: &str, value: &str) -> Self {
+        if let Err(error) = self.table.options.set(name, value) {
+            self.invalid_option.get_or_insert(error);
+        }
+        self
+    }
+
+    /// Sets which replicas must have a write before it is acknowledged. The default is [`Ack::All`]. With [`Ack::Leader`],
+    /// a failover may lose acknowledged writes.
+    pub fn ack(mut self, ack: Ack) -> Self {
+        self.table.options.ack = ack;
+        self
+    }
+
+    /// Sets when replicas sync writes to disk. The default is [`SyncMode::Commit`]. With [`SyncMode::Interval`], from 1 to
+    /// 60,000 ms, a power loss of all in-sync replicas may lose the writes of the last interval.
+    pub fn sync(self, mode: SyncMode) -> Self {
+        // The parser rejects an interval of 0, which the wire format would turn into `Commit`.
+        match mode {
+            SyncMode::Commit => self.option("sync", "commit"),
+            SyncMode::Interval(ms) => self.option("sync", &format!("interval:{ms}")),
+        }
+    }
+
+    /// Sets the number of in-sync replicas below which writes are rejected: from 1, the default, to the number of replicas.
+    pub fn min_insync(self, replicas: u32) -> Self {
+        self.option("min_insync", &replicas.to_string())
+    }
+
+    /// Sets how a leader keeps its reads linearizable. The default, [`ReadMode::Permit`], relies on clock rates;
+    /// [`ReadMode::Confirm`] costs a round trip to the followers instead.
+    pub fn read(mut self, mode: ReadMode) -> Self {
+        self.table.options.read = mode;
         self
     }
 
@@ -156,6 +197,9 @@ impl Client {
     /// [`TableExists`](Code::TableExists), [`DatabaseNotFound`](Code::DatabaseNotFound), or what is wrong with the
     /// definition: then nothing was created. [`SetFailed`](Code::SetFailed): it may have been created.
     pub async fn create_table(&self, table: NewTable) -> Result<(), Refusal> {
+        if let Some(error) = &table.invalid_option {
+            return Err(Refusal::new(Code::InvalidParameter, error.to_string()));
+        }
         let tablets = if table.table.replica_num == 0 { self.count_tablets().await? } else { 0 };
         let exist_ok = table.exist_ok;
         let table = table.finish(|| tablets);
@@ -251,6 +295,12 @@ fn difference(wanted: &Table, existing: &Table) -> Option<String> {
             Replace::Time => "keeps one row of a key and time",
         };
         return Some(keeps.to_owned());
+    }
+    let differs = |option: &&TableOption| {
+        !option.is_mutable() && option.value(&wanted.options) != option.value(&existing.options)
+    };
+    if let Some(option) = TableOption::ALL.iter().find(differs) {
+        return Some(format!("has {}={}", option.name, option.value(&existing.options)));
     }
     if wanted.has_schema() != existing.has_schema() {
         let has = if existing.has_schema() { "has columns" } else { "has no columns" };
@@ -357,5 +407,37 @@ mod tests {
         let replacing = two.clone().replace(Replace::Time);
         assert_eq!((partitions(&two), partitions(&replacing)), (8, 1));
         assert_eq!(partitions(&replacing.partitions(4)), 4, "it is refused");
+    }
+
+    #[test]
+    fn options_are_set_by_name_or_by_type() {
+        let typed = NewTable::new("t")
+            .ack(Ack::Leader)
+            .sync(SyncMode::Interval(50))
+            .min_insync(2)
+            .read(ReadMode::Confirm);
+        let named = NewTable::new("t")
+            .option("ack", "leader")
+            .option("sync", "interval:50")
+            .option("min_insync", "2")
+            .option("read", "confirm");
+        assert_eq!(typed, named);
+        let table = typed.finish(|| 3);
+        assert_eq!((table.options.sync, table.options.min_insync), (SyncMode::Interval(50), 2));
+        assert_eq!(difference(&table, &NewTable::new("t").finish(|| 3)), None);
+    }
+
+    #[test]
+    fn the_first_invalid_option_is_kept_for_the_error() {
+        let new = || NewTable::new("t");
+        for (table, assignment) in [
+            (new().option("ack", "some").option("read", "maybe"), "'ack=some'"),
+            (new().option("color", "red"), "'color=red'"),
+            (new().sync(SyncMode::Interval(0)), "'sync=interval:0'"),
+            (new().min_insync(0), "'min_insync=0'"),
+        ] {
+            let error = table.invalid_option.unwrap().to_string();
+            assert!(error.contains(assignment), "{error}");
+        }
     }
 }

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use serde::Deserialize;
-use stela_client::{ColumnType, NewTable, Replace, TimeUnit, Ttl};
+use serde_json::{Map, Value};
+use stela_client::{Code, ColumnType, NewTable, Refusal, TableOption, TimeUnit, Ttl};
 
 use super::body::Sent;
 use super::reply::{Failure, Result, ok};
 use super::{Gateway, Name, body};
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
 struct Table {
     name: String,
     #[serde(default)]
@@ -26,11 +26,12 @@ struct Table {
     ttl_rows: u64,
     partitions: Option<u32>,
     replicas: Option<u32>,
-    /// `time`: a row takes the place of the one with its key and time.
-    replace: Option<String>,
     /// It may be there already.
     #[serde(default)]
     exist_ok: bool,
+    /// All other fields, which must be table options.
+    #[serde(flatten)]
+    options: Map<String, Value>,
 }
 
 #[derive(Deserialize)]
@@ -91,11 +92,15 @@ impl Table {
             }
         }
         table = table.ttl(Ttl::either(self.ttl_minutes, self.ttl_rows));
-        if let Some(replace) = &self.replace {
-            let replace = Replace::parse(replace).ok_or_else(|| {
-                Failure::invalid(format!("replace is 'nothing' or 'time', not '{replace}'"))
-            })?;
-            table = table.replace(replace);
+        for (name, value) in &self.options {
+            if TableOption::named(name).is_none() {
+                return Err(unknown_field_error(name));
+            }
+            table = match value {
+                Value::Null => table,
+                Value::String(text) => table.option(name, text),
+                other => table.option(name, &other.to_string()),
+            };
         }
         if self.exist_ok {
             table = table.exist_ok();
@@ -105,6 +110,16 @@ impl Table {
         }
         Ok(self.replicas.map_or(table.clone(), |replicas| table.replicas(replicas)))
     }
+}
+
+fn unknown_field_error(name: &str) -> Failure {
+    let options: Vec<_> = TableOption::ALL.iter().map(|option| option.name).collect();
+    let text = format!(
+        "unknown field `{name}`; a table has name, columns, indexes, ttl_minutes, ttl_rows, partitions, replicas, \
+             exist_ok, and the options {}",
+        options.join(", ")
+    );
+    Refusal::new(Code::Malformed, text).into()
 }
 
 /// `POST /dbs/{db}/tables`
@@ -158,7 +173,7 @@ pub(super) async fn drop_db(State(gateway): State<Arc<Gateway>>, Path(name): Pat
 }
 
 pub(super) fn done() -> Result {
-    Ok(ok(serde_json::Map::new()))
+    Ok(ok(Map::new()))
 }
 
 /// No rows are concerned.

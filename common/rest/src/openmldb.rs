@@ -7,7 +7,7 @@ use axum::extract::{Extension, Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use serde_json::{Map, Value, json};
-use stela_client::{ColumnType, Refusal, TtlKind};
+use stela_client::{ColumnType, Refusal, TableOption, TtlKind};
 use stela_common::guard::{Caller, may_read};
 use stela_types::schema::{Column, Index, Table};
 
@@ -129,7 +129,7 @@ pub(super) async fn put(
 fn described(table: &Table) -> Value {
     let first = table.first_columns().min(table.columns.len());
     let columns = |columns: &[Column]| columns.iter().map(column).collect::<Value>();
-    json!({
+    let mut description = json!({
         "name": table.name,
         "table_partition_size": table.partition_num,
         "tid": table.tid,
@@ -142,7 +142,13 @@ fn described(table: &Table) -> Value {
         "db": table.db,
         "partition_key": [],
         "schema_versions": [],
-    })
+    });
+    // OpenMLDB's API server has no such fields, and its clients ignore them.
+    for option in TableOption::ALL {
+        let value = option.value(&table.options);
+        description[option.name] = value.parse::<u64>().map_or_else(|_| json!(value), Value::from);
+    }
+    description
 }
 
 fn column(column: &Column) -> Value {

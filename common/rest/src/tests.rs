@@ -131,3 +131,16 @@ fn numbers_that_are_read_can_be_sent_back() {
     let shown = serde_json::to_value(found.with_numbers_as_text(&table)).unwrap();
     assert_eq!(shown, json!({"id": "7", "wind": 7, "text": "7"}));
 }
+
+#[test]
+fn every_table_option_is_in_the_openapi_document() {
+    let api: Value = serde_json::from_str(OPENAPI).unwrap();
+    let fields = &api["components"]["schemas"]["NewTable"]["properties"];
+    for option in stela_client::TableOption::ALL {
+        assert!(
+            fields.get(option.name).is_some(),
+            "add {} to NewTable in openapi.json",
+            option.name
+        );
+    }
+}
