@@ -11,9 +11,9 @@ use stela_client::{Row, TableHandle};
 use stela_common::clock::wall_ms;
 use tokio::sync::mpsc;
 
-use super::mapping::{Mapping, Placed};
-use super::record::Record;
-use super::source::{NextRecord, Source};
+use super::mapping::{InvalidRow, Mapping, Placed};
+use super::record::{InvalidRecord, NextRecord, Record};
+use super::source::Source;
 
 /// The size in bytes at which a batch is sent, whatever its number of rows.
 const BYTES: usize = 1 << 20;
@@ -78,9 +78,7 @@ impl Rows {
         // What a decoder puts in place of bytes that it cannot read.
         let replaced = || memchr::memmem::find(record.bytes(), "\u{fffd}".as_bytes()).is_some();
         let found = found.and_then(|()| match self.encoding {
-            Some(encoding) if replaced() => {
-                Err(format!("it has bytes that are not {}", encoding.name().to_lowercase()))
-            }
+            Some(encoding) if replaced() => Err(InvalidRecord::Undecodable { encoding }),
             _ => Ok(()),
         });
         Ok(Some((line, found)))
@@ -121,7 +119,7 @@ pub(super) fn read(
 /// Gathers the rows of all records that `next` reads.
 fn gathered<E>(
     mut next: impl FnMut(&mut Record) -> io::Result<Option<NextRecord>>,
-    row: impl Fn(&Record) -> Result<Placed, String>,
+    row: impl Fn(&Record) -> Result<Placed, InvalidRow>,
     Gather { most, strict }: Gather,
     mut send: impl FnMut(Read) -> Result<(), E>,
 ) -> Result<(), E> {
@@ -134,7 +132,7 @@ fn gathered<E>(
             Ok(None) => break None,
             Err(error) => break Some(Read::Failed(error.to_string())),
         };
-        match found.and_then(|()| row(&record)) {
+        match found.map_err(InvalidRow::from).and_then(|()| row(&record)) {
             Ok(Placed { row, time, expired, short }) => {
                 let place = row.dimensions.first().map(|(_, key)| (key.clone(), time));
                 batch.follows |= batch.rows.is_empty() && place == last;
@@ -146,8 +144,8 @@ fn gathered<E>(
                 batch.lines.push(line);
                 batch.rows.push(row);
             }
-            Err(why) => {
-                send(Read::Bad { line, why })?;
+            Err(error) => {
+                send(Read::Bad { line, why: error.to_string() })?;
                 if strict {
                     break Some(Read::Stopped);
                 }
@@ -174,7 +172,7 @@ mod tests {
         let row = |record: &Record| {
             let value = record.get(0).to_vec();
             if value.starts_with(b"x") {
-                return Err("bad".into());
+                return Err(InvalidRow::NotUtf8 { number: 1 });
             }
             let dimensions = vec![(0, b"k".to_vec().into())];
             let time = u64::from(value[0]);
@@ -187,7 +185,7 @@ mod tests {
             told.push(match read {
                 Read::Batch(batch) if batch.follows => format!("follows: {:?}", batch.lines),
                 Read::Batch(batch) => format!("{:?}", batch.lines),
-                Read::Bad { line, why } => format!("{why} {line}"),
+                Read::Bad { line, .. } => format!("bad {line}"),
                 Read::Stopped => "stopped".into(),
                 Read::Failed(why) => why,
             });

@@ -8,8 +8,7 @@
 use std::io;
 
 use super::lines::{LONGEST, Lines};
-use super::record::{Kind, Record};
-use super::source::NextRecord;
+use super::record::{InvalidRecord, Kind, NextRecord, Record};
 use stela_terminal::print;
 
 /// The separator of fields.
@@ -79,10 +78,8 @@ impl Csv {
                 split(text, self.delimiter, record);
                 Ok(())
             } else {
-                Err(format!(
-                    "a quote is opened and not closed: {}",
-                    print::quoted(&String::from_utf8_lossy(text), print::QUOTED)
-                ))
+                let excerpt = print::quoted(&String::from_utf8_lossy(text), print::QUOTED);
+                Err(InvalidRecord::UnclosedQuote { excerpt })
             };
             self.lines.take(count.unwrap_or(1) as u64)?;
             return Ok(Some((number, found)));
@@ -291,7 +288,7 @@ pub(super) mod tests {
         );
         let mut csv = text("a,\"5 inch\nb,2\n");
         let bad = csv.next(&mut Record::default()).unwrap().unwrap();
-        assert!(bad.1.unwrap_err().contains("\"5 inch"));
+        assert!(bad.1.unwrap_err().to_string().contains("\"5 inch"));
     }
 
     #[test]
@@ -310,7 +307,7 @@ pub(super) mod tests {
         }
     }
 
-    /// NextRecord while the fuzz target `imported` was written: each quote was searched for up to the end of the line.
+    /// Found while the fuzz target `imported` was written: each quote was searched for up to the end of the line.
     #[test]
     fn many_quotes_in_a_line_take_no_longer_than_it() {
         for fields in ["\"a\"b,", " \"a,"] {

@@ -9,8 +9,7 @@ use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::json::Fields;
-use super::record::Record;
-use super::source::NextRecord;
+use super::record::{NextRecord, Record};
 
 /// How many rows may wait to be taken.
 const WAITING: usize = 64;
@@ -242,7 +241,7 @@ mod tests {
                 Ok(Some((number, Ok(())))) => {
                     rows.push(format!("{number} {}", record.texts().join("|")))
                 }
-                Ok(Some((_, Err(error)))) => rows.push(error),
+                Ok(Some((_, Err(error)))) => rows.push(error.to_string()),
                 Ok(None) => return rows,
                 Err(error) => {
                     rows.push(format!("cannot read: {error}"));

@@ -30,14 +30,13 @@ pub(super) enum Text {
 }
 
 /// Parses the name of an encoding.
-pub(super) fn encoding(name: &str) -> Result<Text, String> {
+pub(super) fn encoding(name: &str) -> Result<Text> {
     match name {
         "binary" => Ok(Text::Binary),
         _ if Encoding::for_label(name.as_bytes()) == Some(UTF_8) => Ok(Text::Utf8),
-        _ => Encoding::for_label(name.as_bytes()).map(Text::Other).ok_or_else(|| {
-            "it is not known: give for example windows-1252, iso-8859-2, shift_jis, or binary"
-                .into()
-        }),
+        _ => Encoding::for_label(name.as_bytes()).map(Text::Other).context(
+            "it is not known: give for example windows-1252, iso-8859-2, shift_jis, or binary",
+        ),
     }
 }
 

@@ -9,8 +9,7 @@ use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::lines::Lines;
-use super::record::{Kind, Record};
-use super::source::NextRecord;
+use super::record::{InvalidRecord, Kind, NextRecord, Record};
 
 /// The most names of columns that are looked for.
 const COLUMNS: usize = 10_000;
@@ -57,7 +56,7 @@ impl Fields {
     }
 
     /// Reads an object into a record.
-    pub(super) fn read(&mut self, object: &[u8], record: &mut Record) -> Result<(), String> {
+    pub(super) fn read(&mut self, object: &[u8], record: &mut Record) -> Result<(), InvalidRecord> {
         self.values.fill(None);
         let found = each(object, "", DEPTH, &mut |name, value| {
             if let (Some(at), Some((value, kind))) = (self.columns.get(name), value) {
@@ -110,8 +109,8 @@ fn each(
     prefix: &str,
     depth: usize,
     take: &mut dyn FnMut(&str, Option<Text<'_>>),
-) -> Result<(), String> {
-    let wrong = |e: serde_json::Error| format!("not a JSON object: {e}");
+) -> Result<(), InvalidRecord> {
+    let wrong = |e: serde_json::Error| InvalidRecord::InvalidJson { reason: e.to_string() };
     for (name, value) in serde_json::from_slice::<Object<'_>>(object).map_err(wrong)?.0 {
         let name = if prefix.is_empty() { name } else { format!("{prefix}.{name}").into() };
         let text = value.get();
@@ -182,7 +181,7 @@ mod tests {
         let row = |fields: [&str; 4]| Ok(fields.map(Into::into).to_vec());
         assert_eq!(read(), Some((1, row(["5", "a\né", "1.10", ""]))));
         assert_eq!(read(), Some((3, row(["12345678901234567890", "", "", "[1, 2]"]))));
-        assert!(read().unwrap().1.unwrap_err().starts_with("not a JSON object"));
+        assert!(read().unwrap().1.unwrap_err().to_string().starts_with("not a JSON object"));
         assert_eq!(read(), Some((5, row(["", "", "true", ""]))));
         assert_eq!(read(), None);
     }

@@ -39,7 +39,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, bail};
 use stela_client::{Client, Options, TableHandle};
 use stela_types::code::Code;
 
@@ -147,13 +147,13 @@ pub struct Args {
     quiet: bool,
 }
 
-fn delimiter(text: &str) -> Result<Delimiter, String> {
+fn delimiter(text: &str) -> Result<Delimiter> {
     match text.as_bytes() {
         br"\t" | b"tab" => Ok(Delimiter::byte(b'\t')),
         b"blanks" => Ok(Delimiter::BLANKS),
-        [b'\n' | b'\r' | b'"'] => Err("a line end or a quote cannot stand between fields".into()),
+        [b'\n' | b'\r' | b'"'] => bail!("a line end or a quote cannot stand between fields"),
         [one] if one.is_ascii() => Ok(Delimiter::byte(*one)),
-        _ => Err(r"give one ASCII character, \t for a tab, or blanks".into()),
+        _ => bail!(r"give one ASCII character, \t for a tab, or blanks"),
     }
 }
 
@@ -185,7 +185,7 @@ impl Args {
             skip: self.skip,
             delimiter: delimiter_given.then_some(self.delimiter),
             text: self.encoding.unwrap_or(Text::Unicode),
-            times: times.map_err(|e| anyhow!(e))?.map(|reading| reading.since(start)),
+            times: times?.map(|reading| reading.since(start)),
             zone: self.time_zone,
             strict: self.strict,
         })

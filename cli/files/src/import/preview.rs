@@ -6,6 +6,7 @@ use anyhow::Result;
 use stela_client::TableHandle;
 use stela_common::clock::wall_ms;
 
+use super::mapping::InvalidRow;
 use super::plan::Plan;
 use super::record::Record;
 use super::time;
@@ -47,7 +48,10 @@ fn file(plan: Plan, table: &TableHandle) -> Result<Answer> {
     let (mut rows, mut bad, mut expired) = (0u64, 0u64, 0u64);
     let (mut source, mut record, now) = (plan.into_rows()?, Record::default(), wall_ms());
     while let Some((line, found)) = source.next(&mut record)? {
-        let row = match found.and_then(|()| source.mapping.row(table, &record, now)) {
+        let row = match found
+            .map_err(InvalidRow::from)
+            .and_then(|()| source.mapping.row(table, &record, now))
+        {
             Ok(placed) => {
                 rows += 1;
                 expired += u64::from(placed.expired);

@@ -2,6 +2,30 @@
 
 use std::io;
 
+/// The reason why a part of the input cannot be split into the fields of a record.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum InvalidRecord {
+    #[error("a quote is opened and not closed: {excerpt}")]
+    UnclosedQuote { excerpt: String },
+    #[error("not a JSON object: {reason}")]
+    InvalidJson { reason: String },
+    #[error("the header in line {header_line} has no column {column}")]
+    MissingColumn { header_line: u64, column: String },
+    #[error("{actual} fields instead of {expected}")]
+    TooManyFields { actual: usize, expected: usize },
+    #[error("the file ends in the middle of a line, after {actual} of {expected} fields")]
+    Truncated { actual: usize, expected: usize },
+    #[error(
+        "{actual} fields instead of {expected}, and blanks do not show which is missing: write \\N there"
+    )]
+    AmbiguousMissingField { actual: usize, expected: usize },
+    #[error("it has bytes that are not {}", encoding.name().to_lowercase())]
+    Undecodable { encoding: &'static encoding_rs::Encoding },
+}
+
+/// A record that was read: its line, or its row in a file without lines, and the mistake in it.
+pub(super) type NextRecord = (u64, Result<(), InvalidRecord>);
+
 /// What the bytes of a field are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Kind {

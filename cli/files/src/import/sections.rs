@@ -5,8 +5,7 @@ use std::io;
 
 use super::columns::Columns;
 use super::csv::Csv;
-use super::record::{Kind, Record};
-use super::source::NextRecord;
+use super::record::{InvalidRecord, Kind, NextRecord, Record};
 
 /// What is expected of each record.
 #[derive(Clone, Debug, Default)]
@@ -28,7 +27,7 @@ pub(super) struct Sections {
     /// The present place of each column, if it is not that of the first header.
     places: Option<Vec<Option<usize>>>,
     /// Why the rows below the present header cannot be read.
-    lacks: Option<String>,
+    lacks: Option<InvalidRecord>,
     /// Whether a record had fewer fields than the header.
     short: bool,
     /// Whether a record has been read below the first header.
@@ -62,28 +61,29 @@ impl Sections {
         }
     }
 
-    fn check(&mut self, record: &mut Record) -> Result<(), String> {
+    fn check(&mut self, record: &mut Record) -> Result<(), InvalidRecord> {
         if let Some(lacks) = &self.lacks {
             return Err(lacks.clone());
         }
         // A separator at the end of each row is common.
         if record.fields().skip(self.width).any(|field| !field.bytes.is_empty()) {
-            return Err(format!("{} fields instead of {}", record.len(), self.width));
+            return Err(InvalidRecord::TooManyFields {
+                actual: record.len(),
+                expected: self.width,
+            });
         }
         if record.len() < self.width {
             if !self.short && self.csv.is_cut() {
-                return Err(format!(
-                    "the file ends in the middle of a line, after {} of {} fields",
-                    record.len(),
-                    self.width
-                ));
+                return Err(InvalidRecord::Truncated {
+                    actual: record.len(),
+                    expected: self.width,
+                });
             }
             if self.csv.hides_empty_fields() {
-                return Err(format!(
-                    r"{} fields instead of {}, and blanks do not show which is missing: write \N there",
-                    record.len(),
-                    self.width
-                ));
+                return Err(InvalidRecord::AmbiguousMissingField {
+                    actual: record.len(),
+                    expected: self.width,
+                });
             }
             self.short = true;
         }
@@ -131,8 +131,9 @@ impl Sections {
         let places: Vec<Option<usize>> =
             all.map(|at| names.by_name(&self.shape.columns.name(at))).collect();
         let missing = self.shape.used.iter().find(|at| places[**at].is_none());
-        self.lacks = missing.map(|at| {
-            format!("the header in line {line} has no column {}", self.shape.columns.name(*at))
+        self.lacks = missing.map(|at| InvalidRecord::MissingColumn {
+            header_line: line,
+            column: self.shape.columns.name(*at),
         });
         self.width = names.width();
         self.places = Some(places);

@@ -5,7 +5,7 @@ use std::io;
 use super::document::Document;
 use super::json::Json;
 use super::parquet::Parquet;
-use super::record::Record;
+use super::record::{NextRecord, Record};
 use super::sections::Sections;
 
 /// The records of an input.
@@ -15,9 +15,6 @@ pub(super) enum Source {
     Document(Document),
     Parquet(Parquet),
 }
-
-/// A record that was read: its line, or its row in a file without lines, and the mistake in it.
-pub(super) type NextRecord = (u64, Result<(), String>);
 
 impl Source {
     /// Reads the next record. `None`: there are no more.

@@ -146,10 +146,10 @@ fn what_is_not_known_is_not_called_stored() {
 
 #[test]
 fn delimiters() {
-    assert_eq!(delimiter(";"), Ok(Delimiter::byte(b';')));
-    assert_eq!(delimiter(r"\t"), Ok(Delimiter::byte(b'\t')));
-    assert_eq!(delimiter("tab"), Ok(Delimiter::byte(b'\t')));
-    assert_eq!(delimiter("blanks"), Ok(Delimiter::BLANKS));
+    assert_eq!(delimiter(";").unwrap(), Delimiter::byte(b';'));
+    assert_eq!(delimiter(r"\t").unwrap(), Delimiter::byte(b'\t'));
+    assert_eq!(delimiter("tab").unwrap(), Delimiter::byte(b'\t'));
+    assert_eq!(delimiter("blanks").unwrap(), Delimiter::BLANKS);
     for bad in ["", ";;", "\"", "\n", "§"] {
         assert!(delimiter(bad).is_err(), "{bad:?}");
     }

@@ -1,5 +1,6 @@
 //! Converts a record of the file to a row of the table.
 
+mod error;
 mod find;
 mod separators;
 mod twice;
@@ -16,7 +17,8 @@ use stela_types::schema::{Column, Index, Table, TimeUnit, limits};
 
 use super::columns::Columns;
 use super::record::{Field, Kind, Record};
-use super::time::{self, Reading, Wall};
+use super::time::{self, Reading, TimeError, Wall};
+pub(super) use error::InvalidRow;
 use separators::Separators;
 use twice::Twice;
 pub use value::Decimal;
@@ -141,14 +143,14 @@ impl Moment {
         text.trim().parse().ok().filter(is_in_unit).unwrap_or(converted.saturating_add(finer))
     }
 
-    fn text<'a>(&self, record: &'a Record) -> Result<Cow<'a, str>, String> {
+    fn text<'a>(&self, record: &'a Record) -> Result<Cow<'a, str>, InvalidRow> {
         match self.fields[..] {
             [at] => Ok(match text(record.field(at), at)? {
                 Cow::Borrowed(text) => value::narrow(text),
                 owned => owned,
             }),
             _ => {
-                let texts: Result<Vec<String>, String> = self
+                let texts: Result<Vec<String>, InvalidRow> = self
                     .fields
                     .iter()
                     .map(|at| Ok(text(record.field(*at), *at)?.trim().to_owned()))
@@ -156,10 +158,7 @@ impl Moment {
                 let texts = texts?;
                 let empty = texts.iter().filter(|text| text.is_empty()).count();
                 if empty > 0 && empty < texts.len() {
-                    return Err(format!(
-                        "a part of the time is missing: '{}'",
-                        texts.join(" ").trim()
-                    ));
+                    return Err(InvalidRow::IncompleteTime { text: texts.join(" ").trim().into() });
                 }
                 Ok(texts.join(" ").trim().to_owned().into())
             }
@@ -179,7 +178,7 @@ impl Moment {
     }
 
     /// Reads the time of a record. `None`: it has none.
-    fn read(&self, record: &Record, numbers: &Numbers) -> Result<Option<Wall>, String> {
+    fn read(&self, record: &Record, numbers: &Numbers) -> Result<Option<Wall>, InvalidRow> {
         if let Some(wall) = self.typed(record) {
             return Ok(Some(wall));
         }
@@ -190,7 +189,7 @@ impl Moment {
         }
         let read = self.reading.read(&text);
         let or = |error| self.or.as_ref().and_then(|or| or.read(&text).ok()).ok_or(error);
-        read.or_else(or).map(Some)
+        Ok(Some(read.or_else(or)?))
     }
 }
 
@@ -335,7 +334,7 @@ impl Mapping {
         given: Option<&Reading>,
         zone: Option<super::time::Tz>,
         columns: &Columns,
-    ) -> Result<Vec<String>, String> {
+    ) -> anyhow::Result<Vec<String>> {
         let (mut notes, own) = (Vec::new(), self.own);
         let alone = own >= self.moments.len();
         for (at, moment) in self.moments.iter_mut().enumerate() {
@@ -372,7 +371,7 @@ impl Mapping {
                 (moment.reading, moment.is_given) = (given.clone(), true);
                 continue;
             }
-            let learned = learned.map_err(|e| format!("column {name}: {e}"))?;
+            let learned = learned.map_err(|e| anyhow::anyhow!("column {name}: {e}"))?;
             (moment.reading, moment.or) = (learned.in_zone(zone), given);
             let notable = moment.reading.notable().or(doubtful);
             notes.extend(notable.map(|how| format!("the times of column {name} are {how}")));
@@ -410,7 +409,7 @@ impl Mapping {
     }
 
     /// The time of a moment, in milliseconds since 1970. `None`: the record has none.
-    fn ms(&self, at: usize, record: &Record) -> Result<Option<i64>, String> {
+    fn ms(&self, at: usize, record: &Record) -> Result<Option<i64>, InvalidRow> {
         let moment = &self.moments[at];
         match moment.read(record, &self.numbers)? {
             None => Ok(None),
@@ -423,17 +422,17 @@ impl Mapping {
                     _ => None,
                 };
                 let odd = || moment.reading.odd(&moment.text(record).unwrap_or_default(), wall);
-                chosen.map(Some).ok_or_else(odd)
+                Ok(Some(chosen.ok_or_else(odd)?))
             }
         }
     }
 
     /// The time of a row, which must have one and cannot be before 1970.
-    fn row_time(&self, at: usize, record: &Record) -> Result<u64, String> {
-        let ms = self.ms(at, record)?.ok_or("the time is empty")?;
+    fn row_time(&self, at: usize, record: &Record) -> Result<u64, InvalidRow> {
+        let ms = self.ms(at, record)?.ok_or(TimeError::Empty)?;
         u64::try_from(ms).map_err(|_| {
             let text = self.moments[at].text(record).unwrap_or_default();
-            format!("the time {} is before 1970", text.trim())
+            InvalidRow::NegativeTime { text: text.trim().into() }
         })
     }
 
@@ -446,7 +445,7 @@ impl Mapping {
         table: &TableHandle,
         record: &Record,
         now: u64,
-    ) -> Result<Placed, String> {
+    ) -> Result<Placed, InvalidRow> {
         let schema = table.schema();
         let short = record.is_short() || record.len() < self.width;
         let placed = match self.content(record)? {
@@ -461,21 +460,21 @@ impl Mapping {
                 let empty = schema.live_indexes().find(|(_, index)| lacks(index));
                 if let (None, Some((_, index))) = (time, empty) {
                     let column = index.ts.as_deref().unwrap_or("time");
-                    return Err(format!("the time is empty, or before 1970 (column {column})"));
+                    return Err(InvalidRow::MissingIndexTime { column: column.into() });
                 }
-                schema.check_time_units(&values).map_err(|e| e.text)?;
+                schema.check_time_units(&values).map_err(|e| InvalidRow::TimeUnit(e.into()))?;
                 let time = time.unwrap_or(0);
                 let first = schema.indexes.get(table.first_index() as usize);
                 let of_first = first.and_then(|index| schema.time(index, &values));
                 let expired = schema.expired(&values, time, now);
-                let row = table.row(&values, time).map_err(|e| e.to_string())?;
+                let row = table.row(&values, time)?;
                 Placed { row, time: of_first.unwrap_or(time), expired, short }
             }
         };
         check(schema, &placed.row).map(|()| placed)
     }
 
-    fn content(&self, record: &Record) -> Result<Content, String> {
+    fn content(&self, record: &Record) -> Result<Content, InvalidRow> {
         match &self.parts {
             Parts::Plain { key, value } => Ok(Content::Plain {
                 key: match key {
@@ -495,7 +494,7 @@ impl Mapping {
         }
     }
 
-    fn key(&self, record: &Record, fields: &[usize]) -> Result<Bytes, String> {
+    fn key(&self, record: &Record, fields: &[usize]) -> Result<Bytes, InvalidRow> {
         if let [at] = fields {
             let field = record.field(*at);
             if self.binary || field.kind == Kind::Bytes {
@@ -508,12 +507,12 @@ impl Mapping {
             let exact = field.kind == Kind::Exact && fields.len() == 1;
             Ok(if exact { text.into_owned() } else { text.trim().to_owned() })
         };
-        let texts: Result<Vec<String>, String> = fields.iter().map(part).collect();
+        let texts: Result<Vec<String>, InvalidRow> = fields.iter().map(part).collect();
         Ok(texts?.join("|").into())
     }
 
     /// The value of a row without columns.
-    fn value(&self, field: Field<'_>, at: usize) -> Result<Bytes, String> {
+    fn value(&self, field: Field<'_>, at: usize) -> Result<Bytes, InvalidRow> {
         if self.binary || field.kind == Kind::Bytes {
             return Ok(Bytes::copy_from_slice(field.bytes));
         }
@@ -536,27 +535,36 @@ impl Mapping {
         column: &Column,
         from: &ColumnSource,
         record: &Record,
-    ) -> Result<Value, String> {
+    ) -> Result<Value, InvalidRow> {
         match from {
             ColumnSource::All(text) => {
                 let field = Field { bytes: text.as_bytes(), kind: Kind::Exact };
-                value::parse(column, field, text, true, &self.numbers)
+                Ok(value::parse(column, field, text, true, &self.numbers)?)
             }
             ColumnSource::Field { at, is_key } => {
                 let field = record.field(*at);
                 let text = text(field, *at)?;
-                value::parse(column, field, self.bare(field, *at, &text), *is_key, &self.numbers)
+                Ok(value::parse(
+                    column,
+                    field,
+                    self.bare(field, *at, &text),
+                    *is_key,
+                    &self.numbers,
+                )?)
             }
             ColumnSource::Moment(at) => {
-                let in_column = |e: String| format!("{e} (column {})", column.name);
+                let in_column = |error| InvalidRow::InColumn {
+                    error: Box::new(error),
+                    column: column.name.clone(),
+                };
                 match self.ms(*at, record).map_err(in_column)? {
                     None if column.not_null => {
-                        Err(format!("column {} may not be null", column.name))
+                        Err(InvalidRow::NullTime { column: column.name.clone() })
                     }
                     None => Ok(Value::Null),
                     Some(ms) => {
                         let text = self.moments[*at].text(record)?;
-                        value::moment(column, self.moments[*at].in_unit(ms, &text), &text)
+                        Ok(value::moment(column, self.moments[*at].in_unit(ms, &text), &text)?)
                     }
                 }
             }
@@ -565,7 +573,7 @@ impl Mapping {
 }
 
 /// The text of a field, for which `at` is its place.
-fn text(field: Field<'_>, at: usize) -> Result<Cow<'_, str>, String> {
+fn text(field: Field<'_>, at: usize) -> Result<Cow<'_, str>, InvalidRow> {
     let time = || DateTime::from_timestamp_millis(field.number()?);
     let shown = match field.kind {
         Kind::Moment => time().map(|time| time.format("%Y-%m-%dT%H:%M:%S%.fZ").to_string()),
@@ -580,32 +588,23 @@ fn text(field: Field<'_>, at: usize) -> Result<Cow<'_, str>, String> {
     if let Some(shown) = shown {
         return Ok(shown.into());
     }
-    std::str::from_utf8(field.bytes).map(Cow::Borrowed).map_err(|_| {
-        format!("field {}: it is not UTF-8: --encoding names another encoding, or binary", at + 1)
-    })
+    std::str::from_utf8(field.bytes)
+        .map(Cow::Borrowed)
+        .map_err(|_| InvalidRow::NotUtf8 { number: at + 1 })
 }
 
 /// Checks the limits of a row, so that an error is reported with its line.
-fn check(table: &Table, row: &Row) -> Result<(), String> {
+fn check(table: &Table, row: &Row) -> Result<(), InvalidRow> {
     if row.value.len() > limits::VALUE {
-        return Err(format!(
-            "a row of {} bytes is too large: at most {}",
-            row.value.len(),
-            limits::VALUE
-        ));
+        return Err(InvalidRow::RowTooLarge { bytes: row.value.len() });
     }
     for (index, key) in &row.dimensions {
         let name = || table.indexes.get(*index as usize).map_or("key", |i| i.name.as_str());
         if key.is_empty() {
-            return Err(format!("the key is empty (index {})", name()));
+            return Err(InvalidRow::EmptyKey { index: name().into() });
         }
         if key.len() > limits::KEY {
-            return Err(format!(
-                "a key of {} bytes is too large: at most {} (index {})",
-                key.len(),
-                limits::KEY,
-                name()
-            ));
+            return Err(InvalidRow::KeyTooLarge { bytes: key.len(), index: name().into() });
         }
     }
     Ok(())

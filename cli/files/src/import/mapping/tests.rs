@@ -49,8 +49,8 @@ fn read(
     let (columns, rows) = table_of(csv, no_header);
     let mut mapping = Mapping::new(table, &columns, &wanted).map_err(|e| e.to_string())?;
     rows.iter().for_each(|row| mapping.look(row));
-    mapping.settle(None, None, &columns)?;
-    Ok(rows.iter().map(|row| mapping.content(row)).collect())
+    mapping.settle(None, None, &columns).map_err(|e| e.to_string())?;
+    Ok(rows.iter().map(|row| mapping.content(row).map_err(|e| e.to_string())).collect())
 }
 
 fn by(key: Option<&str>, time: Option<&str>, value: Option<&str>) -> Wanted {
@@ -159,14 +159,24 @@ fn rows_that_no_tablet_takes_are_refused_here() {
         value: vec![0; value].into(),
     };
     assert!(check(&metrics(), &row(b"k", 10)).is_ok());
-    assert!(check(&metrics(), &row(b"", 10)).unwrap_err().contains("the key is empty (index i0)"));
-    assert!(check(&metrics(), &row(b"k", limits::VALUE + 1)).unwrap_err().contains("too large"));
+    assert!(
+        check(&metrics(), &row(b"", 10))
+            .unwrap_err()
+            .to_string()
+            .contains("the key is empty (index i0)")
+    );
+    assert!(
+        check(&metrics(), &row(b"k", limits::VALUE + 1))
+            .unwrap_err()
+            .to_string()
+            .contains("too large")
+    );
     let long = Row {
         time: 1,
         dimensions: vec![(0, vec![b'k'; limits::KEY + 1].into())],
         value: Bytes::new(),
     };
-    assert!(check(&metrics(), &long).unwrap_err().contains("a key of"));
+    assert!(check(&metrics(), &long).unwrap_err().to_string().contains("a key of"));
 }
 
 #[test]
@@ -222,7 +232,7 @@ fn bytes_that_are_no_text_are_a_bad_row_unless_they_are_wanted() {
     let record: Record = [&b"k"[..], b"1", b"\xff"].into_iter().collect();
     let content =
         |wanted: Wanted| Mapping::new(&plain, &columns, &wanted).unwrap().content(&record);
-    assert!(content(Wanted::default()).unwrap_err().contains("--encoding"));
+    assert!(content(Wanted::default()).unwrap_err().to_string().contains("--encoding"));
     let value = Bytes::from_static(b"\xff");
     let binary = Wanted { binary: true, ..Wanted::default() };
     assert_eq!(content(binary), Ok(Content::Plain { key: "k".into(), value, time: 1 }));

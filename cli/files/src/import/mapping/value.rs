@@ -6,6 +6,7 @@ use stela_types::row::{RowError, Value};
 use stela_types::schema::{Column, ColumnType};
 
 use super::super::record::{Field, Kind};
+use super::error::InvalidValue;
 use stela_terminal::print;
 
 /// The milliseconds of a day.
@@ -154,11 +155,11 @@ pub(super) fn parse(
     text: &str,
     is_key: bool,
     numbers: &Numbers,
-) -> Result<Value, String> {
+) -> Result<Value, InvalidValue> {
     let narrow = narrow(text);
     let trimmed = narrow.trim();
     let null = || match column.not_null {
-        true => Err(RowError::Null(column.name.clone()).to_string()),
+        true => Err(RowError::Null(column.name.clone()).into()),
         false => Ok(Value::Null),
     };
     if column.kind == ColumnType::Varchar {
@@ -177,11 +178,10 @@ pub(super) fn parse(
         return null();
     }
     if column.kind == ColumnType::Bool {
-        let told =
-            || format!("'{}' is not a Bool (column {})", print::quoted(trimmed, 40), column.name);
-        return truth(trimmed)
-            .map(Value::Bool)
-            .ok_or_else(|| format!("{}: it takes true and false", told()));
+        return truth(trimmed).map(Value::Bool).ok_or_else(|| InvalidValue::InvalidBool {
+            excerpt: print::quoted(trimmed, 40),
+            column: column.name.clone(),
+        });
     }
     let parse = |text: &str| Value::parse(text, column);
     let whole_number =
@@ -236,30 +236,28 @@ fn whole(column: &Column, text: &str) -> Option<Value> {
     zeroes.bytes().all(|c| c == b'0').then(|| Value::parse(whole, column).ok()).flatten()
 }
 
-fn explain(error: RowError, text: &str, numbers: &Numbers) -> String {
-    let RowError::Text { kind, column, .. } = &error else { return error.to_string() };
-    let told = format!("'{}' is not a {kind} (column {column})", print::quoted(text, 40));
+fn explain(error: RowError, text: &str, numbers: &Numbers) -> InvalidValue {
+    let RowError::Text { kind, column, .. } = error else { return error.into() };
     let decimal = matches!(kind, ColumnType::Float | ColumnType::Double);
     if decimal && numbers.decimal.is_none() && text.contains(',') {
-        return format!("{told}: --decimal comma or --decimal point says what the comma is");
+        return InvalidValue::AmbiguousComma { excerpt: print::quoted(text, 40), kind, column };
     }
     if text.len() < 8 && !text.contains(|c: char| c.is_ascii_digit()) {
-        return format!("{told}: if it means that there is no value, give --null '{text}'");
+        return InvalidValue::PossibleNullMarker { text: text.into(), kind, column };
     }
-    told
+    InvalidValue::TypeMismatch { excerpt: print::quoted(text, 40), kind, column }
 }
 
 /// The value of a column with this time.
-pub(super) fn moment(column: &Column, ms: i64, text: &str) -> Result<Value, String> {
+pub(super) fn moment(column: &Column, ms: i64, text: &str) -> Result<Value, InvalidValue> {
     match column.kind {
-        ColumnType::Date if ms.rem_euclid(DAY) != 0 => Err(format!(
-            "'{}' is a day with a time of day, and column {} takes days",
-            print::quoted(text.trim(), 40),
-            column.name
-        )),
+        ColumnType::Date if ms.rem_euclid(DAY) != 0 => Err(InvalidValue::DateWithTime {
+            excerpt: print::quoted(text.trim(), 40),
+            column: column.name.clone(),
+        }),
         ColumnType::Date => match i32::try_from(ms.div_euclid(DAY)) {
             Ok(day) => Ok(Value::Date(day)),
-            Err(_) => Err(format!("the day is too far from today (column {})", column.name)),
+            Err(_) => Err(InvalidValue::DateOutOfRange { column: column.name.clone() }),
         },
         ColumnType::BigInt => Ok(Value::BigInt(ms)),
         _ => Ok(Value::Timestamp(ms)),
@@ -270,11 +268,16 @@ pub(super) fn moment(column: &Column, ms: i64, text: &str) -> Result<Value, Stri
 mod tests {
     use super::*;
 
-    fn read(kind: ColumnType, text: &str, numbers: &Numbers) -> Result<Value, String> {
+    fn read(kind: ColumnType, text: &str, numbers: &Numbers) -> Result<Value, InvalidValue> {
         field(kind, text, Kind::Plain, numbers)
     }
 
-    fn field(kind: ColumnType, text: &str, is: Kind, numbers: &Numbers) -> Result<Value, String> {
+    fn field(
+        kind: ColumnType,
+        text: &str,
+        is: Kind,
+        numbers: &Numbers,
+    ) -> Result<Value, InvalidValue> {
         let column = Column { name: "v".into(), kind, not_null: false };
         parse(&column, Field { bytes: text.as_bytes(), kind: is }, text, false, numbers)
     }
@@ -292,7 +295,12 @@ mod tests {
         }
         assert_eq!(read(ColumnType::Double, "1.234,5", &comma), Ok(Value::Double(1234.5)));
         assert_eq!(read(ColumnType::Double, "-1\u{a0}234,5", &comma), Ok(Value::Double(-1234.5)));
-        assert!(read(ColumnType::Double, "21,5", &plain).unwrap_err().contains("--decimal comma"));
+        assert!(
+            read(ColumnType::Double, "21,5", &plain)
+                .unwrap_err()
+                .to_string()
+                .contains("--decimal comma")
+        );
         let point = Numbers { decimal: Some(Decimal::Point), ..Numbers::default() };
         assert_eq!(read(ColumnType::Double, "1,234", &point), Ok(Value::Double(1234.0)));
         assert!(read(ColumnType::Double, "1,234", &plain).is_err(), "it may be 1.234");
@@ -313,7 +321,9 @@ mod tests {
         let typed = field(ColumnType::Double, "1.234", Kind::Number, &comma);
         assert_eq!(typed, Ok(Value::Double(1.234)));
         assert_eq!(read(ColumnType::Double, "1e5", &comma), Ok(Value::Double(1e5)));
-        assert!(read(ColumnType::Double, "?", &plain).unwrap_err().contains("--null '?'"));
+        assert!(
+            read(ColumnType::Double, "?", &plain).unwrap_err().to_string().contains("--null '?'")
+        );
         let marked = Numbers { nulls: vec!["?".into()], ..Numbers::default() };
         assert_eq!(read(ColumnType::Double, "?", &marked), Ok(Value::Null));
         assert_eq!(read(ColumnType::Double, "", &plain), Ok(Value::Null));
@@ -360,7 +370,7 @@ mod tests {
         {
             assert_eq!((read(yes), read(no)), (Ok(Value::Bool(true)), Ok(Value::Bool(false))));
         }
-        let told = read("perhaps").unwrap_err();
+        let told = read("perhaps").unwrap_err().to_string();
         assert!(told.contains("true and false") && !told.contains("--null"), "{told}");
     }
 
@@ -371,7 +381,12 @@ mod tests {
         assert_eq!(read(ColumnType::Timestamp, DAY), Ok(Value::Timestamp(DAY)));
         assert_eq!(read(ColumnType::BigInt, DAY), Ok(Value::BigInt(DAY)));
         assert_eq!(read(ColumnType::Date, -DAY), Ok(Value::Date(-1)));
-        assert!(read(ColumnType::Date, DAY + 1).unwrap_err().contains("takes days"));
-        assert!(read(ColumnType::Date, i64::MAX / DAY * DAY).unwrap_err().contains("too far"));
+        assert!(read(ColumnType::Date, DAY + 1).unwrap_err().to_string().contains("takes days"));
+        assert!(
+            read(ColumnType::Date, i64::MAX / DAY * DAY)
+                .unwrap_err()
+                .to_string()
+                .contains("too far")
+        );
     }
 }

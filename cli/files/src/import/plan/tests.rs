@@ -44,7 +44,7 @@ fn rows(text: impl AsRef<[u8]>, flags: &Flags) -> Vec<String> {
         if plan.totals.is_none_or(|(end, _)| line < end) {
             rows.push(format!(
                 "{line} {}",
-                found.map_or_else(|e| e, |()| record.texts().join("|"))
+                found.map_or_else(|e| e.to_string(), |()| record.texts().join("|"))
             ));
         }
     }

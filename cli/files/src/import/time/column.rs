@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::error::AmbiguousFormat;
 use super::interval::Ends;
 use super::number::{Number, Unit};
 use super::{Order, Reading, civil, short};
@@ -95,23 +96,17 @@ impl Numbers {
     }
 
     /// What they are, and whether all must be of the same magnitude.
-    fn unit(&self) -> Result<(Unit, bool), String> {
+    fn unit(&self) -> Result<(Unit, bool), AmbiguousFormat> {
         let all = |count: u64| self.count > 0 && count == self.count;
         if all(self.years) && self.decimals > 0 {
             if all(self.quarters) && self.count > 2 {
-                return Err(format!(
-                    "'{}' is a year with decimals, or with a quarter: give --time-unit years, or write quarters as 2024-Q1",
-                    short(&self.example)
-                ));
+                return Err(AmbiguousFormat::FractionOrQuarter { example: short(&self.example) });
             }
             let months = self.months.as_ref().filter(|_| all(self.decimals));
             return match months.map(BTreeSet::len) {
                 None | Some(0) => Ok((Unit::Years, false)),
                 Some(3..) => Ok((Unit::Date, false)),
-                Some(_) => Err(format!(
-                    "'{}' is a year with decimals, or with a month: give --time-unit years or --time-unit date",
-                    short(&self.example)
-                )),
+                Some(_) => Err(AmbiguousFormat::FractionOrMonth { example: short(&self.example) }),
             };
         }
         // One wrong date must not change what the others are.
@@ -123,10 +118,7 @@ impl Numbers {
         }
         let from_zero = self.ascending.is_some() && self.count > 2;
         if self.are_small() && (self.decimals > 0 || from_zero) {
-            return Err(format!(
-                "numbers such as {} count from a moment that the file does not say: give it as in --time-start '2024-02-29 13:00' --time-unit s, or --time-unit ms if it is 1970",
-                short(&self.example)
-            ));
+            return Err(AmbiguousFormat::UnknownEpoch { example: short(&self.example) });
         }
         let most = (0..UNITS.len()).rev().max_by_key(|at| self.units[*at]);
         let most = most.filter(|at| self.units[*at] > 0);
@@ -164,15 +156,12 @@ impl Hours {
         }
     }
 
-    fn settle(&self) -> Result<bool, String> {
+    fn settle(&self) -> Result<bool, AmbiguousFormat> {
         let quarters = self.seen.iter().all(|minute| [0, 25, 50].contains(minute));
         if self.decimals || !quarters || self.example.is_empty() {
             return Ok(self.decimals);
         }
-        Err(format!(
-            "the hour of '{}' has decimals or minutes: give --time-unit hours, or a pattern as in --time-format '%Y-%m-%d %H.%M'",
-            short(&self.example)
-        ))
+        Err(AmbiguousFormat::FractionOrMinutes { example: short(&self.example) })
     }
 }
 
@@ -216,29 +205,22 @@ impl Column {
     ///
     /// # Errors
     /// Two readings are possible. The text names the flag that decides.
-    pub(in crate::import) fn reading(&self) -> Result<Reading, String> {
+    pub(in crate::import) fn reading(&self) -> Result<Reading, AmbiguousFormat> {
         let order = match (&self.either, self.day_first, self.month_first) {
             (None, ..) => None,
             (Some(_), 1.., 0) => Some(Order::DayFirst),
             (Some(_), 0, 1..) => Some(Order::MonthFirst),
-            (Some(text), day_first, _) => {
-                let others = if day_first == 0 {
-                    "no other time of the column decides"
-                } else {
-                    "other times of the column are in either order"
-                };
-                return Err(format!(
-                    "'{}' may begin with the day or with the month, and {others}: give --time-format day-first or --time-format month-first",
-                    short(text)
-                ));
+            (Some(text), 0, 0) => {
+                return Err(AmbiguousFormat::UnknownDateOrder { example: short(text) });
+            }
+            (Some(text), ..) => {
+                return Err(AmbiguousFormat::MixedDateOrder { example: short(text) });
             }
         };
-        let intervals = self.ends.settle().map_err(|text| {
-            format!(
-                "'{}' is an interval, or a time with an offset: give --time-format interval or --time-format offset",
-                short(text)
-            )
-        })?;
+        let intervals = self
+            .ends
+            .settle()
+            .map_err(|text| AmbiguousFormat::IntervalOrOffset { example: short(text) })?;
         let hours = self.hours.settle()?;
         let style = civil::Style { order, intervals, hours, minutes: self.minutes };
         let (unit, alike) = self.numbers.unit()?;
@@ -250,7 +232,7 @@ impl Column {
 mod tests {
     use super::*;
 
-    fn column(texts: &[&str]) -> Result<Reading, String> {
+    fn column(texts: &[&str]) -> Result<Reading, AmbiguousFormat> {
         let mut column = Column::default();
         texts.iter().for_each(|text| column.add(text));
         column.reading()
@@ -271,7 +253,9 @@ mod tests {
         assert_eq!(unit(&["45351", "45351.5"]), Unit::Days);
         assert_eq!(unit(&["45351", "5"]), Unit::Millis);
         assert_eq!(unit(&["1", "2", "3"]), Unit::Millis, "what no unit explains stays as it was");
-        assert!(column(&["2001.3", "2001.4", "2002.1"]).unwrap_err().contains("quarter"));
+        assert!(
+            column(&["2001.3", "2001.4", "2002.1"]).unwrap_err().to_string().contains("quarter")
+        );
         assert_eq!(unit(&[]), Unit::Millis);
         assert_eq!(unit(&["2024-02-29"]), Unit::Millis);
     }
@@ -305,7 +289,7 @@ mod tests {
             |texts: &[&str]| column(texts).unwrap().parse("01/02/1970").unwrap() / 86_400_000;
         assert_eq!(first(&["01/02/2024", "13/02/2024"]), 31);
         assert_eq!(first(&["02/13/2024 10:00", "01/02/2024 10:00"]), 1);
-        let told = column(&["01/02/2024", "02/02/2024"]).unwrap_err();
+        let told = column(&["01/02/2024", "02/02/2024"]).unwrap_err().to_string();
         assert!(
             told.contains("'01/02/2024'") && told.contains("--time-format day-first"),
             "{told}"
@@ -320,13 +304,13 @@ mod tests {
         assert_eq!(unit(&["1958.2027", "1958.2877"]), Unit::Years);
         assert_eq!(unit(&["2023.0", "2024.0"]), Unit::Years);
         assert_eq!(unit(&["1871.01", "1871.02", "1871.1"]), Unit::Date);
-        assert!(column(&["1990.05"]).unwrap_err().contains("--time-unit years"));
+        assert!(column(&["1990.05"]).unwrap_err().to_string().contains("--time-unit years"));
     }
 
     #[test]
     fn what_counts_from_an_unknown_moment_is_asked_for() {
         for texts in [&["0.5", "1.0"][..], &["0", "10", "20"], &["12.25"]] {
-            let told = column(texts).unwrap_err();
+            let told = column(texts).unwrap_err().to_string();
             assert!(told.contains("--time-start"), "{told}");
         }
         assert_eq!(unit(&["0"]), Unit::Millis);
@@ -338,14 +322,16 @@ mod tests {
         let read = |hours: &[&str], text: &str| {
             let texts: Vec<String> = hours.iter().map(|h| format!("2024-02-29 {h}")).collect();
             let reading = column(&texts.iter().map(String::as_str).collect::<Vec<_>>())?;
-            Ok::<_, String>(reading.parse(&format!("2024-02-29 {text}"))? % 86_400_000 / 60_000)
+            Ok::<_, AmbiguousFormat>(
+                reading.parse(&format!("2024-02-29 {text}")).unwrap() % 86_400_000 / 60_000,
+            )
         };
         assert_eq!(read(&["13.25", "13.75"], "13.25"), Ok(13 * 60 + 15));
         assert_eq!(read(&["13.5", "13.7"], "13.5"), Ok(13 * 60 + 30));
         assert_eq!(read(&["13.15", "13.30"], "13.30"), Ok(13 * 60 + 30));
         assert_eq!(read(&["9", "9.3", "10.15"], "9.3"), Ok(9 * 60 + 30));
         for unclear in [&["13.25", "13.50"][..], &["13", "13.5"]] {
-            assert!(read(unclear, "13").unwrap_err().contains("--time-unit hours"));
+            assert!(read(unclear, "13").unwrap_err().to_string().contains("--time-unit hours"));
         }
     }
 

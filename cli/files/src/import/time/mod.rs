@@ -5,6 +5,7 @@
 
 mod civil;
 mod column;
+mod error;
 mod interval;
 mod number;
 mod pattern;
@@ -17,6 +18,8 @@ use stela_types::schema::Table;
 pub(crate) use civil::Order;
 use civil::{Style, Zone};
 pub(super) use column::Column;
+use error::InvalidPattern;
+pub(super) use error::TimeError;
 pub(super) use number::DAY;
 use number::Number;
 pub(crate) use number::{Unit, exact};
@@ -45,7 +48,10 @@ impl Reading {
     ///
     /// # Errors
     /// The pattern is invalid.
-    pub(super) fn given(unit: Option<Unit>, format: Option<&str>) -> Result<Option<Self>, String> {
+    pub(super) fn given(
+        unit: Option<Unit>,
+        format: Option<&str>,
+    ) -> Result<Option<Self>, InvalidPattern> {
         let mut reading = Self { unit: unit.unwrap_or_default(), ..Self::default() };
         reading.style.hours = unit == Some(Unit::Hours);
         match format {
@@ -91,7 +97,7 @@ impl Reading {
     ///
     /// # Errors
     /// The mistake in the text.
-    pub fn parse(&self, text: &str) -> Result<i64, String> {
+    pub(super) fn parse(&self, text: &str) -> Result<i64, TimeError> {
         match self.read(text)? {
             Wall::Once(ms) => Ok(ms),
             wall => Err(self.odd(text, wall)),
@@ -102,15 +108,16 @@ impl Reading {
     ///
     /// # Errors
     /// The mistake in the text.
-    pub(super) fn read(&self, text: &str) -> Result<Wall, String> {
+    pub(super) fn read(&self, text: &str) -> Result<Wall, TimeError> {
         let text = text.trim();
         if text.is_empty() {
-            return Err("the time is empty".into());
+            return Err(TimeError::Empty);
         }
         let (local, zone) = if let Some(pattern) = &self.pattern {
-            pattern
-                .read(text)
-                .ok_or_else(|| format!("'{}' is not of the form {}", short(text), pattern.text()))?
+            pattern.read(text).ok_or_else(|| TimeError::PatternMismatch {
+                text: short(text),
+                pattern: pattern.text().into(),
+            })?
         } else if let Some(number) = Number::read(text) {
             return self.number(text, &number).map(Wall::Once);
         } else if let Some(ms) = written_exactly(text) {
@@ -134,37 +141,27 @@ impl Reading {
     }
 
     /// Why a clock cannot have shown this time, or not only once.
-    pub(super) fn odd(&self, text: &str, wall: Wall) -> String {
+    pub(super) fn odd(&self, text: &str, wall: Wall) -> TimeError {
         let (text, zone) = (short(text.trim()), self.zone.map_or("its zone", Tz::name));
-        match wall {
-            Wall::Never => format!("'{text}' does not exist in {zone}: clocks go forward there"),
-            _ => format!(
-                "'{text}' exists twice in {zone}, as clocks go back: give times with their offset, or in UTC"
-            ),
+        if wall == Wall::Never {
+            TimeError::SkippedLocalTime { text, zone }
+        } else {
+            TimeError::RepeatedLocalTime { text, zone }
         }
     }
 
-    fn number(&self, text: &str, number: &Number<'_>) -> Result<i64, String> {
+    fn number(&self, text: &str, number: &Number<'_>) -> Result<i64, TimeError> {
         if number.rounded {
-            return Err(format!(
-                "the time {} has lost digits in a spreadsheet: export the column as text or as a whole number",
-                short(text)
-            ));
+            return Err(TimeError::Rounded { text: short(text) });
         }
         let value = number.whole.parse::<u64>().ok();
         if self.alike && value.and_then(Unit::of) != Some(self.unit) {
-            return Err(format!(
-                "the time {} does not seem to be {}, as the others are: --time-unit says what all are",
-                short(text),
-                self.unit.name()
-            ));
+            return Err(TimeError::UnitMismatch { text: short(text), expected: self.unit });
         }
         number.ms(self.unit, self.start).ok_or_else(|| match self.unit {
-            Unit::Date => {
-                format!("'{}' is not a date of digits, as the other times are", short(text))
-            }
-            Unit::Years => format!("'{}' is not a year, as the other times are", short(text)),
-            _ => format!("the time {} is too large", short(text)),
+            Unit::Date => TimeError::InvalidCompactDate { text: short(text) },
+            Unit::Years => TimeError::InvalidYear { text: short(text) },
+            _ => TimeError::TooLarge { text: short(text) },
         })
     }
 }
@@ -200,27 +197,14 @@ fn written_exactly(text: &str) -> Option<i64> {
     time.map(|time| time.timestamp_millis())
 }
 
-fn explain(text: &str, wrong: civil::Wrong) -> String {
+fn explain(text: &str, wrong: civil::Wrong) -> TimeError {
     let text = short(text);
     match wrong {
-        civil::Wrong::Text => {
-            format!(
-                "'{text}' is not a valid time: give milliseconds since 1970, or like 2024-02-29 13:14:15"
-            )
-        }
-        civil::Wrong::Order(first, second) => format!(
-            "'{text}' is day {first} of month {second}, or the other way round: --time-format day-first or --time-format month-first decides"
-        ),
-        civil::Wrong::NoDate => format!(
-            "'{text}' is a time of day without a date: name the columns of both, as in --time Date,Time"
-        ),
-        civil::Wrong::ShortYear => format!(
-            "the year of '{text}' has two digits: give the order of the parts, as in --time-format %d/%m/%y"
-        ),
-        civil::Wrong::Zone(zone) => format!(
-            "'{text}': the offset of '{}' is not known: give it as +01:00, or the place as in --time-zone Europe/Vienna",
-            short(&zone)
-        ),
+        civil::Wrong::Text => TimeError::Invalid { text },
+        civil::Wrong::Order(day, month) => TimeError::AmbiguousOrder { text, day, month },
+        civil::Wrong::NoDate => TimeError::MissingDate { text },
+        civil::Wrong::ShortYear => TimeError::TwoDigitYear { text },
+        civil::Wrong::Zone(zone) => TimeError::UnknownZone { text, zone: short(&zone) },
     }
 }
 
@@ -252,7 +236,11 @@ mod tests {
         assert_eq!(Reading::default().parse(" 1709212455000 "), Ok(MOMENT));
         assert_eq!(with(Unit::Seconds).parse("1709212455"), Ok(MOMENT));
         assert!(
-            Reading::default().parse("99999999999999999999").unwrap_err().contains("too large")
+            Reading::default()
+                .parse("99999999999999999999")
+                .unwrap_err()
+                .to_string()
+                .contains("too large")
         );
         let logger = with(Unit::Seconds).since(Some(MOMENT));
         assert_eq!(logger.parse("0.5"), Ok(MOMENT + 500));
@@ -273,8 +261,10 @@ mod tests {
         assert_eq!(vienna.parse("2024-02-29 14:14:15"), Ok(MOMENT));
         assert_eq!(vienna.parse("2024-02-29 13:14:15 UTC"), Ok(MOMENT));
         assert_eq!(vienna.parse("1709212455000"), Ok(MOMENT));
-        assert!(vienna.parse("2024-03-31 02:30").unwrap_err().contains("does not exist"));
-        assert!(vienna.parse("2024-10-27 02:30").unwrap_err().contains("twice"));
+        assert!(
+            vienna.parse("2024-03-31 02:30").unwrap_err().to_string().contains("does not exist")
+        );
+        assert!(vienna.parse("2024-10-27 02:30").unwrap_err().to_string().contains("twice"));
         assert_eq!(Reading::default().parse("2024-02-29 14:14:15 CET"), Ok(MOMENT));
         assert_eq!(Reading::default().parse("2024-02-29 14:14:15 Europe/Vienna"), Ok(MOMENT));
     }
@@ -283,7 +273,7 @@ mod tests {
     fn a_number_of_another_magnitude_is_told() {
         let reading = Reading { alike: true, ..Reading::default() };
         assert_eq!(reading.parse("1709212455000"), Ok(MOMENT));
-        assert!(reading.parse("1709212455").unwrap_err().contains("--time-unit"));
+        assert!(reading.parse("1709212455").unwrap_err().to_string().contains("--time-unit"));
         assert_eq!(Reading::default().parse("1709212455"), Ok(1_709_212_455));
     }
 
@@ -296,7 +286,7 @@ mod tests {
         assert_eq!(given(None, Some("month-first")).unwrap().parse("01/02/1970"), Ok(86_400_000));
         let pattern = given(None, Some("%d.%m.%y %H Uhr")).unwrap();
         assert_eq!(pattern.parse("02.01.70 01 Uhr"), Ok(90_000_000));
-        assert!(pattern.parse("1970-01-02").unwrap_err().contains("%d.%m.%y"));
+        assert!(pattern.parse("1970-01-02").unwrap_err().to_string().contains("%d.%m.%y"));
         assert_eq!(given(None, Some("%d/%m/%y")).unwrap().parse("02/01/70"), Ok(86_400_000));
         let interval = given(None, Some("interval")).unwrap();
         assert_eq!(interval.parse("1970-01-01 01:00-02:00"), Ok(3_600_000));
@@ -311,7 +301,7 @@ mod tests {
 
     #[test]
     fn what_is_no_time_is_told_with_the_cure() {
-        let told = |text: &str| Reading::default().parse(text).unwrap_err();
+        let told = |text: &str| Reading::default().parse(text).unwrap_err().to_string();
         assert!(told("").contains("empty"));
         assert!(told("soon").contains("'soon' is not a valid time"));
         assert!(told("1.70921E+12").contains("spreadsheet"));

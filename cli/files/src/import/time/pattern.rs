@@ -4,6 +4,7 @@ use chrono::NaiveTime;
 use chrono::format::{self, Fixed, Item, Parsed, StrftimeItems};
 
 use super::civil::Zone;
+use super::error::InvalidPattern;
 
 /// A valid pattern.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -13,13 +14,12 @@ pub(super) struct Pattern {
 }
 
 impl Pattern {
-    pub(super) fn new(text: &str) -> Result<Self, String> {
+    pub(super) fn new(text: &str) -> Result<Self, InvalidPattern> {
         let items = StrftimeItems::new(text).parse_to_owned();
-        let items = items.ok().filter(|_| text.contains('%')).ok_or_else(|| {
-            format!(
-                "--time-format {text}: give day-first, month-first, interval, offset, or a pattern such as '%d.%m.%Y %H:%M'"
-            )
-        })?;
+        let items = items
+            .ok()
+            .filter(|_| text.contains('%'))
+            .ok_or_else(|| InvalidPattern { pattern: text.into() })?;
         Ok(Self { text: text.to_owned(), items })
     }
 

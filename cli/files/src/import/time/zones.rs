@@ -29,16 +29,22 @@ pub enum Wall {
     Never,
 }
 
+/// The name is neither a known time zone nor a fixed offset.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "it is not known: give a place as in Europe/Vienna or America/New_York, an offset as in -04:00, or UTC"
+)]
+pub struct UnknownZone;
+
 /// Parses the name of a time zone, or a fixed offset.
-pub fn parse(name: &str) -> Result<Tz, String> {
+pub fn parse(name: &str) -> Result<Tz, UnknownZone> {
     static KNOWN: Mutex<BTreeMap<String, Tz>> = Mutex::new(BTreeMap::new());
     let (mut known, key) =
         (KNOWN.lock().unwrap_or_else(PoisonError::into_inner), name.to_ascii_lowercase());
     if let Some(zone) = known.get(&key) {
         return Ok(*zone);
     }
-    let zone = zones::find(name)
-        .ok_or("it is not known: give a place as in Europe/Vienna or America/New_York, an offset as in -04:00, or UTC")?;
+    let zone = zones::find(name).ok_or(UnknownZone)?;
     let name = zone.iana_name().unwrap_or(name).to_owned();
     Ok(*known.entry(key).or_insert(Tz(Box::leak(Box::new((name, zone))))))
 }
