@@ -60,6 +60,17 @@ impl Form {
     }
 }
 
+/// An error in reading the chunk that begins at `offset`.
+#[derive(Debug, thiserror::Error)]
+enum ChunkError {
+    /// The rest of the file is lost, because the start of the next chunk is unknown.
+    #[error("{error} at byte {offset}")]
+    Unreadable { error: io::Error, offset: u64 },
+    /// The chunk cannot be decompressed. Reading continues with the next one.
+    #[error("{what} at byte {offset}")]
+    Corrupt { what: &'static str, offset: u64 },
+}
+
 #[derive(Debug, PartialEq)]
 pub(crate) enum RecordOrDamage {
     Record(Bytes),
@@ -240,7 +251,7 @@ impl<R: Read> Records<R> {
     }
 
     /// Reads on; `false` at the end of the file.
-    fn fill(&mut self) -> Result<bool, String> {
+    fn fill(&mut self) -> Result<bool, ChunkError> {
         (self.begins, self.at) = (self.next, 0);
         self.chunk = Bytes::new();
         let read = match self.form {
@@ -256,15 +267,15 @@ impl<R: Read> Records<R> {
         };
         // What cannot be read is given up, also all that follows: where the next block begins is not known.
         let (unpacked, len) =
-            read.inspect_err(|_| self.ending = Some(Ending::Open)).map_err(|e| {
+            read.inspect_err(|_| self.ending = Some(Ending::Open)).map_err(|error| {
                 self.joined = None;
-                format!("{e} at byte {}", self.begins)
+                ChunkError::Unreadable { error, offset: self.begins }
             })?;
         self.left -= len;
         self.next += len;
         self.chunk = unpacked
             .inspect_err(|_| self.joined = None)
-            .map_err(|what| format!("{what} at byte {}", self.begins))?
+            .map_err(|what| ChunkError::Corrupt { what, offset: self.begins })?
             .into();
         Ok(len > 0)
     }
@@ -280,7 +291,7 @@ impl<R: Read> Iterator for Records<R> {
                     Ok(true) => {}
                     Ok(false) if self.joined.is_some() => self.ending = Some(Ending::Torn),
                     Ok(false) => self.ending = Some(Ending::Open),
-                    Err(why) => return Some(RecordOrDamage::Damage(why)),
+                    Err(error) => return Some(RecordOrDamage::Damage(error.to_string())),
                 }
                 continue;
             }

@@ -11,7 +11,7 @@ use crate::blocks::{BLOCK, Ending, Form, RecordOrDamage, Records};
 use crate::problem::{Lost, Problem};
 use crate::record::Record;
 use crate::survey::OddEnd;
-use crate::text::Message;
+use crate::text::{Message, TextError};
 
 /// The longest text file that is read. Tables with thousands of columns and partitions have less.
 const LONGEST: u64 = 4 << 20;
@@ -52,16 +52,34 @@ pub(crate) struct Manifest {
     pub(crate) term: u64,
 }
 
+/// An error in reading `MANIFEST`.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ManifestError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Text(#[from] TextError),
+    #[error("it has no `offset`")]
+    MissingOffset,
+    #[error("it names no snapshot")]
+    MissingName,
+}
+
 impl Manifest {
-    pub(crate) fn parse(text: &[u8]) -> Result<Self, String> {
+    /// Reads the file at `path`, or returns `None` if it does not exist.
+    fn load(path: &Path) -> Result<Option<Self>, ManifestError> {
+        read(path)?.map(|text| Self::parse(&text)).transpose()
+    }
+
+    pub(crate) fn parse(text: &[u8]) -> Result<Self, ManifestError> {
         let message = Message::parse(text)?;
         let name = message.text("name").filter(|name| !name.contains('/') && !name.is_empty());
         Ok(Self {
             offset: match message.word("offset") {
                 Some(_) => message.number("offset")?,
-                None => return Err("it has no `offset`".into()),
+                None => return Err(ManifestError::MissingOffset),
             },
-            name: name.ok_or("it names no snapshot")?,
+            name: name.ok_or(ManifestError::MissingName)?,
             count: message.number("count")?,
             term: message.number("term")?,
         })
@@ -133,11 +151,10 @@ impl Files {
     pub(crate) fn find(dir: &Path, pid: u32) -> Self {
         let mut files = Self { pid, dir: dir.into(), ..Self::default() };
         let path = dir.join("snapshot/MANIFEST");
-        match read(&path).map(|text| text.map(|text| Manifest::parse(&text))) {
-            Ok(None) => {}
-            Ok(Some(Ok(manifest))) => files.manifest = Some(manifest),
-            Ok(Some(Err(why))) | Err(why) => {
-                let lost = Lost { first: 1, last: None };
+        match Manifest::load(&path) {
+            Ok(manifest) => files.manifest = manifest,
+            Err(error) => {
+                let (why, lost) = (error.to_string(), Lost { first: 1, last: None });
                 files.problems.push(Problem::NoSnapshot { pid, file: path, why, lost });
             }
         }
@@ -245,12 +262,14 @@ impl Files {
 }
 
 /// A text file; `None`: there is none.
-pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>, String> {
+pub(crate) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     let mut text = Vec::new();
     match File::open(path).and_then(|file| file.take(LONGEST + 1).read_to_end(&mut text)) {
-        Ok(_) if text.len() as u64 > LONGEST => Err("it is too long".into()),
+        Ok(_) if text.len() as u64 > LONGEST => {
+            Err(io::Error::new(io::ErrorKind::FileTooLarge, "it is too long"))
+        }
         Ok(_) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(error),
     }
 }

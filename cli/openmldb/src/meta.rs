@@ -3,8 +3,11 @@
 //! * The file has no checksum. Damage shows as a field that looks like a known one, as a contradiction, or as a
 //!   difference to other copies.
 
+use std::io;
+use std::num::TryFromIntError;
+
 use crate::schema::{Column, Index, Kind, Ttl, TtlKind};
-use crate::text::Message;
+use crate::text::{Message, TextError};
 
 /// The fields that matter, and those that could be mistaken for them.
 const KNOWN: [&str; 33] = [
@@ -43,6 +46,29 @@ const KNOWN: [&str; 33] = [
     "seg_cnt",
 ];
 
+/// An error in reading `table_meta.txt`.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MetaError {
+    #[error("it is missing")]
+    Missing,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Text(#[from] TextError),
+    #[error("it has neither columns nor partitions, so it is probably cut off")]
+    Truncated,
+    #[error(transparent)]
+    TooManyPartitions(TryFromIntError),
+    #[error("a column has no name")]
+    UnnamedColumn,
+    #[error("`{0}` is not a valid compress_type")]
+    InvalidCompressType(String),
+    #[error("`not_null: {0}` is neither true nor false")]
+    InvalidNotNull(String),
+    #[error("`{0}` is not a valid ttl_type")]
+    InvalidTtlType(String),
+}
+
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Meta {
     pub(crate) tid: u32,
@@ -65,7 +91,7 @@ pub(crate) struct Meta {
 }
 
 impl Meta {
-    pub(crate) fn parse(text: &[u8]) -> Result<Self, String> {
+    pub(crate) fn parse(text: &[u8]) -> Result<Self, MetaError> {
         let message = Message::parse(text)?;
         let mut columns = Vec::new();
         for column in message.messages("column_desc") {
@@ -97,7 +123,7 @@ impl Meta {
         }
         let partitions: Vec<_> = message.messages("table_partition").collect();
         if columns.is_empty() && partitions.is_empty() {
-            return Err("it has neither columns nor partitions, so it is probably cut off".into());
+            return Err(MetaError::Truncated);
         }
         let replicas = partitions.iter().map(|p| p.messages("partition_meta").count()).max();
         let mut meta = Self {
@@ -118,9 +144,9 @@ impl Meta {
             compressed: match message.word("compress_type") {
                 None | Some("kNoCompress") => false,
                 Some("kSnappy") => true,
-                Some(other) => return Err(format!("`{other}` is not a valid compress_type")),
+                Some(other) => return Err(MetaError::InvalidCompressType(other.into())),
             },
-            partitions: u32::try_from(partitions.len()).map_err(|e| e.to_string())?,
+            partitions: u32::try_from(partitions.len()).map_err(MetaError::TooManyPartitions)?,
             replicas: replicas.unwrap_or(0).try_into().unwrap_or(u32::MAX),
             derived: message.number::<u32>("base_table_tid")? != 0,
             unsupported: None,
@@ -170,11 +196,11 @@ impl Meta {
     }
 }
 
-fn column_of(message: &Message) -> Result<Column, String> {
+fn column_of(message: &Message) -> Result<Column, MetaError> {
     let kind = message.word("data_type").map(str::to_owned);
     let kind = kind.or_else(|| message.text("type")).unwrap_or_else(|| "none".into());
     Ok(Column {
-        name: message.text("name").ok_or("a column has no name")?,
+        name: message.text("name").ok_or(MetaError::UnnamedColumn)?,
         kind: match kind.as_str() {
             "kBool" | "bool" => Kind::Bool,
             "kSmallInt" | "int16" => Kind::SmallInt,
@@ -190,12 +216,12 @@ fn column_of(message: &Message) -> Result<Column, String> {
         not_null: match message.word("not_null") {
             None | Some("false") => false,
             Some("true") => true,
-            Some(other) => return Err(format!("`not_null: {other}` is neither true nor false")),
+            Some(other) => return Err(MetaError::InvalidNotNull(other.into())),
         },
     })
 }
 
-fn index_of(message: &Message, table: &Message) -> Result<Index, String> {
+fn index_of(message: &Message, table: &Message) -> Result<Index, MetaError> {
     let ttl = message.messages("ttl").last();
     Ok(Index {
         name: message.text("index_name").unwrap_or_default(),
@@ -210,7 +236,7 @@ fn times_of(index: &Message) -> impl Iterator<Item = String> {
     index.texts("ts_name").filter(|name| !name.is_empty())
 }
 
-fn ttl_of(message: &Message) -> Result<Ttl, String> {
+fn ttl_of(message: &Message) -> Result<Ttl, MetaError> {
     Ok(Ttl {
         kind: ttl_kind(message)?,
         minutes: message.number("abs_ttl")?,
@@ -218,18 +244,18 @@ fn ttl_of(message: &Message) -> Result<Ttl, String> {
     })
 }
 
-fn ttl_kind(message: &Message) -> Result<TtlKind, String> {
+fn ttl_kind(message: &Message) -> Result<TtlKind, MetaError> {
     match message.word("ttl_type") {
         None | Some("kAbsoluteTime") => Ok(TtlKind::Absolute),
         Some("kLatestTime") => Ok(TtlKind::Latest),
         Some("kAbsAndLat") => Ok(TtlKind::AbsAndLat),
         Some("kAbsOrLat") => Ok(TtlKind::AbsOrLat),
-        Some(other) => Err(format!("`{other}` is not a valid ttl_type")),
+        Some(other) => Err(MetaError::InvalidTtlType(other.into())),
     }
 }
 
 /// In old releases, the time to live belongs to the table.
-fn ttl_of_table(message: &Message) -> Result<Ttl, String> {
+fn ttl_of_table(message: &Message) -> Result<Ttl, MetaError> {
     if let Some(ttl) = message.messages("ttl_desc").last() {
         return ttl_of(ttl);
     }
@@ -239,7 +265,7 @@ fn ttl_of_table(message: &Message) -> Result<Ttl, String> {
 }
 
 /// The only index of a table without columns.
-fn old_index(message: &Message) -> Result<Index, String> {
+fn old_index(message: &Message) -> Result<Index, MetaError> {
     let ttl = ttl_of_table(message)?;
     Ok(Index { name: "key".into(), columns: Vec::new(), time: None, ttl, dropped: false })
 }

@@ -12,7 +12,7 @@ use crate::gather;
 use crate::history;
 pub use crate::history::PassedOver;
 use crate::log::Log;
-use crate::meta::Meta;
+use crate::meta::{Meta, MetaError};
 use crate::problem::{Lost, Problem};
 pub use crate::schema::{Column, Index, Kind, Ttl, TtlKind};
 
@@ -161,9 +161,9 @@ pub fn survey(roots: &[PathBuf]) -> Result<Survey, SurveyError> {
     let mut tables: BTreeMap<u32, Vec<gather::Told>> = BTreeMap::new();
     for (path, tid, pid) in partitions {
         let file = path.join("table_meta.txt");
-        let text = files::read(&file).and_then(|text| text.ok_or("it is missing".into()));
-        let meta = text.and_then(|text| Meta::parse(&text));
-        let meta = meta.map_err(|why| skipped.push(Skipped { path: file, reason: why })).ok();
+        let meta = read_meta(&file)
+            .map_err(|error| skipped.push(Skipped { path: file, reason: error.to_string() }))
+            .ok();
         let system = ["__INTERNAL_DB", "INFORMATION_SCHEMA", "__PRE_AGG_DB"];
         let reason = match &meta {
             Some(meta) if system.contains(&meta.db.as_str()) => {
@@ -197,6 +197,10 @@ pub fn survey(roots: &[PathBuf]) -> Result<Survey, SurveyError> {
         }
     }
     Ok(Survey { tables: found.into_values().collect(), skipped, undescribed })
+}
+
+fn read_meta(file: &Path) -> Result<Meta, MetaError> {
+    Meta::parse(&files::read(file)?.ok_or(MetaError::Missing)?)
 }
 
 pub(crate) fn copy(dir: &Path, pid: u32) -> Copy {

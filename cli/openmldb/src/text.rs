@@ -6,6 +6,36 @@
 /// The deepest nesting of messages. Those of OpenMLDB need 3.
 const DEEPEST: usize = 32;
 
+/// An error in parsing a message or in reading one of its fields.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum TextError {
+    #[error("{error} in line {line}")]
+    Syntax { error: SyntaxError, line: usize },
+    #[error("`{field}: {value}` is not a valid number")]
+    InvalidNumber { field: String, value: String },
+    #[error("`{field}` is not a number")]
+    NotANumber { field: String },
+}
+
+/// A violation of the grammar of the text format.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SyntaxError {
+    #[error("messages are nested too deeply")]
+    TooDeep,
+    #[error("the text ends within a message")]
+    UnclosedMessage,
+    #[error("`[{name}` has no end")]
+    UnclosedExtension { name: String },
+    #[error("there is no colon behind a name")]
+    MissingColon,
+    #[error("there is neither a name nor a value")]
+    MissingWord,
+    #[error("a string has no end")]
+    UnclosedString,
+    #[error("a string has an unknown escape")]
+    UnknownEscape,
+}
+
 /// The fields of a message, in their order. A repeated field is there several times.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Message(Vec<(String, Field)>);
@@ -20,11 +50,11 @@ enum Field {
 }
 
 impl Message {
-    pub(crate) fn parse(text: &[u8]) -> Result<Self, String> {
+    pub(crate) fn parse(text: &[u8]) -> Result<Self, TextError> {
         let mut parser = Parser { text, at: 0 };
-        let message = parser.fields(None, 0).map_err(|what| {
+        let message = parser.fields(None, 0).map_err(|error| {
             let line = 1 + parser.text[..parser.at].iter().filter(|&&b| b == b'\n').count();
-            format!("{what} in line {line}")
+            TextError::Syntax { error, line }
         })?;
         Ok(message)
     }
@@ -71,13 +101,16 @@ impl Message {
     }
 
     /// A number, 0 if the field is missing.
-    pub(crate) fn number<T: std::str::FromStr + Default>(&self, name: &str) -> Result<T, String> {
+    pub(crate) fn number<T: std::str::FromStr + Default>(
+        &self,
+        name: &str,
+    ) -> Result<T, TextError> {
         match self.last(name) {
             None => Ok(T::default()),
-            Some(Field::Word(word)) => {
-                word.parse().map_err(|_| format!("`{name}: {word}` is not a valid number"))
-            }
-            Some(_) => Err(format!("`{name}` is not a number")),
+            Some(Field::Word(word)) => word
+                .parse()
+                .map_err(|_| TextError::InvalidNumber { field: name.into(), value: word.clone() }),
+            Some(_) => Err(TextError::NotANumber { field: name.into() }),
         }
     }
 }
@@ -116,15 +149,15 @@ impl Parser<'_> {
     }
 
     /// All fields up to `end`, or to the end of the text.
-    fn fields(&mut self, end: Option<u8>, depth: usize) -> Result<Message, String> {
+    fn fields(&mut self, end: Option<u8>, depth: usize) -> Result<Message, SyntaxError> {
         if depth > DEEPEST {
-            return Err("messages are nested too deeply".into());
+            return Err(SyntaxError::TooDeep);
         }
         let mut fields = Vec::new();
         loop {
             match self.next() {
                 None if end.is_none() => return Ok(Message(fields)),
-                None => return Err("the text ends within a message".into()),
+                None => return Err(SyntaxError::UnclosedMessage),
                 Some(byte) if Some(byte) == end => {
                     self.at += 1;
                     return Ok(Message(fields));
@@ -138,7 +171,7 @@ impl Parser<'_> {
             let name = if self.take(b'[') {
                 let name = self.word()?;
                 if !self.take(b']') {
-                    return Err(format!("`[{name}` has no end"));
+                    return Err(SyntaxError::UnclosedExtension { name });
                 }
                 name
             } else {
@@ -157,7 +190,7 @@ impl Parser<'_> {
         }
     }
 
-    fn field(&mut self, colon: bool, depth: usize) -> Result<Field, String> {
+    fn field(&mut self, colon: bool, depth: usize) -> Result<Field, SyntaxError> {
         match self.next() {
             Some(b'{') => {
                 self.at += 1;
@@ -167,7 +200,7 @@ impl Parser<'_> {
                 self.at += 1;
                 self.fields(Some(b'>'), depth + 1).map(Field::Message)
             }
-            _ if !colon => Err("there is no colon behind a name".into()),
+            _ if !colon => Err(SyntaxError::MissingColon),
             Some(b'"' | b'\'') => {
                 let mut text = Vec::new();
                 while let Some(quote @ (b'"' | b'\'')) = self.next() {
@@ -180,7 +213,7 @@ impl Parser<'_> {
         }
     }
 
-    fn word(&mut self) -> Result<String, String> {
+    fn word(&mut self) -> Result<String, SyntaxError> {
         self.next();
         let from = self.at;
         let part = |b: u8| b.is_ascii_alphanumeric() || b"_.+-/".contains(&b);
@@ -188,15 +221,15 @@ impl Parser<'_> {
             self.at += 1;
         }
         match &self.text[from..self.at] {
-            [] => Err("there is neither a name nor a value".into()),
+            [] => Err(SyntaxError::MissingWord),
             word => Ok(String::from_utf8_lossy(word).into_owned()),
         }
     }
 
     /// The rest of a string, without the escapes of C.
-    fn quoted(&mut self, quote: u8, text: &mut Vec<u8>) -> Result<(), String> {
+    fn quoted(&mut self, quote: u8, text: &mut Vec<u8>) -> Result<(), SyntaxError> {
         loop {
-            let byte = self.peek().filter(|&b| b != b'\n').ok_or("a string has no end")?;
+            let byte = self.peek().filter(|&b| b != b'\n').ok_or(SyntaxError::UnclosedString)?;
             self.at += 1;
             if byte == quote {
                 return Ok(());
@@ -205,7 +238,7 @@ impl Parser<'_> {
                 text.push(byte);
                 continue;
             }
-            let escape = self.peek().ok_or("a string has no end")?;
+            let escape = self.peek().ok_or(SyntaxError::UnclosedString)?;
             self.at += 1;
             text.push(match escape {
                 b'n' => b'\n',
@@ -221,7 +254,7 @@ impl Parser<'_> {
                 }
                 b'x' | b'X' => self.digits(16, 2),
                 b'\\' | b'"' | b'\'' | b'?' => escape,
-                _ => return Err("a string has an unknown escape".into()),
+                _ => return Err(SyntaxError::UnknownEscape),
             });
         }
     }
@@ -273,7 +306,7 @@ mod tests {
             ("a: [1", 1),
             ("a: \"\\q\"", 1),
         ] {
-            let error = Message::parse(text.as_bytes()).unwrap_err();
+            let error = Message::parse(text.as_bytes()).unwrap_err().to_string();
             assert!(error.ends_with(&format!("in line {line}")), "{text:?}: {error}");
         }
         assert!(Message::parse("a{".repeat(100_000).as_bytes()).is_err());

@@ -1,6 +1,7 @@
 //! A table of OpenMLDB, as Stela has it.
 
 use crate::survey::{self, Kind, TtlKind};
+use anyhow::{Context as _, Error, Result};
 use stela_types::schema::{self, Column, ColumnType, Index};
 
 /// The name of a table with its database, as messages have it.
@@ -12,11 +13,7 @@ pub(super) fn name(table: &survey::Table) -> String {
 ///
 /// # Errors
 /// Stela has no such table.
-pub(super) fn define(
-    table: &survey::Table,
-    name: &str,
-    replicas: u32,
-) -> Result<schema::Table, String> {
+pub(super) fn define(table: &survey::Table, name: &str, replicas: u32) -> Result<schema::Table> {
     let mut defined = schema::Table {
         db: table.db.clone(),
         ..schema::Table::new(name, table.partitions, replicas)
@@ -24,15 +21,15 @@ pub(super) fn define(
     let live = || table.indexes.iter().filter(|index| !index.dropped);
     if table.columns.is_empty() {
         defined.indexes[0].ttl = live().next().map(|index| ttl(&index.ttl)).unwrap_or_default();
-        return defined.check().map(|()| defined);
+        return defined.check().map(|()| defined).map_err(Error::msg);
     }
     let column = |column: &survey::Column| {
-        let kind = kind(&column.kind).ok_or_else(|| {
+        let kind = kind(&column.kind).with_context(|| {
             format!("column {} has a type that is not supported: {:?}", column.name, column.kind)
         })?;
-        Ok::<_, String>(Column { name: column.name.clone(), kind, not_null: column.not_null })
+        anyhow::Ok(Column { name: column.name.clone(), kind, not_null: column.not_null })
     };
-    defined.columns = table.columns.iter().map(column).collect::<Result<_, _>>()?;
+    defined.columns = table.columns.iter().map(column).collect::<Result<_>>()?;
     let index = |index: &survey::Index| Index {
         columns: index.columns.clone(),
         ts: index.time.clone(),
@@ -40,7 +37,7 @@ pub(super) fn define(
         ..Index::new(&index.name, &[])
     };
     defined.indexes = live().map(index).collect();
-    defined.check().map(|()| defined)
+    defined.check().map(|()| defined).map_err(Error::msg)
 }
 
 fn kind(kind: &Kind) -> Option<ColumnType> {

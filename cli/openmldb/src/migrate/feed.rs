@@ -21,7 +21,7 @@ use stela_types::schema::Index;
 use tokio::sync::mpsc;
 
 use super::compare::sum;
-use super::fields;
+use super::fields::{self, InvalidRow};
 use super::marks::{Mark, Marks};
 use super::put::put_once;
 use super::texts::Other;
@@ -197,7 +197,7 @@ impl Feed {
 }
 
 impl Batch {
-    fn add(&mut self, given: Result<Given, String>, found: &rows::Row) {
+    fn add(&mut self, given: Result<Given, InvalidRow>, found: &rows::Row) {
         self.read += 1;
         self.last = found.log_index;
         match given {
@@ -208,7 +208,7 @@ impl Batch {
                 self.sums.push((found.log_index, given.sum));
                 self.rows.push(given.row);
             }
-            Err(why) => self.refused.push((found.log_index, why)),
+            Err(why) => self.refused.push((found.log_index, why.to_string())),
         }
     }
 }
@@ -231,13 +231,13 @@ pub(super) fn give(
     to: &TableHandle,
     found: &rows::Row,
     encoding: Other,
-) -> Result<Given, String> {
+) -> Result<Given, InvalidRow> {
     let (row, time) = if table.columns.is_empty() {
         (to.plain(found.key.clone(), found.value.clone(), found.put), found.put)
     } else {
         let values = fields::values(table, found, encoding)?;
         fields::check_times(to.schema(), &values)?;
-        let mut row = to.row(&values, found.put).map_err(|e| e.to_string())?;
+        let mut row = to.row(&values, found.put)?;
         let schema = to.schema();
         // A row that is older than the time column of an index is not in that index, as after `addindex`.
         let has_time = |index: &Index| index.ts.is_none() || schema.time(index, &values).is_some();

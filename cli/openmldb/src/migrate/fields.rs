@@ -11,11 +11,26 @@ use stela_types::schema;
 
 use super::texts::{self, Other};
 
+/// The reason why a row of OpenMLDB cannot be stored in Stela.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(super) enum InvalidRow {
+    #[error("column {column} is {}", texts::refusal(*encoding))]
+    Undecodable { column: String, encoding: Other },
+    #[error("column {column} is null or negative, and is the time of the first index")]
+    MissingTime { column: String },
+    #[error(transparent)]
+    Schema(#[from] row::RowError),
+}
+
 /// The values of a row, as Stela stores them.
 ///
 /// # Errors
 /// A text cannot be read.
-pub(super) fn values(table: &Table, row: &Row, other: Other) -> Result<Vec<row::Value>, String> {
+pub(super) fn values(
+    table: &Table,
+    row: &Row,
+    other: Other,
+) -> Result<Vec<row::Value>, InvalidRow> {
     let named = row.values.iter().zip(&table.columns);
     let value = |(value, column): (&Value, &crate::survey::Column)| {
         Ok(match value {
@@ -30,7 +45,12 @@ pub(super) fn values(table: &Table, row: &Row, other: Other) -> Result<Vec<row::
             Value::Timestamp(ms) => row::Value::Timestamp(*ms),
             Value::Text(text) => match texts::read(text, other) {
                 Some(text) => row::Value::Varchar(text.into_owned()),
-                None => return Err(format!("column {} is {}", column.name, texts::refusal(other))),
+                None => {
+                    return Err(InvalidRow::Undecodable {
+                        column: column.name.clone(),
+                        encoding: other,
+                    });
+                }
             },
         })
     };
@@ -41,12 +61,10 @@ pub(super) fn values(table: &Table, row: &Row, other: Other) -> Result<Vec<row::
 ///
 /// # Errors
 /// The column.
-pub(super) fn check_times(to: &schema::Table, values: &[row::Value]) -> Result<(), String> {
+pub(super) fn check_times(to: &schema::Table, values: &[row::Value]) -> Result<(), InvalidRow> {
     let first = to.live_indexes().next().filter(|(_, index)| to.time(index, values).is_none());
     match first.and_then(|(_, index)| index.ts.as_ref()) {
-        Some(column) => {
-            Err(format!("column {column} is null or negative, and is the time of the first index"))
-        }
+        Some(column) => Err(InvalidRow::MissingTime { column: column.clone() }),
         None => Ok(()),
     }
 }
@@ -119,7 +137,7 @@ mod tests {
         let check = |at| check_times(&table, &[row::Value::Varchar("a".into()), at]);
         assert_eq!(check(row::Value::BigInt(0)), Ok(()));
         for wrong in [row::Value::Null, row::Value::BigInt(-1)] {
-            assert!(check(wrong).unwrap_err().contains("column at"));
+            assert!(check(wrong).unwrap_err().to_string().contains("column at"));
         }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::survey::Table;
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use stela_client::{Client, Code, Options, Refusal, TableHandle, WriteError};
 use stela_proto::nameserver as pb;
@@ -138,7 +138,7 @@ impl One<'_> {
         }
         let replicas = self.args.replicas.unwrap_or(wanted.min(tablets));
         let new_name = self.args.new_name.as_deref().unwrap_or(&self.table.name);
-        define::define(&self.table, new_name, replicas).map_err(|e| anyhow!(e))
+        define::define(&self.table, new_name, replicas)
     }
 
     /// Imports the table. Returns whether nothing is missing.

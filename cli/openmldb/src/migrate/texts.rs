@@ -2,15 +2,16 @@
 
 use std::borrow::Cow;
 
+use anyhow::{Context as _, Result};
 use encoding_rs::Encoding;
 
 /// The encoding of the texts that are not UTF-8, as `--encoding` names it.
 pub(super) type Other = Option<&'static Encoding>;
 
 /// Parses the name of an encoding.
-pub(super) fn encoding(name: &str) -> Result<&'static Encoding, String> {
+pub(super) fn encoding(name: &str) -> Result<&'static Encoding> {
     Encoding::for_label_no_replacement(name.as_bytes())
-        .ok_or_else(|| "it is not known: give for example gbk, big5, or shift_jis".into())
+        .context("it is not known: give for example gbk, big5, or shift_jis")
 }
 
 /// Reads a text; `None`: it is neither UTF-8 nor of the other encoding.
@@ -42,6 +43,6 @@ mod tests {
         assert_eq!(read(b"\xb1\xb1\xbe\xa9", None), None);
         assert_eq!(read(b"\xff\xff", gbk), None);
         assert!(refusal(gbk).contains("GBK") && refusal(None).contains("--encoding"));
-        assert!(encoding("klingon").unwrap_err().contains("gbk"));
+        assert!(encoding("klingon").unwrap_err().to_string().contains("gbk"));
     }
 }

@@ -19,6 +19,37 @@ use super::messages::{CheckFile, Done, SendData, code};
 /// Table and partition.
 type Place = (u32, u32);
 
+/// The reason why a part of a snapshot file is rejected.
+#[derive(Debug, thiserror::Error)]
+enum TransferError {
+    #[error("no snapshot of this partition is expected")]
+    UnexpectedPartition,
+    #[error("{0:?} is not a file of a snapshot in memory")]
+    InvalidName(String),
+    #[error("{}: {error}", path.display())]
+    Write { path: PathBuf, error: io::Error },
+    #[error("the file has not begun")]
+    NotStarted,
+    #[error("block {expected} has to come next")]
+    UnexpectedBlock { expected: u64 },
+    #[error("it has {actual} of {expected} bytes")]
+    LengthMismatch { actual: u64, expected: u64 },
+}
+
+impl TransferError {
+    /// Returns the OpenMLDB status code that the leader receives.
+    fn code(&self) -> i32 {
+        match self {
+            Self::UnexpectedPartition => code::NO_TABLE,
+            Self::UnexpectedBlock { .. } => code::OTHER_BLOCK,
+            Self::InvalidName(_)
+            | Self::Write { .. }
+            | Self::NotStarted
+            | Self::LengthMismatch { .. } => code::NO_FILE,
+        }
+    }
+}
+
 /// The snapshots that are received.
 #[derive(Default)]
 pub struct Files {
@@ -73,7 +104,7 @@ impl Files {
 
     pub(super) fn data(&self, request: &SendData, bytes: &Bytes) -> Done {
         let answer = match self.incoming((request.tid, request.pid)) {
-            None => Err((code::NO_TABLE, "no snapshot of this partition is expected".into())),
+            None => Err(TransferError::UnexpectedPartition),
             Some(incoming) => incoming.lock().write(request, bytes),
         };
         self.answer(answer)
@@ -81,36 +112,39 @@ impl Files {
 
     pub(super) fn check(&self, request: &CheckFile) -> Done {
         let answer = match self.incoming((request.tid, request.pid)) {
-            None => Err((code::NO_TABLE, "no snapshot of this partition is expected".into())),
+            None => Err(TransferError::UnexpectedPartition),
             Some(incoming) => incoming.lock().check(request),
         };
         self.answer(answer)
     }
 
-    fn answer(&self, answer: Result<(), (i32, String)>) -> Done {
+    fn answer(&self, answer: Result<(), TransferError>) -> Done {
         self.arrived.send_replace(());
-        let (code, msg) = answer.err().unwrap_or((code::OK, "ok".into()));
-        Done { code, msg }
+        match answer {
+            Ok(()) => Done { code: code::OK, msg: "ok".into() },
+            Err(error) => Done { code: error.code(), msg: error.to_string() },
+        }
     }
 }
 
 impl Incoming {
     /// Where a file of a tablet is.
-    fn path(&self, name: &str, dir: &str) -> Result<PathBuf, (i32, String)> {
+    fn path(&self, name: &str, dir: &str) -> Result<PathBuf, TransferError> {
         let is_plain = !name.is_empty() && !name.starts_with('.') && !name.contains('/');
         match name {
             "table_meta.txt" if dir.is_empty() => Ok(self.dir.join(name)),
             _ if is_plain && dir.is_empty() => Ok(self.dir.join("snapshot").join(name)),
-            _ => Err((code::NO_FILE, format!("{name:?} is not a file of a snapshot in memory"))),
+            _ => Err(TransferError::InvalidName(name.into())),
         }
     }
 
-    fn write(&mut self, request: &SendData, bytes: &Bytes) -> Result<(), (i32, String)> {
+    fn write(&mut self, request: &SendData, bytes: &Bytes) -> Result<(), TransferError> {
         let path = self.path(&request.file_name, &request.dir_name)?;
         let failure = &mut self.failure;
         let failed = |error: io::Error| {
-            let why = format!("{}: {error}", path.display());
-            (code::NO_FILE, failure.insert(why).clone())
+            let error = TransferError::Write { path: path.clone(), error };
+            *failure = Some(error.to_string());
+            error
         };
         if request.block_id == 0 {
             self.whole.remove(&request.file_name);
@@ -119,23 +153,23 @@ impl Incoming {
             return Ok(());
         }
         let begun = self.begun.get_mut(&request.file_name);
-        let (file, last) = begun.ok_or((code::NO_FILE, "the file has not begun".into()))?;
+        let (file, last) = begun.ok_or(TransferError::NotStarted)?;
         if request.block_id == *last {
             return Ok(()); // the answer was lost
         }
         if request.block_id != *last + 1 || bytes.len() != request.block_size as usize {
-            return Err((code::OTHER_BLOCK, format!("block {} has to come next", *last + 1)));
+            return Err(TransferError::UnexpectedBlock { expected: *last + 1 });
         }
         file.write_all(bytes).map_err(failed)?;
         *last = request.block_id;
         Ok(())
     }
 
-    fn check(&mut self, request: &CheckFile) -> Result<(), (i32, String)> {
+    fn check(&mut self, request: &CheckFile) -> Result<(), TransferError> {
         let path = self.path(&request.file, &request.dir_name)?;
         let length = fs::metadata(&path).map(|file| file.len()).unwrap_or(0);
         if length != request.size {
-            return Err((code::NO_FILE, format!("it has {length} of {} bytes", request.size)));
+            return Err(TransferError::LengthMismatch { actual: length, expected: request.size });
         }
         self.begun.remove(&request.file);
         self.whole.insert(request.file.clone());

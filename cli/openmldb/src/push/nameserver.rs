@@ -11,6 +11,26 @@ use super::tables::{NAMESERVER, NOT_LEADER, SHOW_TABLE, ShowTable, Shown, TableI
 /// How long a nameserver may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// No nameserver returned the list of tables.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", failures.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
+pub struct NoLeaderError {
+    failures: Vec<NameserverError>,
+}
+
+/// The reason why one nameserver did not return the list of tables.
+#[derive(Debug, thiserror::Error)]
+enum NameserverError {
+    #[error("{address} is not the leading nameserver")]
+    NotLeader { address: String },
+    #[error("{address} answers with code {code}: {message}")]
+    Rejected { address: String, code: i32, message: String },
+    #[error("{address}: {error}")]
+    Call { address: String, error: Error },
+    #[error("{address} does not answer")]
+    Timeout { address: String },
+}
+
 /// The nameservers of a cluster of OpenMLDB.
 #[derive(Clone)]
 pub struct Nameservers {
@@ -42,22 +62,21 @@ impl Nameservers {
     ///
     /// # Errors
     /// None does: what each of them says.
-    pub async fn tables(&self) -> Result<Vec<TableInfo>, String> {
-        let mut reasons = Vec::new();
-        for address in &self.addresses {
-            match timeout(ANSWER_TIMEOUT, self.ask(address)).await {
+    pub async fn tables(&self) -> Result<Vec<TableInfo>, NoLeaderError> {
+        let mut failures = Vec::new();
+        for address in self.addresses.iter().cloned() {
+            let answer = timeout(ANSWER_TIMEOUT, self.ask(&address)).await;
+            failures.push(match answer {
                 Ok(Ok(Shown { code: 0, tables, .. })) => return Ok(tables),
-                Ok(Ok(Shown { code: NOT_LEADER, .. })) => {
-                    reasons.push(format!("{address} is not the leading nameserver"));
-                }
+                Ok(Ok(Shown { code: NOT_LEADER, .. })) => NameserverError::NotLeader { address },
                 Ok(Ok(Shown { code, msg, .. })) => {
-                    reasons.push(format!("{address} answers with code {code}: {msg}"));
+                    NameserverError::Rejected { address, code, message: msg }
                 }
-                Ok(Err(error)) => reasons.push(format!("{address}: {error}")),
-                Err(_) => reasons.push(format!("{address} does not answer")),
-            }
+                Ok(Err(error)) => NameserverError::Call { address, error },
+                Err(_) => NameserverError::Timeout { address },
+            });
         }
-        Err(reasons.join("; "))
+        Err(NoLeaderError { failures })
     }
 
     async fn ask(&self, address: &str) -> Result<Shown, Error> {

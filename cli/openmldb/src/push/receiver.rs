@@ -12,6 +12,7 @@
 //! A leader sends refused entries again after a second, for ever.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -33,8 +34,53 @@ use crate::entry::Entry;
 /// The most entries and keys in one request. Usually it has 32 entries, and each has a key for every index.
 const PARTS: usize = 1 << 16;
 
+/// The reason why the receiver rejects the entries of a request. `E` is the error of the [`Sink`].
+#[derive(Debug, thiserror::Error)]
+pub enum AppendError<E> {
+    /// Too many earlier requests for the partition are queued.
+    #[error("earlier entries are still being stored")]
+    QueueFull,
+    /// The sink does not know the partition.
+    #[error("the partition is not followed")]
+    NotFollowed,
+    /// A leader with a higher term has sent entries before.
+    #[error("the leader of term {term} was replaced in term {later}")]
+    StaleTerm {
+        /// The term of the request.
+        term: u64,
+        /// The highest known term.
+        later: u64,
+    },
+    /// Storing the entries would leave a gap in the log.
+    #[error("entry {found} does not follow entry {previous}")]
+    Gap {
+        /// The log index of the first entry after the gap.
+        found: u64,
+        /// The log index of the last entry before the gap.
+        previous: u64,
+    },
+    /// The sink could not verify or store the entries.
+    #[error("{0:#}")]
+    Sink(E),
+}
+
+impl<E> AppendError<E> {
+    /// Returns the OpenMLDB status code that the leader receives.
+    fn code(&self) -> i32 {
+        match self {
+            Self::NotFollowed => code::NO_TABLE,
+            Self::QueueFull | Self::StaleTerm { .. } | Self::Gap { .. } | Self::Sink(_) => {
+                code::NOT_APPENDED
+            }
+        }
+    }
+}
+
 /// Where received entries go.
 pub trait Sink: Send + Sync + 'static {
+    /// The error with which the sink rejects entries. The leader receives its alternate form (`{:#}`).
+    type Error: fmt::Display + Send;
+
     /// The last log index that is stored for a partition; `None`: the partition is not followed.
     fn last(&self, tid: u32, pid: u32) -> impl Future<Output = Option<u64>> + Send;
 
@@ -48,7 +94,7 @@ pub trait Sink: Send + Sync + 'static {
         pid: u32,
         term: u64,
         entries: Vec<Entry>,
-    ) -> impl Future<Output = Result<(), String>> + Send;
+    ) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
     /// Whether this address may connect.
     fn accepts(&self, _from: IpAddr) -> bool {
@@ -64,7 +110,7 @@ pub trait Sink: Send + Sync + 'static {
     ///
     /// # Errors
     /// It is not the stored entry.
-    fn verify(&self, _tid: u32, _pid: u32, _entry: &Entry) -> Result<(), String> {
+    fn verify(&self, _tid: u32, _pid: u32, _entry: &Entry) -> Result<(), Self::Error> {
         Ok(())
     }
 
@@ -75,7 +121,7 @@ pub trait Sink: Send + Sync + 'static {
 
     /// Hears that a leader was refused. It tries again each second, and may need help: after a gap, the receiver has to be
     /// taken out and added again.
-    fn refused(&self, _tid: u32, _pid: u32, _why: &str) {}
+    fn refused(&self, _tid: u32, _pid: u32, _error: &AppendError<Self::Error>) {}
 }
 
 /// Answers leaders until `stop`. What is being stored then is still stored and acknowledged.
@@ -113,9 +159,6 @@ enum Begun {
     File(Arc<Fetch>),
 }
 
-/// Why entries are not taken: a code, and the same in words.
-type Refusal = (i32, String);
-
 impl<S: Sink> Service for Receiver<S> {
     fn accepts(&self, from: IpAddr) -> bool {
         self.sink.accepts(from)
@@ -144,9 +187,9 @@ impl<S: Sink> Service for Receiver<S> {
             };
             let answer = match self.append(place, turn, request).await? {
                 Ok(last) => Appended { log_offset: Some(last), code: code::OK, msg: "ok".into() },
-                Err((code, msg)) => {
-                    self.sink.refused(place.0, place.1, &msg);
-                    Appended { log_offset: None, code, msg }
+                Err(error) => {
+                    self.sink.refused(place.0, place.1, &error);
+                    Appended { log_offset: None, code: error.code(), msg: error.to_string() }
                 }
             };
             Ok(answer.encode_to_vec())
@@ -183,14 +226,14 @@ impl<S: Sink> Receiver<S> {
         place @ (tid, pid): Place,
         turn: Option<Turn>,
         request: Bytes,
-    ) -> Result<Result<u64, Refusal>, Failure> {
-        let refused = |why: String| Ok(Err((code::NOT_APPENDED, why)));
+    ) -> Result<Result<u64, AppendError<S::Error>>, Failure> {
+        let refused = |error| Ok(Err(error));
         let Some(mut turn) = turn else {
-            return refused("earlier entries are still being stored".into());
+            return refused(AppendError::QueueFull);
         };
         turn.comes().await;
         let Some(last) = self.sink.last(tid, pid).await else {
-            return Ok(Err((code::NO_TABLE, "the partition is not followed".into())));
+            return refused(AppendError::NotFollowed);
         };
         if parts(&request, &[4, 6]).is_none_or(|parts| parts > PARTS) {
             return Err(Failure::bad_request(&"it has too many entries, or none that are whole"));
@@ -202,26 +245,25 @@ impl<S: Sink> Receiver<S> {
             return Ok(Ok(self.sink.attach(tid, pid, last)));
         }
         if let Err(later) = self.heard(place, term) {
-            return refused(format!("the leader of term {term} was replaced in term {later}"));
+            return refused(AppendError::StaleTerm { term, later });
         }
         let (mut entries, mut end) = (request.entries, last);
         if let Some(again) = entries.iter().find(|entry| entry.log_index == last)
-            && let Err(why) = self.sink.verify(tid, pid, again)
+            && let Err(error) = self.sink.verify(tid, pid, again)
         {
-            return refused(why);
+            return refused(AppendError::Sink(error));
         }
         entries.retain(|entry| entry.log_index > last);
         for entry in &entries {
             if entry.log_index - 1 != end {
-                let found = entry.log_index;
-                return refused(format!("entry {found} does not follow entry {end}"));
+                return refused(AppendError::Gap { found: entry.log_index, previous: end });
             }
             end = entry.log_index;
         }
         if !entries.is_empty()
-            && let Err(why) = self.sink.store(tid, pid, term, entries).await
+            && let Err(error) = self.sink.store(tid, pid, term, entries).await
         {
-            return refused(why);
+            return refused(AppendError::Sink(error));
         }
         Ok(Ok(end))
     }

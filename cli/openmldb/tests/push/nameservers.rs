@@ -12,7 +12,7 @@ use crate::delivery::impatient;
 async fn the_nameserver_that_leads_is_found() {
     let (one, other) = (Nameserver::start().await.unwrap(), Nameserver::start().await.unwrap());
     let both = Nameservers::new(vec![one.address().into(), other.address().into()]);
-    let why = both.tables().await.unwrap_err();
+    let why = both.tables().await.unwrap_err().to_string();
     assert_eq!(why.matches("is not the leading nameserver").count(), 2, "{why}");
     let table = TableInfo { name: "t".into(), tid: 5, ..TableInfo::default() };
     other.show(vec![table.clone()]);

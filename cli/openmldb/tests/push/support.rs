@@ -11,7 +11,7 @@ use stela_openmldb::push::frame::{self, Frame};
 use stela_openmldb::push::messages::{
     APPEND_ENTRIES, AppendEntries, Appended, Meta, Request, SERVICE,
 };
-use stela_openmldb::push::receiver::{Sink, serve};
+use stela_openmldb::push::receiver::{AppendError, Sink, serve};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{oneshot, watch};
@@ -47,11 +47,19 @@ impl Memory {
 }
 
 impl Sink for Memory {
+    type Error = &'static str;
+
     async fn last(&self, tid: u32, pid: u32) -> Option<u64> {
         Some(self.logs.lock().unwrap().get(&(tid, pid))?.len() as u64)
     }
 
-    async fn store(&self, tid: u32, pid: u32, _: u64, entries: Vec<Entry>) -> Result<(), String> {
+    async fn store(
+        &self,
+        tid: u32,
+        pid: u32,
+        _: u64,
+        entries: Vec<Entry>,
+    ) -> Result<(), Self::Error> {
         self.came.send_modify(|came| came.push((tid, pid)));
         let _ = self.held.subscribe().wait_for(|held| *held != Some((tid, pid))).await;
         let mut fails = self.fails.lock().unwrap();
@@ -64,11 +72,11 @@ impl Sink for Memory {
             assert_eq!(entry.log_index, log.len() as u64 + 1, "not the next entry");
             log.push(entry);
         }
-        if fail { Err("the disk is full".into()) } else { Ok(()) }
+        if fail { Err("the disk is full") } else { Ok(()) }
     }
 
-    fn refused(&self, _: u32, _: u32, why: &str) {
-        self.refusals.send_modify(|refusals| refusals.push(why.to_owned()));
+    fn refused(&self, _: u32, _: u32, error: &AppendError<Self::Error>) {
+        self.refusals.send_modify(|refusals| refusals.push(error.to_string()));
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::push::call::Error;
 use crate::push::tables::{PartitionInfo, TableInfo};
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use stela_client::{Refusal, WriteError};
 use stela_common::fs;
@@ -75,7 +75,7 @@ pub(super) async fn import(follow: &mut Follow<'_>) -> Result<()> {
 /// Gets the snapshots of all tables that are not there yet. Returns whether there are any. What was fetched before an
 /// interruption is kept, since its import may have begun.
 async fn fetch(follow: &mut Follow<'_>, dir: &Path) -> Result<bool> {
-    let infos = follow.tables().await.map_err(|why| anyhow!(why))?;
+    let infos = follow.tables().await?;
     let mut found = false;
     for info in &infos {
         let one = follow.one(info);

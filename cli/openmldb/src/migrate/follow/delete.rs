@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::changes::Range;
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use chrono::{Datelike as _, NaiveDate, TimeDelta};
 use stela_client::{Client, Deletion, Range as Times, ReadFrom, TableHandle};
@@ -26,9 +26,9 @@ const PAGE: u32 = 1000;
 ///
 /// # Errors
 /// Such a delete cannot be repeated in Stela.
-pub(super) fn keys(schema: &Table, range: &Range, other: Other) -> Result<Vec<Bytes>, String> {
+pub(super) fn keys(schema: &Table, range: &Range, other: Other) -> Result<Vec<Bytes>> {
     if range.newest == Some(0) {
-        return Err("it deletes rows with the time 0: delete them in Stela, too".into());
+        bail!("it deletes rows with the time 0: delete them in Stela, too");
     }
     let Some(key) = &range.key else { return Ok(vec![]) };
     let Some(index) = schema.first_index().map(|at| &schema.indexes[at]) else { return Ok(vec![]) };
@@ -41,10 +41,10 @@ pub(super) fn keys(schema: &Table, range: &Range, other: Other) -> Result<Vec<By
     let mut found = Vec::new();
     split(&kinds, key, other, &mut Vec::new(), &mut found);
     if found.is_empty() && texts::read(key, other).is_none() {
-        return Err(format!("its key is {}", texts::refusal(other)));
+        bail!("its key is {}", texts::refusal(other));
     }
     if found.len() > MOST {
-        return Err("its key can be taken apart in too many ways".into());
+        bail!("its key can be taken apart in too many ways");
     }
     Ok(found.iter().map(|texts| schema.key_of(index, texts).0).collect())
 }

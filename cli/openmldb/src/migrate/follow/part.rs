@@ -190,7 +190,7 @@ impl Part {
                     next.put = next.put.max(row.put);
                     match feed::give(&source.table, to.table, &row, to.encoding) {
                         Ok(given) => rows.push((at, given)),
-                        Err(why) => self.refuse(to, &mut next, index, &why),
+                        Err(why) => self.refuse(to, &mut next, index, &why.to_string()),
                     }
                 }
                 Ok(Change::Delete(range)) => {
@@ -264,7 +264,7 @@ impl Part {
         for (at, why) in refused {
             let (entry, sum) = entries[at];
             next.sum = next.sum.wrapping_sub(sum);
-            self.refuse(to, next, entry, &why);
+            self.refuse(to, next, entry, &why.to_string());
         }
         Ok(())
     }
@@ -289,7 +289,7 @@ impl Part {
             }
             Ok(keys) => keys,
             Err(why) => {
-                self.refuse(to, next, entry, &why);
+                self.refuse(to, next, entry, &why.to_string());
                 return Ok(());
             }
         };

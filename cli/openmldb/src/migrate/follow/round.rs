@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::push::call::Error;
 use crate::push::messages::LOADING;
-use crate::push::nameserver::Nameservers;
+use crate::push::nameserver::{Nameservers, NoLeaderError};
 use crate::push::tables::TableInfo;
 use anyhow::{Result, anyhow, bail};
 use futures::stream::{self, StreamExt as _};
@@ -126,7 +126,7 @@ impl Follow<'_> {
     }
 
     /// The wanted tables of OpenMLDB. Their tablets may connect from now on.
-    pub(super) async fn tables(&self) -> Result<Vec<TableInfo>, String> {
+    pub(super) async fn tables(&self) -> Result<Vec<TableInfo>, NoLeaderError> {
         let mut infos = self.from.tables().await?;
         infos.retain(|info| self.wants(info));
         self.store.senders.update(&infos).await;

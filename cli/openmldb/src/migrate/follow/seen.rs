@@ -112,13 +112,10 @@ impl Seen {
     }
 
     /// Compares an entry that was sent again with the last stored one.
-    pub(super) fn verify(&mut self, entry: &Entry) -> Result<(), String> {
+    pub(super) fn verify(&mut self, entry: &Entry) -> Result<()> {
         if self.progress.fingerprint.is_some_and(|stored| stored != entry.fingerprint()) {
             self.replaced = Some(entry.log_index);
-            return Err(format!(
-                "entry {} is not the one that was received before",
-                entry.log_index
-            ));
+            bail!("entry {} is not the one that was received before", entry.log_index);
         }
         (self.is_verified, self.silent, self.refusal) = (true, None, None);
         Ok(())

@@ -9,7 +9,7 @@ use std::time::Instant;
 use crate::changes::Changes;
 use crate::entry::Entry;
 use crate::push::fetch::Fetch;
-use crate::push::receiver::Sink;
+use crate::push::receiver::{AppendError, Sink};
 use crate::push::tables::TableInfo;
 use crate::survey::{Index, Table};
 use anyhow::{Context as _, Result, bail};
@@ -81,8 +81,7 @@ impl Target {
             || lacks(to.schema(), &table)
             || outdated(to.schema(), &table, &imported).next().is_some()
         {
-            let wanted =
-                define::define(&table, &self.defined.name, 1).map_err(anyhow::Error::msg)?;
+            let wanted = define::define(&table, &self.defined.name, 1)?;
             self.drop_indexes(to, &table, &imported).await?;
             marks.set_indexes(to.tid(), &wanted).await?;
             self.complete(to, &wanted).await?;
@@ -222,6 +221,8 @@ impl Store {
 }
 
 impl Sink for Store {
+    type Error = anyhow::Error;
+
     async fn last(&self, tid: u32, pid: u32) -> Option<u64> {
         self.with_seen(tid, pid, |seen| seen.progress.last)
     }
@@ -234,28 +235,22 @@ impl Sink for Store {
         self.with_seen(tid, pid, Seen::attach).unwrap_or(last)
     }
 
-    fn verify(&self, tid: u32, pid: u32, entry: &Entry) -> Result<(), String> {
+    fn verify(&self, tid: u32, pid: u32, entry: &Entry) -> Result<()> {
         let verified = self.with_seen(tid, pid, |seen| seen.verify(entry)).unwrap_or(Ok(()));
         self.wake.notify_one();
         verified
     }
 
-    async fn store(
-        &self,
-        tid: u32,
-        pid: u32,
-        _term: u64,
-        entries: Vec<Entry>,
-    ) -> Result<(), String> {
-        let target = self.target(tid).ok_or("the table is not followed")?;
-        let part = target.parts.iter().find(|part| part.pid == pid).ok_or("no such partition")?;
+    async fn store(&self, tid: u32, pid: u32, _term: u64, entries: Vec<Entry>) -> Result<()> {
+        let target = self.target(tid).context("the table is not followed")?;
+        let part = target.parts.iter().find(|part| part.pid == pid).context("no such partition")?;
         {
             let mut seen = part.seen.lock();
             (seen.came, seen.silent) = (true, None);
         }
         let Some(table) = target.to.get() else {
             self.wake.notify_one();
-            return Err("the table is not created yet".into());
+            bail!("the table is not created yet");
         };
         let source = target.source.lock().clone();
         part.seen.lock().storing = true;
@@ -264,10 +259,9 @@ impl Sink for Store {
             let mut seen = part.seen.lock();
             (seen.storing, seen.refusal) = (false, None);
         }
-        stored.map_err(|error| {
-            part.seen.lock().dropped = code(&error) == Some(Code::TableNotFound);
+        stored.inspect_err(|error| {
+            part.seen.lock().dropped = code(error) == Some(Code::TableNotFound);
             self.wake.notify_one();
-            format!("{error:#}")
         })
     }
 
@@ -275,11 +269,10 @@ impl Sink for Store {
         Some(self.fetch.clone())
     }
 
-    fn refused(&self, tid: u32, pid: u32, why: &str) {
+    fn refused(&self, tid: u32, pid: u32, error: &AppendError<Self::Error>) {
         self.with_seen(tid, pid, |seen| {
-            seen.again |=
-                why.contains("does not follow entry") || why.contains("was replaced in term");
-            seen.refusal = Some(why.to_owned());
+            seen.again |= matches!(error, AppendError::Gap { .. } | AppendError::StaleTerm { .. });
+            seen.refusal = Some(error.to_string());
         });
     }
 }
