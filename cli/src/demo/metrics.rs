@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn names_are_unique_and_this_machine_has_some() {
-        let here = read(&vec![("demo".into(), std::process::id())]);
+        let here = read(&vec![RunningProcess { name: "demo".into(), pid: std::process::id() }]);
         let names: std::collections::BTreeSet<_> = here.iter().map(|(name, _)| name).collect();
         assert_eq!(names.len(), here.len());
         assert!(here.iter().any(|(name, _)| name == "server.demo.resident_bytes"));

@@ -4,7 +4,7 @@
 //! A tablet cannot change its own role or replicas (R1, R22). So the client asks it for its nameservers, and sends them
 //! the request, even while `auto_failover` is on. "ok" means that the request is recorded there.
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Result, anyhow};
 use stela_client::{Admin, Client, Options};
 use stela_proto::nameserver as ns;
 use stela_proto::nameserver::alter_table_request::Change;
@@ -136,7 +136,7 @@ pub(super) async fn setttl(session: &Session, args: &[&str]) -> Answer {
 /// Parses `absolute|latest n [index]` or `absandlat|absorlat n n [index]`. Other words are an error; OpenMLDB would
 /// then keep no row.
 fn ttl<'a>(words: &[&'a str]) -> Result<(Ttl, Option<&'a str>), &'static str> {
-    let number = |text| unsigned(text).context("Invalid args ttl which should be uint64_t");
+    let number = |text| unsigned(text).ok_or("Invalid args ttl which should be uint64_t");
     let (kind, abs, lat, index) = match *words {
         ["absolute", abs, ref rest @ ..] => (TtlKind::Absolute, number(abs)?, 0, rest),
         ["latest", lat, ref rest @ ..] => (TtlKind::Latest, 0, number(lat)?, rest),

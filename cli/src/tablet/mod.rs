@@ -17,7 +17,7 @@ use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Result, anyhow};
 use stela_client::secure::{self, Channel, Security};
 use stela_proto::common::Status;
 use stela_proto::tablet as pb;
@@ -120,8 +120,8 @@ replies!(
 
 /// Parses the table and the partition. An error is the text to print.
 fn partition(tid: &str, pid: &str) -> Result<(u32, u32), &'static str> {
-    let tid = unsigned(tid).context("Invalid args, tid should be uint32_t")?;
-    let pid = unsigned(pid).context("Invalid args, pid should be uint32_t")?;
+    let tid = unsigned(tid).ok_or("Invalid args, tid should be uint32_t")?;
+    let pid = unsigned(pid).ok_or("Invalid args, pid should be uint32_t")?;
     Ok((tid, pid))
 }
 
