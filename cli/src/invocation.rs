@@ -81,7 +81,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     }),
     own(
         "openmldb",
-        "tables of OpenMLDB: look at its files, import them, follow a running cluster",
+        "tables of OpenMLDB: inspect its files, import them, follow a running cluster",
         group::<openmldb::Command>,
         |m| Ok(openmldb::run(read(m)?)),
     ),
@@ -396,6 +396,64 @@ mod tests {
         }
         for inner in command.get_subcommands() {
             facts(&format!("{path} {}", inner.get_name()), inner, to);
+            for alias in inner.get_all_aliases() {
+                facts(&format!("{path} {alias}"), inner, to);
+                // The tree of clap's `help` subcommand omits aliases, although it accepts them.
+                to.push(format!("{path} help {alias}\n"));
+            }
+        }
+    }
+
+    fn parser_of(name: &str) -> clap::Command {
+        let command = COMMANDS.iter().find(|command| command.name == name).unwrap();
+        let Start::Own(args, _) = command.start else { panic!("{name} is a role") };
+        line(command, args)
+    }
+
+    /// Returns the help text that a command line prints.
+    fn help_of(words: &[&str]) -> String {
+        let outcome = parser_of(words[0]).try_get_matches_from(words).unwrap_err();
+        assert_eq!(outcome.kind(), clap::error::ErrorKind::DisplayHelp, "{words:?}: {outcome}");
+        outcome.to_string()
+    }
+
+    #[test]
+    fn former_subcommand_names_are_hidden_aliases() {
+        for (parent, former, current) in
+            [("cert", "authority", "ca"), ("openmldb", "look", "inspect")]
+        {
+            let help = help_of(&[parent, current, "--help"]);
+            assert_eq!(help_of(&[parent, former, "--help"]), help);
+            assert_eq!(help_of(&[parent, "help", former]), help_of(&[parent, "help", current]));
+            let overview = help_of(&[parent, "--help"]);
+            let is_listed = |name: &str| overview.contains(&format!("\n  {name} "));
+            assert!(is_listed(current) && !is_listed(former), "{overview}");
+        }
+    }
+
+    #[test]
+    fn former_argument_names_are_hidden_aliases() {
+        for (command, former, current) in [
+            (
+                "backup schedule --nameservers=n:1 --to=dir --every=1h",
+                "--rehearse=7d",
+                "--test-restore=7d",
+            ),
+            ("bench", "--picture=a.svg", "--chart=a.svg"),
+            ("user token shop orders --nameservers=n:1", "--end", "--revoke"),
+        ] {
+            let words: Vec<&str> = command.split(' ').collect();
+            let parse = |argument| {
+                parser_of(words[0])
+                    .try_get_matches_from([&words[..], &[argument]].concat())
+                    .unwrap()
+            };
+            assert_eq!(parse(former), parse(current), "{former}");
+            let help = help_of(&[&words[..], &["--help"]].concat());
+            let is_listed = |argument: &str| {
+                help.split_whitespace().any(|word| Some(word) == argument.split('=').next())
+            };
+            assert!(is_listed(current) && !is_listed(former), "{help}");
         }
     }
 

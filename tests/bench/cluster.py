@@ -45,7 +45,7 @@ def cluster(
             shared += ["--tablet_heartbeat_timeout=10000"]  # they may be much slower
         if secured:
             (pathlib.Path(directory) / "password").write_text(PASSWORD)
-            run([stela, "cert", "authority", f"--dir={directory}"])
+            run([stela, "cert", "ca", f"--dir={directory}"])
             run([stela, "cert", "server", "server", "--host=127.0.0.1", f"--dir={directory}"])
             shared += [f"--tls_{kind}={directory}/{name}.pem"
                        for kind, name in (("ca", "ca"), ("cert", "server"), ("key", "server-key"))]  # fmt: skip

@@ -122,8 +122,8 @@ Examples:
         #[arg(long, value_name = "N", default_value_t = 0)]
         keep: usize,
         /// The time from one test to the next, as 7d: the newest backup is restored as by verify --restore
-        #[arg(long, value_name = "TIME", requires = "to", value_parser = period)]
-        rehearse: Option<u64>,
+        #[arg(long, alias = "rehearse", value_name = "TIME", requires = "to", value_parser = period)]
+        test_restore: Option<u64>,
         /// Keep the log, so that any moment can be restored
         #[arg(long)]
         log: bool,
@@ -265,12 +265,12 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                     create::create(&client, &place, &wanted, &|p| shown.progress(p)).await?;
                 cluster.answer(&Answer::table(listed(&[BackupFolder::Complete(Box::new(backup))])))
             }
-            Command::Schedule { to, every, keep, log, rehearse, off, cluster } => {
+            Command::Schedule { to, every, keep, log, test_restore, off, cluster } => {
                 let new = match (to, every) {
                     (Some(to), Some(every_s)) => {
                         // What is wrong with the place is said now, and not by the first backup.
                         let to = open(&to)?.url().to_owned();
-                        let (rehearse_s, by_admin) = (rehearse, None);
+                        let (rehearse_s, by_admin) = (test_restore, None);
                         let new = Schedule { to, every_s, keep, log, rehearse_s, by_admin };
                         Some(serde_json::to_string(&new)?)
                     }

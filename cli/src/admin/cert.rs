@@ -28,8 +28,9 @@ const TEN_YEARS: i64 = 3650;
 /// The subcommands.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub(crate) enum Command {
-    /// Make an authority: ca.pem for everybody, ca-key.pem to sign with
-    Authority {
+    /// Create a certificate authority: its certificate ca.pem, and its signing key ca-key.pem
+    #[command(alias = "authority")]
+    Ca {
         #[command(flatten)]
         place: Place,
     },
@@ -83,7 +84,7 @@ pub(crate) struct Place {
 /// The cause and the cure.
 pub(crate) fn run(command: Command) -> Result<ExitCode> {
     match command {
-        Command::Authority { place } => {
+        Command::Ca { place } => {
             let key = new_key()?;
             let certificate = authority(&place.cluster).self_signed(&key)?;
             place.write(CA, CA_KEY, &certificate.pem(), &key)?;
@@ -172,7 +173,7 @@ impl Place {
         let read = |file: &str| {
             let path = self.dir.join(file);
             fs::read_to_string(&path).with_context(|| {
-                format!("cannot read {}: make it with stela cert authority", path.display())
+                format!("cannot read {}: make it with stela cert ca", path.display())
             })
         };
         let key = KeyPair::from_pem(&read(CA_KEY)?)?;

@@ -74,9 +74,9 @@ pub(crate) enum Command {
         /// Days until it ends (default: it does not)
         #[arg(long)]
         days: Option<u32>,
-        /// End the token instead
-        #[arg(long, conflicts_with = "days")]
-        end: bool,
+        /// Revoke the token instead of creating it
+        #[arg(long, alias = "end", conflicts_with = "days")]
+        revoke: bool,
         #[command(flatten)]
         cluster: Cluster,
     },
@@ -108,9 +108,9 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         Command::Remove { name, cluster } => {
             (cluster, ChangeUserRequest { name, remove: true, ..Default::default() })
         }
-        Command::Token { name, token, days, end, cluster } => {
+        Command::Token { name, token, days, revoke, cluster } => {
             let (new_token, end_token) =
-                if end { (String::new(), token) } else { (token, String::new()) };
+                if revoke { (String::new(), token) } else { (token, String::new()) };
             let ends_after_s = u64::from(days.unwrap_or(0)) * 86_400;
             let request = ChangeUserRequest {
                 name,

@@ -101,8 +101,8 @@ pub(crate) struct Args {
     #[arg(long, value_name = "FORMAT", default_value = "text", value_parser = ["text", "json"])]
     output: String,
     /// Draw the latency over time into this file
-    #[arg(long, value_name = "FILE.svg")]
-    picture: Option<PathBuf>,
+    #[arg(long, alias = "picture", value_name = "FILE.svg")]
+    chart: Option<PathBuf>,
 }
 
 impl Args {
@@ -132,7 +132,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         .enable_all()
         .build()
         .context("cannot start")?;
-    if let Some(path) = &args.picture {
+    if let Some(path) = &args.chart {
         // A path that cannot be written is noticed before the measurement.
         draw(path, &[])?;
     }
@@ -191,7 +191,7 @@ async fn measure_all(
         }
         reports.push(report);
     }
-    args.picture.as_deref().map_or(Ok(()), |path| draw(path, &reports))
+    args.chart.as_deref().map_or(Ok(()), |path| draw(path, &reports))
 }
 
 fn draw(path: &Path, reports: &[Report]) -> Result<()> {

@@ -83,6 +83,7 @@ impl Flags {
 
     /// The flag with this name, of Stela or of OpenMLDB.
     fn find(name: &str) -> Option<(&'static str, Kind)> {
+        let name = table::current_name(name);
         FLAGS
             .iter()
             .find(|f| f.name == name)

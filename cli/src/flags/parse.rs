@@ -8,7 +8,7 @@ use std::path::Path;
 use stela_common::fs;
 
 use super::Flags;
-use super::table::{FLAGS, Kind};
+use super::table::{FLAGS, Kind, RENAMED_FLAGS};
 
 /// The depth to which flag files may include others.
 const DEEPEST: usize = 8;
@@ -39,11 +39,16 @@ pub(crate) struct Parsed {
 pub(crate) fn parse(args: &[String], environment: impl Fn(&str) -> Option<String>) -> Parsed {
     let mut parser = Parser { flags: Flags::default(), error: None, files: 0 };
     for flag in FLAGS.iter().filter(|f| !["flagfile", "help", "version"].contains(&f.name)) {
-        let variable = format!("STELA_{}", flag.name.to_ascii_uppercase());
-        if let Some(value) = environment(&variable).filter(|v| !v.is_empty()) {
-            let set = parser.flags.set(flag.name, flag.kind, &value);
-            parser
-                .note(set.map_err(|e| FlagError(format!("environment variable {variable}: {e}"))));
+        // The current name is read last, so it takes precedence over a former one.
+        let renamed = RENAMED_FLAGS.iter().filter(|renamed| renamed.current == flag.name);
+        for name in renamed.map(|renamed| renamed.former).chain([flag.name]) {
+            let variable = format!("STELA_{}", name.to_ascii_uppercase());
+            if let Some(value) = environment(&variable).filter(|v| !v.is_empty()) {
+                let set = parser.flags.set(flag.name, flag.kind, &value);
+                parser.note(
+                    set.map_err(|e| FlagError(format!("environment variable {variable}: {e}"))),
+                );
+            }
         }
     }
     parser.words(args, 0);

@@ -129,6 +129,21 @@ const fn flag(
     Flag { name, kind, default, roles, help }
 }
 
+/// A flag that was released under another name. The former name is still accepted, but the help does not list it.
+pub(super) struct RenamedFlag {
+    pub(super) former: &'static str,
+    pub(super) current: &'static str,
+}
+
+/// The flags that have been renamed.
+pub(super) const RENAMED_FLAGS: &[RenamedFlag] =
+    &[RenamedFlag { former: "rules_max_age", current: "access_policy_max_age" }];
+
+/// Resolves a former flag name to the current one. Any other name is returned unchanged.
+pub(super) fn current_name(name: &str) -> &str {
+    RENAMED_FLAGS.iter().find(|flag| flag.former == name).map_or(name, |flag| flag.current)
+}
+
 /// The flags, in the order in which help shows them.
 pub(crate) const FLAGS: &[Flag] = &[
     flag(
@@ -380,7 +395,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         "the web pages that may use this server, by their origins: https://app.example.com,...",
     ),
     flag(
-        "rules_max_age",
+        "access_policy_max_age",
         Kind::Number,
         "0",
         SERVERS,

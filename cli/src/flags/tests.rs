@@ -198,7 +198,8 @@ fn every_flag_of_a_release_is_taken() {
         };
         let (name, default) = given[2..].split_once('=').unwrap();
         let (kind, roles) = rest.split_once(' ').unwrap();
-        let flag = FLAGS.iter().find(|f| f.name == name).unwrap_or_else(|| panic!("no --{name}"));
+        let flag = FLAGS.iter().find(|f| f.name == table::current_name(name));
+        let flag = flag.unwrap_or_else(|| panic!("no --{name}"));
         assert_eq!(flag.default, default, "the default of --{name}");
         let has = |role| flag.roles.iter().any(|r| r.word() == role);
         assert!(roles.split(',').all(has), "--{name} is for {roles}");
@@ -209,12 +210,30 @@ fn every_flag_of_a_release_is_taken() {
             words => words.split('|').collect(),
         };
         for value in values.into_iter().filter(|_| name != "flagfile") {
-            assert_eq!(flags(&[&format!("--{name}={value}")]).text(name), value);
+            assert_eq!(flags(&[&format!("--{name}={value}")]).text(flag.name), value);
             let variable = format!("STELA_{}", name.to_uppercase());
             let found = parse(&[], |asked| (asked == variable).then(|| value.to_owned()));
             let set = !["help", "version"].contains(&name) && !value.is_empty();
-            assert_eq!((found.error, found.flags.is_given(name)), (None, set), "{variable}");
+            assert_eq!((found.error, found.flags.is_given(flag.name)), (None, set), "{variable}");
         }
+    }
+}
+
+#[test]
+fn former_flag_names_are_hidden_aliases() {
+    for table::RenamedFlag { former, current } in table::RENAMED_FLAGS {
+        assert!(foreign::find(former).is_none() && FLAGS.iter().all(|f| f.name != *former));
+        assert!(Role::ALL.into_iter().all(|role| !role_help(role).contains(former)), "{former}");
+        let (old, new) = (format!("--{former}=1"), format!("--{current}=2"));
+        assert_eq!(flags(&[&new, &old]).text(current), "1");
+        assert_eq!(flags(&[&old, &new]).text(current), "2");
+
+        let old_variable = format!("STELA_{}", former.to_uppercase());
+        let new_variable = format!("STELA_{}", current.to_uppercase());
+        let old_only = |name: &str| (name == old_variable).then(|| "1".to_owned());
+        let both = |name: &str| old_only(name).or((name == new_variable).then(|| "2".to_owned()));
+        assert_eq!(parse(&[], old_only).flags.text(current), "1");
+        assert_eq!(parse(&[], both).flags.text(current), "2");
     }
 }
 

@@ -110,7 +110,7 @@ fn guard(flags: &Flags, cluster: &str) -> Result<Arc<Guard>, FlagError> {
         )));
     }
     guard.budget.set_limit(buffer_mb << 20);
-    let age = flags.number("rules_max_age");
+    let age = flags.number("access_policy_max_age");
     guard.rules.hold_for((age > 0).then(|| Duration::from_secs(age)));
     Ok(Arc::new(guard))
 }

@@ -77,7 +77,7 @@ def health_follows_settings() -> None:
 
 def health_with_tls_and_logins() -> None:
     """The check needs no credentials in a cluster that is closed."""
-    for command in ("authority", "server node --host 127.0.0.1"):
+    for command in ("ca", "server node --host 127.0.0.1"):
         podman("run", "--rm", "--network=none", VOLUME, IMAGE, "cert", *command.split())
     settings = [f"--env=STELA_TLS_{setting}.pem" for setting in ("CERT=node", "KEY=node-key", "CA=ca")]
     start("--network=none", VOLUME, *settings, IMAGE)

@@ -104,7 +104,7 @@ pub fn backup_proven() {
 
     let due = wall_ms() + DELAY_MS;
     cluster.confset("backup_proven", json!({"time": due - HOUR_MS, "at": due - HOUR_MS}));
-    cluster.stela(&["backup", "schedule", "--to", &location, "--every=1d", "--rehearse=1h"]);
+    cluster.stela(&["backup", "schedule", "--to", &location, "--every=1d", "--test-restore=1h"]);
     assert!(!doctor_reports(&cluster, "backup-unproven"));
     wait_until("the new backup is verified by a test restore", || {
         let age_seconds = cluster.nameserver_metric("stela_backup_proven_age_seconds");

@@ -194,7 +194,7 @@ impl Drill {
         println!("\na text is not UTF-8");
         let look = |more: &[&str]| {
             let mut look = Command::from(stela()?);
-            look.args(["openmldb", "look"]).args(more).arg(&self.dir);
+            look.args(["openmldb", "inspect"]).args(more).arg(&self.dir);
             let look = look.stdout(std::process::Stdio::piped());
             anyhow::Ok(look.stderr(std::process::Stdio::piped()).kill_on_drop(true).spawn()?)
         };

@@ -239,7 +239,7 @@ fn queries_work(prometheus: &Prometheus) -> Result<bool> {
 fn constrain(cluster: &mut Cluster, at: usize, place: &Path) -> Result<()> {
     let server = &mut cluster.servers[at];
     let host = server.endpoint.split(':').next().unwrap_or_default().to_owned();
-    for args in [&["authority"][..], &["server", "server", "--days", "1", "--host", &host]] {
+    for args in [&["ca"][..], &["server", "server", "--days", "1", "--host", &host]] {
         let made = stela()?.arg("cert").args(args).arg("--dir").arg(place).output()?;
         ensure!(made.status.success(), "{args:?}: {}", String::from_utf8_lossy(&made.stderr));
     }

@@ -139,7 +139,7 @@ pub(crate) async fn run(_: Plan) -> Result<Outcome> {
     let open = cluster.client().await?;
     create_table(&open, TABLE, 6, 3).await?;
     await_whole(&open, WHOLE).await?;
-    files.cert(&["authority"])?;
+    files.cert(&["ca"])?;
     let host = cluster.nameservers().split(':').next().unwrap_or_default().to_owned();
     files.cert(&["server", "server", "--host", &host])?;
     let (first, second) = ("the first secret, 1", "the second secret, 2");

@@ -133,7 +133,7 @@ fn limits(endpoint: &str, figures: &Figures, found: &mut Findings) {
             Level::Warning,
             format!("{endpoint} has not heard for {} who may do what", duration(age)),
             "Users who were removed since can still log in there.",
-            "look why it does not reach the nameservers, or start it with --rules_max_age",
+            "look why it does not reach the nameservers, or start it with --access_policy_max_age",
         );
     }
     if let Some(left) = figures.get("stela_certificate_left_seconds")

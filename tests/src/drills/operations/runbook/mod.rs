@@ -208,7 +208,7 @@ async fn certificate(site: &Site, days: u32) -> Result<()> {
     let host = site.endpoint(0);
     let host = host.trim_end_matches(":0");
     if !fs::exists(site.path("tls")) {
-        site.run(&format!("stela cert authority --dir {dir}")).await?;
+        site.run(&format!("stela cert ca --dir {dir}")).await?;
     }
     let server = format!("stela cert server server --days {days} --host {host} --dir {dir}");
     site.run(&format!("rm -f {dir}/server.pem {dir}/server-key.pem; {server}")).await?;
