@@ -140,6 +140,21 @@ impl PartitionBackup {
     }
 }
 
+/// The reason why a manifest is invalid. The messages continue a sentence that starts with the path of the file.
+#[derive(Debug, thiserror::Error)]
+enum ManifestError {
+    #[error("is no backup of Stela, or truncated: {0}")]
+    Syntax(#[from] serde_json::Error),
+    #[error("was altered: its checksum does not fit")]
+    ChecksumMismatch,
+    #[error("is of a newer version (format {0}): use that one")]
+    NewerFormat(u32),
+    #[error("is of a newer version (level {0}): use that one")]
+    NewerLevel(Level),
+    #[error("was altered: '{0}' is not a file of a backup")]
+    ForeignPath(String),
+}
+
 #[derive(Serialize)]
 struct Sealed<'a> {
     crc32c: u32,
@@ -183,27 +198,25 @@ impl Backup {
         Self::parse(&bytes).map_err(|what| Error::Damaged(format!("{}/{path} {what}", place.url())))
     }
 
-    fn parse(bytes: &[u8]) -> Result<Self, String> {
+    fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
         #[derive(Deserialize)]
         struct Head {
             format: u32,
         }
-        let foreign = |e: serde_json::Error| format!("is no backup of Stela, or truncated: {e}");
-        let Opened { crc32c, backup } = serde_json::from_slice(bytes).map_err(foreign)?;
+        let Opened { crc32c, backup } = serde_json::from_slice(bytes)?;
         if crc32c::crc32c(backup.get().as_bytes()) != crc32c {
-            return Err("was altered: its checksum does not fit".into());
+            return Err(ManifestError::ChecksumMismatch);
         }
-        let newer = |what: String| Err(format!("is of a newer version ({what}): use that one"));
-        let head: Head = serde_json::from_str(backup.get()).map_err(foreign)?;
+        let head: Head = serde_json::from_str(backup.get())?;
         if head.format > FORMAT {
-            return newer(format!("format {}", head.format));
+            return Err(ManifestError::NewerFormat(head.format));
         }
-        let backup: Self = serde_json::from_str(backup.get()).map_err(foreign)?;
+        let backup: Self = serde_json::from_str(backup.get())?;
         if backup.level > Level::KNOWN {
-            return newer(format!("level {}", backup.level));
+            return Err(ManifestError::NewerLevel(backup.level));
         }
         if let Some(piece) = backup.pieces().find(|piece| !piece.is_in_a_backup()) {
-            return Err(format!("was altered: '{}' is not a file of a backup", piece.path));
+            return Err(ManifestError::ForeignPath(piece.path.clone()));
         }
         Ok(backup)
     }

@@ -25,6 +25,34 @@ pub(crate) struct Moment {
     pub(crate) lacks: Vec<String>,
 }
 
+/// The reason why the backups cannot provide the requested tables at the requested point in time. Times are in milliseconds
+/// since the Unix epoch.
+#[derive(PartialEq, Eq, Debug, thiserror::Error)]
+pub(crate) enum RestoreError {
+    #[error(
+        "there is no complete backup {name} in {url}: stela backup list shows those that are there"
+    )]
+    UnknownBackup { name: String, url: String },
+    #[error("{url} has backups of several clusters. Name one of them, such as the newest of each: {}", candidates.join(", "))]
+    AmbiguousCluster { url: String, candidates: Vec<String> },
+    #[error("backup {backup} does not have {target}")]
+    NotInBackup { backup: String, target: String },
+    #[error("no complete backup in {url} has {target}")]
+    NotInAnyBackup { url: String, target: String },
+    #[error("the table was dropped at {}: give --at with an earlier moment", time(*at))]
+    TableDropped { at: u64 },
+    #[error("backup {backup} has the state of {}, not a later one", time(*end))]
+    AfterBackup { backup: String, end: u64 },
+    #[error("the newest backup of it in {url} has the state of {}: choose that or an earlier moment", time(*end))]
+    AfterNewestBackup { url: String, end: u64 },
+    #[error("{table} had no rows then: its first one is of {}", time(*first))]
+    BeforeFirstRow { table: String, first: u64 },
+    #[error("the earliest moment of {table} in backup {backup} is {}", time(*earliest))]
+    BeforeRetainedLog { table: String, backup: String, earliest: u64 },
+    #[error("backup {backup} has {table} at {}, and at no moment before: make backups with --log to keep those", time(*end))]
+    NoLog { table: String, backup: String, end: u64 },
+}
+
 /// A time for people, UTC.
 pub(crate) fn time(ms: u64) -> String {
     let time = i64::try_from(ms).ok().and_then(chrono::DateTime::from_timestamp_millis);
@@ -72,16 +100,16 @@ impl Wanted {
         self.covered(backup) && (self.db.is_none() || backup.tables.iter().any(is_there))
     }
 
-    /// Why it is in none of these backups.
-    fn is_not_in(&self, url: &str, backups: &[Backup]) -> String {
+    /// Explains why none of `backups` contains the requested tables.
+    fn not_found_error(&self, url: &str, backups: &[Backup]) -> RestoreError {
         let dropped = backups.iter().rev().flat_map(|backup| &backup.tables);
         let dropped = dropped.filter(|it| self.table.is_some() && self.is_it(&it.table));
         let dropped = dropped.filter_map(|it| match it.table.hidden {
-            Some(Hidden::Dropped(at)) => Some(time(at)),
+            Some(Hidden::Dropped(at)) => Some(at),
             _ => None,
         });
         if let (Some(at), None) = (dropped.into_iter().next(), self.at) {
-            return format!("the table was dropped at {at}: give --at with an earlier moment");
+            return RestoreError::TableDropped { at };
         }
         let of = match (&self.db, &self.table) {
             (None, _) => "all tables: give --db or --table".to_owned(),
@@ -97,9 +125,10 @@ impl Wanted {
             }
         };
         let then = self.at.map_or_else(String::new, |at| format!(" at {}", time(at)));
+        let target = format!("{of}{then}");
         match backups {
-            [one] => format!("backup {} does not have {of}{then}", one.name),
-            _ => format!("no complete backup in {url} has {of}{then}"),
+            [one] => RestoreError::NotInBackup { backup: one.name.clone(), target },
+            _ => RestoreError::NotInAnyBackup { url: url.to_owned(), target },
         }
     }
 }
@@ -110,15 +139,14 @@ pub(crate) fn find(
     mut all: Vec<Backup>,
     wanted: &Wanted,
     own: &str,
-) -> Result<Moment, String> {
+) -> Result<Moment, RestoreError> {
     all.sort_by_key(|backup| backup.time);
     let mut backup = choose(url, &all, wanted, own)?;
     if !wanted.is_in(&backup) {
-        return Err(wanted.is_not_in(url, std::slice::from_ref(&backup)));
+        return Err(wanted.not_found_error(url, std::slice::from_ref(&backup)));
     }
     if wanted.at.is_some_and(|at| at > backup.time) {
-        let (name, time) = (&backup.name, time(backup.time));
-        return Err(format!("backup {name} has the state of {time}, not a later one"));
+        return Err(RestoreError::AfterBackup { backup: backup.name, end: backup.time });
     }
     if wanted.at.is_some() {
         // A dropped table may have been saved by a later backup, when its tablet was back.
@@ -157,12 +185,12 @@ fn before_its_drop(
     })
 }
 
-fn choose(url: &str, all: &[Backup], wanted: &Wanted, own: &str) -> Result<Backup, String> {
+fn choose(url: &str, all: &[Backup], wanted: &Wanted, own: &str) -> Result<Backup, RestoreError> {
     if !wanted.backup.is_empty() {
         let named = all.iter().find(|backup| backup.name == wanted.backup);
-        return named.cloned().ok_or_else(|| {
-            let name = &wanted.backup;
-            format!("there is no complete backup {name} in {url}: stela backup list shows those that are there")
+        return named.cloned().ok_or_else(|| RestoreError::UnknownBackup {
+            name: wanted.backup.clone(),
+            url: url.to_owned(),
         });
     }
     let fit: Vec<&Backup> = all.iter().filter(|backup| wanted.is_in(backup)).collect();
@@ -178,27 +206,25 @@ fn choose(url: &str, all: &[Backup], wanted: &Wanted, own: &str) -> Result<Backu
         (1, Some(at)) => {
             let mut of_one = fit.iter().filter(|backup| backup.id == one);
             let Some(first) = of_one.find(|backup| backup.time >= at) else {
-                let newest = time(newest(one).map_or(0, |backup| backup.time));
-                return Err(format!(
-                    "the newest backup of it in {url} has the state of {newest}: choose that or an earlier moment"
-                ));
+                let end = newest(one).map_or(0, |backup| backup.time);
+                return Err(RestoreError::AfterNewestBackup { url: url.to_owned(), end });
             };
             Some(*first)
         }
         _ => {
             let names = ids.iter().filter_map(|id| newest(id));
             let names = names.map(|b| format!("{} (cluster {}, id {})", b.name, b.cluster, b.id));
-            let names = names.collect::<Vec<_>>().join(", ");
-            return Err(format!(
-                "{url} has backups of several clusters. Name one of them, such as the newest of each: {names}"
-            ));
+            return Err(RestoreError::AmbiguousCluster {
+                url: url.to_owned(),
+                candidates: names.collect(),
+            });
         }
     };
-    found.cloned().ok_or_else(|| wanted.is_not_in(url, all))
+    found.cloned().ok_or_else(|| wanted.not_found_error(url, all))
 }
 
 /// What was there. `earlier` are backups of earlier states, the oldest first.
-fn state(backup: Backup, earlier: &[Backup], wanted: &Wanted) -> Result<Moment, String> {
+fn state(backup: Backup, earlier: &[Backup], wanted: &Wanted) -> Result<Moment, RestoreError> {
     let until = wanted.until(&backup);
     let before = earlier.iter().rfind(|other| until.is_some() && wanted.covered(other));
     // Tables say how they were defined from level 3 on.
@@ -207,11 +233,14 @@ fn state(backup: Backup, earlier: &[Backup], wanted: &Wanted) -> Result<Moment, 
         until.is_some() && (backup.level < HISTORY || (changed && table.created == 0))
     };
     let (mut tables, mut lacks): (Vec<TableBackup>, _) = (Vec::new(), Vec::new());
+    let mut first_error = None;
     for it in &backup.tables {
         let Some(mut table) = wanted.finds(it, &backup) else { continue };
         let pieces = it.partitions.iter().map(|partition| partition.needed(until));
         let Some(pieces) = pieces.collect::<Option<Vec<_>>>() else {
-            lacks.push(too_early(&backup, it));
+            let error = too_early(&backup, it);
+            lacks.push(error.to_string());
+            first_error.get_or_insert(error);
             continue;
         };
         if is_vague(&it.table) {
@@ -220,10 +249,10 @@ fn state(backup: Backup, earlier: &[Backup], wanted: &Wanted) -> Result<Moment, 
                 Some(old) => guess(&mut table, &old.table),
                 None if pieces.iter().all(Vec::is_empty) => {
                     if let Some(first) = first_row(it).filter(|_| wanted.table.is_some()) {
-                        let (name, first) = (it.table.full_name(), time(first));
-                        return Err(format!(
-                            "{name} had no rows then: its first one is of {first}"
-                        ));
+                        return Err(RestoreError::BeforeFirstRow {
+                            table: it.table.full_name(),
+                            first,
+                        });
                     }
                     let named = |old: &TableBackup| {
                         (&old.table.db, &old.table.name) == (&table.db, &table.name)
@@ -249,8 +278,8 @@ fn state(backup: Backup, earlier: &[Backup], wanted: &Wanted) -> Result<Moment, 
         let partitions = it.partitions.iter().zip(pieces).map(partition).collect();
         tables.push(TableBackup { table, partitions });
     }
-    if let (true, Some(why)) = (tables.is_empty(), lacks.first()) {
-        return Err(why.clone());
+    if let (true, Some(error)) = (tables.is_empty(), first_error) {
+        return Err(error);
     }
     let mut databases: BTreeSet<String> = backup.databases.iter().cloned().collect();
     if let Some(before) = before {
@@ -280,16 +309,13 @@ fn first_row(it: &TableBackup) -> Option<u64> {
     pieces.filter(|piece| !piece.rows).map(|piece| piece.since).min()
 }
 
-fn too_early(backup: &Backup, it: &TableBackup) -> String {
-    let (name, made) = (it.table.full_name(), time(backup.time));
+fn too_early(backup: &Backup, it: &TableBackup) -> RestoreError {
+    let (table, end, backup) = (it.table.full_name(), backup.time, backup.name.clone());
     match it.partitions.iter().map(PartitionBackup::since).max().flatten() {
-        Some(since) if since < backup.time => {
-            format!("the earliest moment of {name} in backup {} is {}", backup.name, time(since))
+        Some(earliest) if earliest < end => {
+            RestoreError::BeforeRetainedLog { table, backup, earliest }
         }
-        _ => format!(
-            "backup {} has {name} at {made}, and at no moment before: make backups with --log to keep those",
-            backup.name
-        ),
+        _ => RestoreError::NoLog { table, backup, end },
     }
 }
 
@@ -410,7 +436,7 @@ mod tests {
         let all = || vec![of("a", "1f"), of("b", "2e")];
         let found = |own| find("/b", all(), &Wanted::default(), own).map(|found| found.backup.name);
         assert_eq!((found("1f"), found("2e")), (Ok("a".into()), Ok("b".into())));
-        let both = found("none").unwrap_err();
+        let both = found("none").unwrap_err().to_string();
         assert!(both.contains("a (cluster c, id 1f), b (cluster c, id 2e)"), "{both}");
     }
 

@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use stela_client::Client;
 use stela_common::clock::wall_ms;
 use stela_proto::tablet as pb;
+use stela_types::code::{Code, Refusal};
 use stela_types::schema::{Options, Table};
 
 use crate::create::{BackupProgress, HISTORY};
@@ -87,7 +88,7 @@ async fn all(
             let rows = one(&tablets, place, &coming, (&pieces, partition.memory), &read).await;
             // If the cluster does not answer, it removes the copy later.
             let _ = client.admin().give_up_restore(coming.tid).await;
-            let rows = rows.map_err(|why| failed(&why))?;
+            let rows = rows.map_err(|refusal| failed(&refusal.text))?;
             if let Some(wanted) = partition.rows.filter(|wanted| *wanted != rows) {
                 return Err(failed(&format!("it has {rows} rows instead of {wanted}")));
             }
@@ -109,9 +110,9 @@ async fn one(
     coming: &Coming,
     (pieces, memory): (&[Piece], u64),
     progress: &(dyn Fn(u64) + Sync),
-) -> Result<u64, String> {
+) -> Result<u64, Refusal> {
     let endpoint = coming.replicas.first().and_then(|replicas| replicas.first());
-    let endpoint = endpoint.ok_or("it has no tablet")?;
+    let endpoint = endpoint.ok_or_else(|| Refusal::new(Code::TooFewTablets, "it has no tablet"))?;
     let request = pb::RestoreRequest {
         tid: coming.tid,
         pid: 0,
@@ -130,7 +131,7 @@ async fn one(
             Err(refusal) if passes(&refusal) && waits(&mut since, begun, AWAY_LIMIT) => {
                 tokio::time::sleep(AGAIN).await;
             }
-            Err(refusal) => return Err(refusal.text),
+            Err(refusal) => return Err(refusal),
         }
     }
 }

@@ -127,7 +127,7 @@ async fn bring_back(
     let unread = if wanted.backup.is_empty() { keep::unread(&found) } else { String::new() };
     let found = moment::find(place.url(), keep::complete(found).collect(), wanted, &own);
     let Moment { backup, until, mut tables, databases, lacks } =
-        found.map_err(|why| Error::Refused(why + &unread))?;
+        found.map_err(|why| Error::Refused(format!("{why}{unread}")))?;
     let mut restored = Restored {
         time: until.unwrap_or(backup.time),
         backup: backup.name.clone(),

@@ -12,6 +12,19 @@ pub(super) const CLI_VARIABLES: [&str; 3] = [CONNECTION_STRING, CLI_ACCOUNT, CLI
 const ACCOUNT: &str = "azure_storage_account_name";
 const KEY: &str = "azure_storage_account_key";
 
+/// The reason why a connection string is invalid. No variant quotes the string, because it contains a secret.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ConnectionStringError {
+    #[error("AZURE_STORAGE_CONNECTION_STRING is invalid: each field must be Name=Value")]
+    MalformedField,
+    #[error("AZURE_STORAGE_CONNECTION_STRING is invalid: it must have AccountName or BlobEndpoint")]
+    MissingAccount,
+    #[error(
+        "AZURE_STORAGE_CONNECTION_STRING is invalid: it must have AccountKey or SharedAccessSignature"
+    )]
+    MissingCredential,
+}
+
 /// Replaces the variables of the Azure CLI with their equivalents. They are dropped if `AZURE_STORAGE_ACCOUNT_NAME` names
 /// another account. An invalid connection string stays, so that opening the location reports it.
 pub(super) fn expand(settings: &mut BTreeMap<String, String>) {
@@ -40,12 +53,10 @@ pub(super) fn expand(settings: &mut BTreeMap<String, String>) {
 }
 
 /// Parses a connection string. An error never quotes the string, because it contains a secret.
-pub(super) fn parse(text: &str) -> Result<BTreeMap<&'static str, String>, String> {
-    let invalid = |reason: &str| format!("AZURE_STORAGE_CONNECTION_STRING is invalid: {reason}");
+pub(super) fn parse(text: &str) -> Result<BTreeMap<&'static str, String>, ConnectionStringError> {
     let mut fields = BTreeMap::new();
     for field in text.split(';').map(str::trim).filter(|field| !field.is_empty()) {
-        let (name, value) =
-            field.split_once('=').ok_or_else(|| invalid("each field must be Name=Value"))?;
+        let (name, value) = field.split_once('=').ok_or(ConnectionStringError::MalformedField)?;
         fields.insert(name.trim().to_ascii_lowercase(), value.trim());
     }
     let field = |name: &str| fields.get(name).copied();
@@ -60,7 +71,7 @@ pub(super) fn parse(text: &str) -> Result<BTreeMap<&'static str, String>, String
         in_path.or(endpoint.host_str()?.split('.').next()).map(str::to_owned)
     };
     let account = field("accountname").map(str::to_owned).or_else(account_of_endpoint);
-    let account = account.ok_or_else(|| invalid("it must have AccountName or BlobEndpoint"))?;
+    let account = account.ok_or(ConnectionStringError::MissingAccount)?;
     let endpoint = field("blobendpoint").map_or_else(
         || {
             let protocol = field("defaultendpointsprotocol").unwrap_or("https");
@@ -72,7 +83,7 @@ pub(super) fn parse(text: &str) -> Result<BTreeMap<&'static str, String>, String
     let credential = match (field("accountkey"), field("sharedaccesssignature")) {
         (Some(key), _) => (KEY, key.to_owned()),
         (None, Some(signature)) => ("azure_storage_sas_key", signature.to_owned()),
-        (None, None) => return Err(invalid("it must have AccountKey or SharedAccessSignature")),
+        (None, None) => return Err(ConnectionStringError::MissingCredential),
     };
     let mut settings = BTreeMap::from([(ACCOUNT, account), credential]);
     if endpoint.starts_with("http://") {
@@ -103,7 +114,7 @@ mod tests {
     #[test]
     fn an_invalid_connection_string_is_named_but_not_quoted() {
         for text in ["top-secret", "AccountKey=top-secret", "AccountName=top-secret"] {
-            let error = parse(text).unwrap_err();
+            let error = parse(text).unwrap_err().to_string();
             assert!(error.starts_with("AZURE_STORAGE_CONNECTION_STRING"), "{error}");
             assert!(!error.contains("top-secret"), "{error}");
         }

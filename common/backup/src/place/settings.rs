@@ -98,6 +98,21 @@ impl fmt::Debug for Settings {
     }
 }
 
+/// The reason why the settings of an object store cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SettingsError {
+    #[error(
+        "{0} is not supported: unset it, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, which `aws configure export-credentials --format env` prints"
+    )]
+    UnsupportedVariable(String),
+    #[error(transparent)]
+    ConnectionString(#[from] azure::ConnectionStringError),
+    #[error("AWS_CA_BUNDLE must name a file with certificates in PEM format")]
+    InvalidCaBundle,
+    #[error("the file that AWS_CA_BUNDLE names cannot be read: {0}")]
+    UnreadableCaBundle(std::io::Error),
+}
+
 fn is_one_of(parts: &[&str], name: &str) -> bool {
     parts.iter().any(|part| name.contains(part))
 }
@@ -148,33 +163,33 @@ impl Settings {
     }
 
     /// Rejects variables that would otherwise be ignored, so that a backup never uses unintended credentials.
-    pub(super) fn validate(&self) -> Result<(), String> {
+    pub(super) fn validate(&self) -> Result<(), SettingsError> {
         if let Some(name) = PROFILE_VARIABLES.iter().find(|name| self.0.contains_key(**name))
             && !self.has_credentials()
         {
-            return Err(format!(
-                "{} is not supported: unset it, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, which `aws configure export-credentials --format env` prints",
-                name.to_ascii_uppercase()
-            ));
+            return Err(SettingsError::UnsupportedVariable(name.to_ascii_uppercase()));
         }
-        self.0.get(azure::CONNECTION_STRING).map_or(Ok(()), |text| azure::parse(text).map(drop))
+        if let Some(text) = self.0.get(azure::CONNECTION_STRING) {
+            azure::parse(text)?;
+        }
+        Ok(())
     }
 
     /// The additional CAs that `AWS_CA_BUNDLE` names.
-    pub(super) fn root_certificates(&self) -> Result<Vec<Certificate>, String> {
+    pub(super) fn root_certificates(&self) -> Result<Vec<Certificate>, SettingsError> {
         let Some(pem) = self.ca_bundle()? else { return Ok(Vec::new()) };
         let certificates = Certificate::from_pem_bundle(pem.as_bytes()).ok();
         certificates
             .filter(|certificates| !certificates.is_empty())
-            .ok_or_else(|| "AWS_CA_BUNDLE must name a file with certificates in PEM format".into())
+            .ok_or(SettingsError::InvalidCaBundle)
     }
 
-    fn ca_bundle(&self) -> Result<Option<String>, String> {
+    fn ca_bundle(&self) -> Result<Option<String>, SettingsError> {
         let Some(path) = self.0.get(CA_BUNDLE_FILE) else {
             return Ok(self.0.get(CA_BUNDLE_PEM).cloned());
         };
         let pem = fs::read_to_string(path);
-        pem.map(Some).map_err(|e| format!("the file that AWS_CA_BUNDLE names cannot be read: {e}"))
+        pem.map(Some).map_err(SettingsError::UnreadableCaBundle)
     }
 
     /// What servers are told: no paths, but the contents of key files.
@@ -308,9 +323,11 @@ mod tests {
     #[test]
     fn a_profile_is_rejected_by_name_unless_keys_take_precedence() {
         let profile = settings(&[("aws_profile", "backups")]);
-        assert!(profile.validate().unwrap_err().starts_with("AWS_PROFILE is not supported"));
+        assert!(
+            profile.validate().unwrap_err().to_string().starts_with("AWS_PROFILE is not supported")
+        );
         let keys = settings(&[("aws_access_key_id", "id"), ("aws_secret_access_key", "secret")]);
-        assert_eq!(keys.or(profile).validate(), Ok(()));
+        keys.or(profile).validate().unwrap();
     }
 
     #[test]
@@ -318,9 +335,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("ca.pem");
         let command = settings(&[(CA_BUNDLE_FILE, file.to_str().unwrap())]);
-        assert!(command.root_certificates().unwrap_err().contains("AWS_CA_BUNDLE"));
+        assert!(command.root_certificates().unwrap_err().to_string().contains("AWS_CA_BUNDLE"));
         fs::write(&file, "not a certificate").unwrap();
-        assert!(command.root_certificates().unwrap_err().contains("PEM format"));
+        assert!(command.root_certificates().unwrap_err().to_string().contains("PEM format"));
         let received = command.for_servers().or(settings(&[(CA_BUNDLE_FILE, "/own")]));
         assert_eq!(received.0, settings(&[(CA_BUNDLE_PEM, "not a certificate")]).0);
     }
