@@ -74,7 +74,7 @@ pub fn commands(input: &[u8]) {
         let batch: std::sync::Arc<Batch> = payload.batch().expect("it was decoded");
         let again = Payload::encode(Batch::clone(&batch)).expect("a batch can be encoded");
         let again = Payload::decode(again.bytes().clone()).and_then(|again| again.batch());
-        assert_eq!(again.as_ref(), Ok(&batch));
+        assert_eq!(again.expect("an encoded batch can be decoded"), batch);
 
         let mut stored = state.clone();
         let mut changed = Changed::new();
@@ -90,7 +90,7 @@ pub fn commands(input: &[u8]) {
         assert_eq!(stored, state, "all that has changed is reported");
     }
     let image = Image::encode(&state).expect("a state can be encoded");
-    assert_eq!(image.state().as_deref(), Ok(&state), "the image is equal to the state");
+    assert_eq!(image.state().ok().as_deref(), Some(&state), "the image is equal to the state");
 }
 
 /// Opens a snapshot, and the file that says whose a directory is. A snapshot is the length of the description, the
@@ -129,6 +129,6 @@ pub fn files(input: &[u8], dir: &Path) {
     assert_eq!(found, meta);
     if let Ok(state) = image.state() {
         let again = Image::encode(&state).expect("a state can be encoded").state();
-        assert_eq!(again, Ok(state), "the image is equal to the state");
+        assert_eq!(again.ok(), Some(state), "the image is equal to the state");
     }
 }

@@ -115,7 +115,7 @@ fn the_file_that_says_whose_a_directory_is() {
     alike(FILE, "NAMESERVER", |level| vec![("file".into(), identity(level))], write, read);
 }
 
-fn read_snapshot(bytes: &[u8]) -> Result<(SnapshotMeta, State), String> {
+fn read_snapshot(bytes: &[u8]) -> Result<(SnapshotMeta, State), Box<dyn std::error::Error>> {
     let dir = tempdir().unwrap();
     fs::write(dir.path().join("snapshot"), bytes).unwrap();
     let found = Snapshots::open(Disk::real(), dir.path()).unwrap().1;

@@ -73,8 +73,8 @@ impl Live {
                 live.versions.insert(id, tablet.version);
             }
         });
-        let tables = tables.unwrap_or_else(|_| Err(LATE.to_owned()));
-        live.missing = members.and(tablets).and(tables).err();
+        let tables = tables.unwrap_or(Err(LeaderRequestError::Timeout));
+        live.missing = members.and(tablets).and(tables).err().map(|error| error.to_string());
         live
     }
 
@@ -85,8 +85,16 @@ impl Live {
     }
 }
 
-/// The reason if time is up.
-const LATE: &str = "the leading nameserver does not answer in time";
+/// The reason why a request to the leading nameserver returned no data.
+#[derive(Debug, thiserror::Error)]
+enum LeaderRequestError {
+    #[error("the leading nameserver does not answer in time")]
+    Timeout,
+    #[error("{}", .0.message())]
+    Rpc(Box<tonic::Status>),
+    #[error("{}", .0.text)]
+    Rejected(Refusal),
+}
 
 type Answered<T> = Result<Result<tonic::Response<T>, tonic::Status>, tokio::time::error::Elapsed>;
 
@@ -94,10 +102,10 @@ type Answered<T> = Result<Result<tonic::Response<T>, tonic::Status>, tokio::time
 fn within<T>(
     answered: Answered<T>,
     status: impl FnOnce(&T) -> &Option<stela_proto::common::Status>,
-) -> Result<T, String> {
-    let reply = answered.map_err(|_| LATE.to_owned())?;
-    let reply = reply.map_err(|status| status.message().to_owned())?.into_inner();
-    wire::outcome(status(&reply).as_ref()).map_err(|refusal: Refusal| refusal.text)?;
+) -> Result<T, LeaderRequestError> {
+    let reply = answered.map_err(|_| LeaderRequestError::Timeout)?;
+    let reply = reply.map_err(|status| LeaderRequestError::Rpc(Box::new(status)))?.into_inner();
+    wire::outcome(status(&reply).as_ref()).map_err(LeaderRequestError::Rejected)?;
     Ok(reply)
 }
 
@@ -105,7 +113,7 @@ fn within<T>(
 async fn tables(
     service: &impl Nameserver,
     partitions: &mut BTreeMap<PartitionKey, Figures>,
-) -> Result<(), String> {
+) -> Result<(), LeaderRequestError> {
     let mut after = Some(pb::TableName::default());
     while after.is_some() {
         let request = pb::ShowTableRequest { all_databases: true, after, ..Default::default() };

@@ -17,6 +17,7 @@ use stela_meta_state::state::State;
 use stela_proto::common::Status;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_client::TabletClient;
+use stela_types::code::Refusal;
 use stela_types::ids::{OpId, PartitionKey};
 use stela_types::wire;
 use tonic::transport::Endpoint;
@@ -46,6 +47,19 @@ enum Call {
     FillIndex(u32),
 }
 
+/// The reason why a call to a tablet failed.
+#[derive(Debug, thiserror::Error)]
+enum CallError {
+    #[error(transparent)]
+    InvalidEndpoint(#[from] tonic::transport::Error),
+    #[error("{endpoint} does not answer")]
+    Unreachable { endpoint: String },
+    #[error("{}", .0.message())]
+    Rpc(tonic::Status),
+    #[error("{}", .0.text)]
+    Rejected(Refusal),
+}
+
 /// Starts the calls that are due and not under way.
 pub(super) fn execute(control: &Arc<Control>) {
     for (op, key, endpoint, call) in control.group.store().read(wanted) {
@@ -73,7 +87,7 @@ pub(super) fn execute(control: &Arc<Control>) {
                     control.signs.send_replace(());
                     return;
                 }
-                Err(why) => (OpStatus::Failed, why),
+                Err(why) => (OpStatus::Failed, why.to_string()),
             };
             let ended = Command::EndOp { op, status, why };
             // If this is not proposed, or its outcome is unknown, the next pass calls again.
@@ -106,8 +120,8 @@ async fn ask(
     cluster_id: &str,
     key: PartitionKey,
     call: &Call,
-) -> Result<(), String> {
-    let address = Endpoint::from_shared(format!("http://{endpoint}")).map_err(|e| e.to_string())?;
+) -> Result<(), CallError> {
+    let address = Endpoint::from_shared(format!("http://{endpoint}"))?;
     let patience = match call {
         Call::MakeSnapshot => SNAPSHOT_TIMEOUT,
         Call::FillIndex(_) => FILLING,
@@ -116,9 +130,11 @@ async fn ask(
     // The keep-alive ends a call to a tablet that has disappeared.
     let address = address.http2_keep_alive_interval(ALIVE).keep_alive_timeout(ALIVE);
     let channel = secure::connect(&address).await.map(|channel| channel.for_cluster(cluster_id));
-    let tablet = TabletClient::new(channel.map_err(|_| format!("{endpoint} does not answer"))?);
-    let status = status_of(tablet, key, call).await.map_err(|e| e.message().to_owned())?;
-    wire::outcome(status.as_ref()).map_err(|refusal| refusal.text)
+    let tablet = TabletClient::new(
+        channel.map_err(|_| CallError::Unreachable { endpoint: endpoint.to_owned() })?,
+    );
+    let status = status_of(tablet, key, call).await.map_err(CallError::Rpc)?;
+    wire::outcome(status.as_ref()).map_err(CallError::Rejected)
 }
 
 async fn status_of(

@@ -19,9 +19,10 @@ use tonic::Request;
 
 use super::channels::Lane;
 use super::codec;
+use super::machine::MachineError;
 use super::node::RaftNode;
 use super::service;
-use super::types::{Image, SnapshotMeta};
+use super::types::{CodecError, Image, SnapshotMeta};
 
 /// The interval between two comparisons.
 const EVERY: Duration = Duration::from_secs(10);
@@ -31,6 +32,25 @@ const SOON: Duration = Duration::from_secs(1);
 const ANSWER: Duration = Duration::from_secs(2);
 /// A whole state must arrive within this time.
 const STATE: Duration = Duration::from_secs(60);
+
+/// The reason why another member's state cannot be fetched or installed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum StateTransferError {
+    #[error("it is not a member here")]
+    NotMember,
+    #[error("it takes too long")]
+    Timeout,
+    #[error("{}", .0.message())]
+    Rpc(tonic::Status),
+    #[error(transparent)]
+    Codec(#[from] CodecError),
+    #[error(transparent)]
+    Machine(#[from] MachineError),
+    #[error(transparent)]
+    Closed(#[from] tokio::sync::watch::error::RecvError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
 
 /// The answer of another member.
 struct Answer {
@@ -109,7 +129,11 @@ pub(super) async fn run(node: Weak<RaftNode>) {
                 if let Some(source) = source
                     && let Err(error) = node.take_over_state(source).await
                 {
-                    tracing::warn!(error, from = source.endpoint, "the state is not copied yet");
+                    tracing::warn!(
+                        error = error.to_string(),
+                        from = source.endpoint,
+                        "the state is not copied yet"
+                    );
                 }
             }
         }
@@ -141,10 +165,10 @@ impl RaftNode {
         endpoint: &str,
         identity: pb::Identity,
         index: u64,
-    ) -> Result<(SnapshotMeta, Image), String> {
+    ) -> Result<(SnapshotMeta, Image), StateTransferError> {
         let request = pb::StateRequest { from: Some(identity), index };
         let mut client =
-            self.channels().client(endpoint, Lane::Bulk).map_err(|e| e.message().to_owned())?;
+            self.channels().client(endpoint, Lane::Bulk).map_err(StateTransferError::Rpc)?;
         let receive = async {
             let mut chunks = client.state(request).await?.into_inner();
             let head = chunks.message().await?.and_then(|head| head.meta);
@@ -153,22 +177,20 @@ impl RaftNode {
             Ok::<_, tonic::Status>((meta, service::receive(&mut chunks).await?))
         };
         let received = tokio::time::timeout(STATE, receive).await;
-        received.map_err(|_| "it takes too long")?.map_err(|e| e.message().to_owned())
+        received.map_err(|_| StateTransferError::Timeout)?.map_err(StateTransferError::Rpc)
     }
 
-    async fn take_over_state(self: &Arc<Self>, source: &Answer) -> Result<(), String> {
+    async fn take_over_state(self: &Arc<Self>, source: &Answer) -> Result<(), StateTransferError> {
         let index = self.store().applied();
         let (meta, image) = self.state_of(&source.endpoint, source.identity.clone(), index).await?;
         let upto = meta.last_log_id.map_or(0, |id| id.index);
         let mut applied = self.store().watch();
         let reached = applied.wait_for(|at| *at >= upto);
         let reached = tokio::time::timeout(ANSWER, reached).await;
-        reached
-            .map_err(|_| format!("entry {upto} is not applied here yet"))?
-            .map_err(|e| e.to_string())?;
+        reached.map_err(|_| MachineError::NotApplied(upto))??;
         let node = self.clone();
         let replaced = tokio::task::spawn_blocking(move || node.replace_state(&meta, &image));
-        replaced.await.map_err(|e| e.to_string())?
+        Ok(replaced.await??)
     }
 }
 

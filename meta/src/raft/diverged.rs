@@ -15,6 +15,7 @@ use stela_meta_state::state::State;
 use tokio::time::timeout;
 use tonic::Status;
 
+use super::compare::StateTransferError;
 use super::node::RaftNode;
 use super::types::{LogId, TypeConfig};
 
@@ -126,9 +127,9 @@ impl RaftNode {
             Some((endpoint, identity)) => {
                 timeout(ANSWER, self.state_of(endpoint, identity.clone(), 0)).await
             }
-            None => Ok(Err("it is not a member here".into())),
+            None => Ok(Err(StateTransferError::NotMember)),
         };
-        let theirs = theirs.unwrap_or_else(|_| Err("it takes too long".into()));
+        let theirs = theirs.unwrap_or(Err(StateTransferError::Timeout));
         let theirs = theirs.and_then(|(meta, image)| {
             let state = image.state()?;
             Ok(Side::of(&state, meta.last_log_id.map_or(0, |id| id.index)))

@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::channels::Lane;
 use super::node::RaftNode;
+use crate::error::StartError;
 use crate::hold::Hold;
 
 /// How long another nameserver may take to store a decision.
@@ -28,6 +29,20 @@ const ANSWER: Duration = Duration::from_secs(1);
 const AGAIN: Duration = Duration::from_secs(1);
 /// An operator's decision is repeated if it turns out that another nameserver knows a later one.
 const ATTEMPTS: usize = 3;
+
+/// The reason why a decision to hold or release the format level was not stored.
+#[derive(Debug, thiserror::Error)]
+pub enum HoldError {
+    /// The identity file cannot be written.
+    #[error(transparent)]
+    Storage(#[from] StartError),
+    /// The task that writes the file panicked or was cancelled.
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+    /// A concurrent, opposite decision took precedence.
+    #[error("another operator has decided otherwise at the same time; try again")]
+    Conflict,
+}
 
 impl From<Hold> for pb::Held {
     fn from(Hold { decided, holds }: Hold) -> Self {
@@ -71,7 +86,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// The disk refused, or another operator has decided otherwise meanwhile.
-    pub async fn hold_level(&self, holds: bool) -> Result<(), String> {
+    pub async fn hold_level(&self, holds: bool) -> Result<(), HoldError> {
         for _ in 0..ATTEMPTS {
             self.store_hold(move |known| known.followed_by(holds, wall_ms())).await?;
             self.exchange(self.others()).await;
@@ -79,14 +94,14 @@ impl RaftNode {
                 return Ok(());
             }
         }
-        Err("another operator has decided otherwise at the same time; try again".into())
+        Err(HoldError::Conflict)
     }
 
     /// Another nameserver knows this decision. Returns the newest one, which is stored here.
     ///
     /// # Errors
     /// The disk refused.
-    pub(super) async fn merge_hold(&self, heard: Hold) -> Result<Hold, String> {
+    pub(super) async fn merge_hold(&self, heard: Hold) -> Result<Hold, HoldError> {
         if heard > self.hold() {
             tracing::info!(holds = heard.holds, "hearing whether the format level is held back");
             self.store_hold(move |known| known.max(heard)).await?;
@@ -103,12 +118,11 @@ impl RaftNode {
     async fn store_hold(
         &self,
         change: impl FnOnce(Hold) -> Hold + Send + 'static,
-    ) -> Result<(), String> {
+    ) -> Result<(), HoldError> {
         let _deciding = self.deciding.lock().await;
         let owner = self.owner().clone();
         let change = move || owner.change(|identity| identity.hold = change(identity.hold));
-        let stored = tokio::task::spawn_blocking(change).await.map_err(|e| e.to_string())?;
-        stored.map_err(|e| e.to_string())
+        Ok(tokio::task::spawn_blocking(change).await??)
     }
 
     /// Tells these nameservers what is known here, and stores what they know. Returns that of each one that answers.
@@ -126,7 +140,10 @@ impl RaftNode {
         if let Some(newest) = answers.values().max()
             && let Err(error) = self.merge_hold(*newest).await
         {
-            tracing::warn!(error, "cannot store whether the format level is held back");
+            tracing::warn!(
+                error = error.to_string(),
+                "cannot store whether the format level is held back"
+            );
         }
         answers
     }
@@ -138,7 +155,10 @@ impl RaftNode {
             && holds()
             && let Err(error) = self.merge_hold(Hold::UNDATED).await
         {
-            tracing::warn!(error, "cannot store that the format level is held back");
+            tracing::warn!(
+                error = error.to_string(),
+                "cannot store that the format level is held back"
+            );
         }
     }
 }

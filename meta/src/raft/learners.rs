@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use openraft::ChangeMembers;
+use openraft::error::{ClientWriteError, RaftError};
 use stela_common::version;
 use stela_proto::raft as pb;
 use stela_types::level::Level;
@@ -17,7 +18,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, timeout};
 
 use super::codec;
-use super::error::DEADLINE;
+use super::error::{DEADLINE, ProposeError};
 use super::node::{RaftNode, SOON};
 use super::types::{Membership, Peer};
 
@@ -52,6 +53,17 @@ impl Admission {
             );
         }
     }
+}
+
+/// The reason why a learner was not added.
+#[derive(Debug, thiserror::Error)]
+enum AddLearnerError {
+    #[error("not a member")]
+    NotMember,
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    #[error(transparent)]
+    Membership(#[from] RaftError<u64, ClientWriteError<u64, Peer>>),
 }
 
 impl RaftNode {
@@ -136,7 +148,11 @@ impl RaftNode {
                     "added an empty directory as a learner"
                 ),
                 Ok(Err(error)) => {
-                    tracing::warn!(endpoint = peer.endpoint, error, "could not add a learner")
+                    tracing::warn!(
+                        endpoint = peer.endpoint,
+                        error = error.to_string(),
+                        "could not add a learner"
+                    )
                 }
                 Err(_) => {
                     tracing::warn!(endpoint = peer.endpoint, "could not add a learner: no quorum")
@@ -145,11 +161,10 @@ impl RaftNode {
         });
     }
 
-    async fn add_learner(&self, peer: Peer) -> Result<u64, String> {
-        let member = self.member().ok_or("not a member")?;
+    async fn add_learner(&self, peer: Peer) -> Result<u64, AddLearnerError> {
+        let member = self.member().ok_or(AddLearnerError::NotMember)?;
         let deadline = Instant::now() + SOON;
-        let (_, index) =
-            self.propose_here_until(Vec::new(), deadline).await.map_err(|e| e.to_string())?;
+        let (_, index) = self.propose_here_until(Vec::new(), deadline).await?;
         // Everything that an earlier leader or an earlier attempt began is applied by now.
         let known = self.number_of(&peer.dir_uuid);
         if known != 0 {
@@ -157,7 +172,7 @@ impl RaftNode {
         }
         let id = index + FOUNDERS;
         let add = ChangeMembers::AddNodes(BTreeMap::from([(id, peer.clone())]));
-        member.raft.change_membership(add, true).await.map_err(|e| e.to_string())?;
+        member.raft.change_membership(add, true).await?;
         // Earlier learners at that endpoint are gone for good: their directories do not exist any more.
         let gone = self.with_membership(|m| {
             let voters: BTreeSet<u64> = m.voter_ids().collect();
@@ -169,7 +184,7 @@ impl RaftNode {
         });
         if let Some(gone) = gone.filter(|g| !g.is_empty()) {
             let remove = ChangeMembers::RemoveNodes(gone);
-            member.raft.change_membership(remove, true).await.map_err(|e| e.to_string())?;
+            member.raft.change_membership(remove, true).await?;
         }
         Ok(id)
     }

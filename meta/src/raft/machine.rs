@@ -23,10 +23,11 @@ use tokio::sync::watch;
 
 use super::applied::{self, Applied, Copy, Delta, Fit};
 use super::digest::Digest;
-use super::log::LogStore;
+use super::log::{LogStore, ReadBatchesError};
 use super::snapshot::{Snapshots, WeakSnapshots};
 use super::types::{
-    Entry, Image, LogId, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig,
+    CodecError, Entry, Image, LogId, Snapshot, SnapshotMeta, StorageError, StoredMembership,
+    TypeConfig,
 };
 use crate::error::StartError;
 use crate::identity::Keeper;
@@ -154,6 +155,32 @@ pub struct Machine {
     owner: Keeper,
 }
 
+/// The reason why the state cannot be captured or replaced.
+#[derive(Debug, thiserror::Error)]
+pub enum MachineError {
+    /// The Raft library has shut down.
+    #[error("the nameserver is stopping")]
+    Stopping,
+    /// The state cannot be encoded or decoded.
+    #[error(transparent)]
+    Codec(#[from] CodecError),
+    /// The format level cannot be recorded in the identity file.
+    #[error(transparent)]
+    Identity(#[from] StartError),
+    /// The snapshot cannot be written.
+    #[error(transparent)]
+    Snapshot(#[from] std::io::Error),
+    /// The entries after the new state cannot be read from the log.
+    #[error(transparent)]
+    Log(#[from] ReadBatchesError),
+    /// A newer snapshot of the old state was written concurrently.
+    #[error("a snapshot of the former state was made meanwhile")]
+    Superseded,
+    /// The new state includes an entry that this nameserver has not applied.
+    #[error("entry {0} is not applied here yet")]
+    NotApplied(u64),
+}
+
 /// A reference that does not keep the state machine open after the Raft library has ended.
 pub struct WeakMachine {
     store: Arc<Store>,
@@ -167,8 +194,8 @@ impl WeakMachine {
     ///
     /// # Errors
     /// It has ended.
-    pub fn upgrade(&self) -> Result<Machine, String> {
-        let snapshots = self.snapshots.upgrade().ok_or("the nameserver is stopping")?;
+    pub fn upgrade(&self) -> Result<Machine, MachineError> {
+        let snapshots = self.snapshots.upgrade().ok_or(MachineError::Stopping)?;
         let (store, copy, owner) = (self.store.clone(), self.copy.clone(), self.owner.clone());
         Ok(Machine { store, snapshots, copy, owner })
     }
@@ -309,7 +336,7 @@ impl Machine {
     ///
     /// # Errors
     /// It cannot be encoded.
-    pub fn capture(&self) -> Result<(SnapshotMeta, Image), String> {
+    pub fn capture(&self) -> Result<(SnapshotMeta, Image), CodecError> {
         let Applied { state, last, membership } = self.store.whole();
         let image = Image::encode(&state)?;
         let at = last.map_or_else(
@@ -341,19 +368,19 @@ impl Machine {
         log: &LogStore,
         meta: &SnapshotMeta,
         image: &Image,
-    ) -> Result<(), String> {
+    ) -> Result<(), MachineError> {
         let mut state = (*image.state()?).clone();
         let from = meta.last_log_id.map_or(0, |id| id.index);
-        self.owner.raise(state.level).map_err(|e| e.to_string())?;
-        self.snapshots.store(meta, image).map_err(|e| e.to_string())?;
+        self.owner.raise(state.level)?;
+        self.snapshots.store(meta, image)?;
         if self.snapshots.meta().is_some_and(|now| now.last_log_id > meta.last_log_id) {
-            return Err("a snapshot of the former state was made meanwhile".into());
+            return Err(MachineError::Superseded);
         }
         {
             let mut inner = self.store.inner.write();
             let last = inner.last.map_or(0, |id| id.index);
             if last < from {
-                return Err(format!("entry {from} is not applied here yet"));
+                return Err(MachineError::NotApplied(from));
             }
             for (index, batch) in log.batches(from + 1, last)? {
                 state.apply(index, &batch);

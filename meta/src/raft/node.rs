@@ -37,7 +37,7 @@ use super::error::{NotLeading, ProposeError};
 use super::learners::Admission;
 use super::levels::{Levels, Said};
 use super::log::LogStore;
-use super::machine::{Machine, Store, WeakMachine};
+use super::machine::{Machine, MachineError, Store, WeakMachine};
 use super::membership;
 use super::membership::Leadership;
 use super::network::{Network, Speaker};
@@ -340,12 +340,16 @@ impl RaftNode {
     }
 
     /// See [`Machine::capture`].
-    pub(super) fn capture_state(&self) -> Result<(SnapshotMeta, Image), String> {
-        self.running.upgrade()?.capture()
+    pub(super) fn capture_state(&self) -> Result<(SnapshotMeta, Image), MachineError> {
+        Ok(self.running.upgrade()?.capture()?)
     }
 
     /// See [`Machine::replace`].
-    pub(super) fn replace_state(&self, meta: &SnapshotMeta, image: &Image) -> Result<(), String> {
+    pub(super) fn replace_state(
+        &self,
+        meta: &SnapshotMeta,
+        image: &Image,
+    ) -> Result<(), MachineError> {
         self.running.upgrade()?.replace(&self.log, meta, image)
     }
 

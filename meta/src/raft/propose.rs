@@ -170,7 +170,7 @@ async fn write(raft: Raft, mut calls: Vec<Call>, slot: OwnedSemaphorePermit) {
     let counts: Vec<usize> = calls.iter().map(|c| c.proposals.len()).collect();
     let commands = calls.iter_mut().flat_map(|c| std::mem::take(&mut c.proposals)).collect();
     let outcome = match Payload::encode(Batch { commands }) {
-        Err(e) => Err(ProposeError::Unsent(e)),
+        Err(e) => Err(ProposeError::Unsent(e.to_string())),
         Ok(mut payload) => {
             let logged = payload.mark();
             let deadline = calls.iter().map(|c| c.deadline).max().unwrap_or_else(Instant::now);

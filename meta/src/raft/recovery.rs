@@ -27,6 +27,7 @@ use stela_types::level::Level;
 
 use super::log::LogStore;
 use super::machine::{Machine, Store};
+use super::types::CodecError;
 use super::types::{
     Image, LogId, Membership, Peer, SnapshotMeta, StorageError, StoredMembership, Vote,
 };
@@ -185,7 +186,7 @@ async fn go_on_alone(
     };
     let mut state = state.recovered(id.index, now);
     begin_epochs(&mut state, now / 1000);
-    let image = Image::encode(&state).map_err(|e| refuse(dir, &e))?;
+    let image = Image::encode(&state).map_err(|e| refuse(dir, &e.to_string()))?;
     machine.install_snapshot(&meta, Box::new(image)).await.map_err(storage)
 }
 
@@ -205,12 +206,11 @@ fn begin_epochs(state: &mut State, least: u64) {
 ///
 /// # Errors
 /// The encoder's error.
-pub fn save(store: &Store, passwords: bool) -> Result<Bytes, String> {
+pub fn save(store: &Store, passwords: bool) -> Result<Bytes, CodecError> {
     let (mut state, members) = (store.read(Clone::clone), store.membership());
     let access = state.access();
     if let Some(setting) = state.config.get_mut(ACCESS).filter(|_| !passwords) {
-        setting.value =
-            serde_json::to_string(&access.without_passwords()).map_err(|e| e.to_string())?;
+        setting.value = serde_json::to_string(&access.without_passwords())?;
     }
     let id = LogId::new(CommittedLeaderId::new(1, 1), state.applied);
     let meta = SnapshotMeta {
@@ -236,7 +236,7 @@ pub fn begin_again<'a>(
 async fn begin(file: &Path, dir: &Path, endpoint: &str) -> Result<Left, StartError> {
     let wrong = |what: &dyn std::fmt::Display| StartError::Config(format!("{what}"));
     let (meta, image) = snapshot::read(file).map_err(|e| wrong(&e))?;
-    let state = image.state().map_err(|e| refuse(file, &e))?;
+    let state = image.state().map_err(|e| refuse(file, &e.to_string()))?;
     if state.level < Level(2) {
         return Err(refuse(file, "it has format level 1, from which no group can begin"));
     }

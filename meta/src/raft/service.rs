@@ -24,6 +24,7 @@ use super::codec;
 use super::error::{DEADLINE, ProposeError};
 use super::network::chunks;
 use super::node::RaftNode;
+use super::types::CodecError;
 use super::types::{Image, Snapshot};
 
 /// The largest state that is accepted from a leader, bytes.
@@ -199,7 +200,11 @@ impl Raft for Service {
         let request = request.into_inner();
         self.node.check(request.from.as_ref())?;
         let heard = request.held.ok_or(Malformed("hold.held"))?;
-        let known = self.node.merge_hold(heard.into()).await.map_err(Status::internal)?;
+        let known = self
+            .node
+            .merge_hold(heard.into())
+            .await
+            .map_err(|e| Status::internal(e.to_string()))?;
         Ok(Response::new(pb::HoldReply { held: Some(known.into()) }))
     }
 
@@ -223,8 +228,9 @@ impl Raft for Service {
         self.applied(request.get_ref().index).await;
         let node = self.node.clone();
         let captured = tokio::task::spawn_blocking(move || node.capture_state()).await;
-        let (meta, image) =
-            captured.map_err(|e| Status::internal(e.to_string()))?.map_err(Status::internal)?;
+        let (meta, image) = captured
+            .map_err(|e| Status::internal(e.to_string()))?
+            .map_err(|e| Status::internal(e.to_string()))?;
         let head =
             pb::SnapshotChunk { meta: Some(codec::snapshot_meta(&meta)), ..Default::default() };
         let chunks = std::iter::once(head).chain(chunks(image.bytes)).map(Ok);
@@ -262,7 +268,7 @@ pub(super) async fn receive(chunks: &mut Streaming<pb::SnapshotChunk>) -> Result
     let decoded = tokio::task::spawn_blocking(move || {
         let mut image = Image::from(bytes);
         image.state = Some(image.state()?);
-        Ok::<_, String>(image)
+        Ok::<_, CodecError>(image)
     });
     decoded
         .await

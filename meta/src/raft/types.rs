@@ -44,6 +44,23 @@ pub type Raft = openraft::Raft<TypeConfig>;
 /// The library's metrics.
 pub type Metrics = openraft::RaftMetrics<u64, Peer>;
 
+/// The reason why a batch of commands or the state cannot be encoded or decoded.
+#[derive(Debug, thiserror::Error)]
+pub enum CodecError {
+    /// The value cannot be encoded as MessagePack.
+    #[error(transparent)]
+    Encode(#[from] rmp_serde::encode::Error),
+    /// The bytes are not valid MessagePack of the expected type.
+    #[error(transparent)]
+    Decode(#[from] rmp_serde::decode::Error),
+    /// The access policy cannot be encoded as JSON.
+    #[error(transparent)]
+    EncodePolicy(#[from] serde_json::Error),
+    /// The state has a format level that this version does not support.
+    #[error("it is of format level {}, and this version knows up to {}", .0, Level::KNOWN)]
+    UnknownLevel(Level),
+}
+
 /// A nameserver as the group knows it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Peer {
@@ -79,8 +96,8 @@ impl Payload {
     ///
     /// # Errors
     /// The encoder's error.
-    pub fn encode(batch: Batch) -> Result<Self, String> {
-        let bytes = rmp_serde::to_vec_named(&batch).map_err(|e| e.to_string())?;
+    pub fn encode(batch: Batch) -> Result<Self, CodecError> {
+        let bytes = rmp_serde::to_vec_named(&batch)?;
         Ok(Self { bytes: bytes.into(), batch: Some(Arc::new(batch)), logged: None })
     }
 
@@ -88,8 +105,8 @@ impl Payload {
     ///
     /// # Errors
     /// The bytes are not a batch.
-    pub fn decode(bytes: Bytes) -> Result<Self, String> {
-        let batch = rmp_serde::from_slice(&bytes).map_err(|e| e.to_string())?;
+    pub fn decode(bytes: Bytes) -> Result<Self, CodecError> {
+        let batch = rmp_serde::from_slice(&bytes)?;
         Ok(Self { bytes, batch: Some(Arc::new(batch)), logged: None })
     }
 
@@ -121,7 +138,7 @@ impl Payload {
     ///
     /// # Errors
     /// The bytes are not a batch.
-    pub fn look(&mut self) -> Result<Option<Level>, String> {
+    pub fn look(&mut self) -> Result<Option<Level>, CodecError> {
         let batch = self.batch()?;
         let raised = batch.commands.iter().filter_map(|proposal| match proposal.command {
             Command::SetLevel { level } => Some(level),
@@ -136,10 +153,10 @@ impl Payload {
     ///
     /// # Errors
     /// The bytes are not a batch.
-    pub fn batch(&self) -> Result<Arc<Batch>, String> {
+    pub fn batch(&self) -> Result<Arc<Batch>, CodecError> {
         match &self.batch {
             Some(batch) => Ok(batch.clone()),
-            None => rmp_serde::from_slice(&self.bytes).map(Arc::new).map_err(|e| e.to_string()),
+            None => Ok(Arc::new(rmp_serde::from_slice(&self.bytes)?)),
         }
     }
 }
@@ -201,20 +218,20 @@ impl Image {
     ///
     /// # Errors
     /// The encoder's error.
-    pub fn encode(state: &State) -> Result<Self, String> {
+    pub fn encode(state: &State) -> Result<Self, CodecError> {
         let bytes = if state.level.is_first() {
             rmp_serde::to_vec_named(state)
         } else {
             rmp_serde::to_vec_named(&(state.level, state))
         };
-        Ok(Self::from(Bytes::from(bytes.map_err(|e| e.to_string())?)))
+        Ok(Self::from(Bytes::from(bytes?)))
     }
 
     /// Decodes the bytes, if that has not been done.
     ///
     /// # Errors
     /// The bytes are not a state.
-    pub fn state(&self) -> Result<Arc<State>, String> {
+    pub fn state(&self) -> Result<Arc<State>, CodecError> {
         match &self.state {
             Some(state) => Ok(state.clone()),
             None => decode_state(&self.bytes).map(Arc::new),
@@ -225,19 +242,16 @@ impl Image {
 /// The first byte of a state that is stored with its level: an array of two elements.
 const LEVELED: u8 = 0x92;
 
-fn decode_state(mut bytes: &[u8]) -> Result<State, String> {
+fn decode_state(mut bytes: &[u8]) -> Result<State, CodecError> {
     let check = |level: Level| match level <= Level::KNOWN {
         true => Ok(()),
-        false => Err(format!(
-            "it is of format level {level}, and this version knows up to {}",
-            Level::KNOWN
-        )),
+        false => Err(CodecError::UnknownLevel(level)),
     };
     if let [LEVELED, rest @ ..] = bytes {
         bytes = rest;
-        check(rmp_serde::from_read(&mut bytes).map_err(|e| e.to_string())?)?;
+        check(rmp_serde::from_read(&mut bytes)?)?;
     }
-    let state: State = rmp_serde::from_slice(bytes).map_err(|e| e.to_string())?;
+    let state: State = rmp_serde::from_slice(bytes)?;
     check(state.level)?;
     Ok(state)
 }
@@ -261,7 +275,7 @@ mod tests {
         let alone = rmp_serde::to_vec_named(&newer).unwrap();
         let leveled = Image::encode(&newer).unwrap().bytes;
         for bytes in [alone.into(), leveled] {
-            let refused = Image::from(bytes).state().unwrap_err();
+            let refused = Image::from(bytes).state().unwrap_err().to_string();
             assert!(refused.contains(&format!("format level {}", newer.level)), "{refused}");
         }
         let known = State { level: Level::KNOWN, ..State::default() };

@@ -81,22 +81,43 @@ impl Change {
     }
 }
 
+/// The reason why a membership change is rejected.
+#[derive(PartialEq, Eq, Debug, thiserror::Error)]
+pub(super) enum ChangeError {
+    #[error("{0} votes already")]
+    AlreadyVoter(String),
+    #[error(
+        "no nameserver at {0} follows the group: start one there with an empty directory, with --nameservers naming it and the others, and without --bootstrap"
+    )]
+    UnknownLearner(String),
+    #[error("{0} does not answer")]
+    Unreachable(String),
+    #[error("{endpoint} is catching up and lacks {entries} entries")]
+    Lagging { endpoint: String, entries: u64 },
+    #[error("{0} is catching up")]
+    LagUnknown(String),
+    #[error("no nameserver is known at {0}")]
+    UnknownMember(String),
+    #[error(
+        "{voters} nameservers would vote, and only {reachable} of them answer: that is not a majority"
+    )]
+    NoQuorum { voters: usize, reachable: usize },
+}
+
 /// The learner at that address.
-fn learner<'a>(members: &'a [Member], endpoint: &str) -> Result<&'a Member, String> {
+fn learner<'a>(members: &'a [Member], endpoint: &str) -> Result<&'a Member, ChangeError> {
     let at = || members.iter().filter(|m| m.endpoint == endpoint);
     let Some(learner) = at().find(|m| !m.voter) else {
         return Err(match at().next() {
-            Some(_) => format!("{endpoint} votes already"),
-            None => format!(
-                "no nameserver at {endpoint} follows the group: start one there with an empty directory, with --nameservers naming it and the others, and without --bootstrap"
-            ),
+            Some(_) => ChangeError::AlreadyVoter(endpoint.to_owned()),
+            None => ChangeError::UnknownLearner(endpoint.to_owned()),
         });
     };
     match learner.behind {
         _ if learner.has_caught_up() => Ok(learner),
-        _ if !learner.answers => Err(format!("{endpoint} does not answer")),
-        Some(behind) => Err(format!("{endpoint} is catching up and lacks {behind} entries")),
-        None => Err(format!("{endpoint} is catching up")),
+        _ if !learner.answers => Err(ChangeError::Unreachable(endpoint.to_owned())),
+        Some(entries) => Err(ChangeError::Lagging { endpoint: endpoint.to_owned(), entries }),
+        None => Err(ChangeError::LagUnknown(endpoint.to_owned())),
     }
 }
 
@@ -110,7 +131,7 @@ fn named(members: &[Member], name: &str) -> BTreeSet<u64> {
 }
 
 /// The voters after a change.
-pub(super) fn after(members: &[Member], change: &Change) -> Result<BTreeSet<u64>, String> {
+pub(super) fn after(members: &[Member], change: &Change) -> Result<BTreeSet<u64>, ChangeError> {
     let mut voters: BTreeSet<u64> = members.iter().filter(|m| m.voter).map(|m| m.id).collect();
     match change {
         Change::Promote(new) | Change::Replace { new, .. } => {
@@ -121,16 +142,13 @@ pub(super) fn after(members: &[Member], change: &Change) -> Result<BTreeSet<u64>
     if let Some(old) = change.removes() {
         let gone = named(members, old);
         if gone.is_empty() {
-            return Err(format!("no nameserver is known at {old}"));
+            return Err(ChangeError::UnknownMember(old.to_owned()));
         }
         voters.retain(|id| !gone.contains(id));
     }
     let answer = members.iter().filter(|m| m.answers && voters.contains(&m.id)).count();
     if answer * 2 <= voters.len() {
-        return Err(format!(
-            "{} nameservers would vote, and only {answer} of them answer: that is not a majority",
-            voters.len()
-        ));
+        return Err(ChangeError::NoQuorum { voters: voters.len(), reachable: answer });
     }
     Ok(voters)
 }
@@ -235,7 +253,7 @@ impl RaftNode {
     pub async fn change_members(&self, change: &Change) -> Result<(), Refusal> {
         let refused = |text: String| Refusal::new(Code::InvalidParameter, text);
         let members = self.settled_members().await;
-        let voters = after(&members, change).map_err(refused)?;
+        let voters = after(&members, change).map_err(|e| refused(e.to_string()))?;
         let leads = members.iter().find(|m| m.leader).ok_or(Code::NotLeader)?;
         let gone = change.removes().map(|old| named(&members, old)).unwrap_or_default();
         if gone.contains(&leads.id) {
@@ -371,12 +389,17 @@ mod tests {
     fn a_learner_gets_a_vote_when_it_has_caught_up() {
         let mut members = three();
         let promote = Change::Promote("4:1".into());
-        assert!(after(&members, &promote).unwrap_err().contains("start one there"));
+        assert!(after(&members, &promote).unwrap_err().to_string().contains("start one there"));
         members.push(Member { behind: Some(5000), ..member(4, false) });
-        assert!(after(&members, &promote).unwrap_err().contains("lacks 5000 entries"));
+        assert!(after(&members, &promote).unwrap_err().to_string().contains("lacks 5000 entries"));
         members[3].behind = Some(7);
         assert_eq!(after(&members, &promote), Ok(set([1, 2, 3, 4])));
-        assert!(after(&members, &Change::Promote("2:1".into())).unwrap_err().contains("already"));
+        assert!(
+            after(&members, &Change::Promote("2:1".into()))
+                .unwrap_err()
+                .to_string()
+                .contains("already")
+        );
         let replace = Change::Replace { old: "3:1".into(), new: "4:1".into() };
         assert_eq!(after(&members, &replace), Ok(set([1, 2, 4])));
     }
@@ -386,9 +409,16 @@ mod tests {
         let mut members = three();
         let remove = |endpoint: &str| Change::Remove(endpoint.into());
         assert_eq!(after(&members, &remove("3:1")), Ok(set([1, 2])));
-        assert!(after(&members, &remove("9:1")).unwrap_err().contains("no nameserver is known"));
+        assert!(
+            after(&members, &remove("9:1"))
+                .unwrap_err()
+                .to_string()
+                .contains("no nameserver is known")
+        );
         members[1].answers = false;
-        assert!(after(&members, &remove("3:1")).unwrap_err().contains("not a majority"));
+        assert!(
+            after(&members, &remove("3:1")).unwrap_err().to_string().contains("not a majority")
+        );
         assert_eq!(after(&members, &remove("2:1")), Ok(set([1, 3])), "the one that is gone");
         assert!(after(&three()[..1], &remove("1:1")).is_err(), "the last one");
         members[2].endpoint = "2:1".into();

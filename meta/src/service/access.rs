@@ -118,13 +118,27 @@ fn refused<T>(text: impl Into<String>) -> Result<T, Refusal> {
     Err(Refusal::new(Code::InvalidParameter, text))
 }
 
+/// The reason why another server is not confirmed to accept this one as a peer.
+#[derive(Debug, thiserror::Error)]
+enum PeerCheckError {
+    #[error("it has no address")]
+    InvalidEndpoint,
+    #[error("it does not answer")]
+    Unreachable,
+    #[error("{}", .0.message())]
+    Rpc(tonic::Status),
+    #[error("it does not know the certificate or the secret of this server")]
+    NotAuthenticated,
+    #[error("its version has no users: upgrade it")]
+    VersionTooOld,
+}
+
 /// Whether a server takes this one for a server of the cluster.
 /// Returns whether the connection is encrypted.
-async fn knows_us(endpoint: &str, is_tablet: bool) -> Result<bool, String> {
+async fn knows_us(endpoint: &str, is_tablet: bool) -> Result<bool, PeerCheckError> {
     let ask = async {
-        let address = address(endpoint).ok_or("it has no address")?;
-        let channel =
-            secure::connect(&address).await.map_err(|_| "it does not answer".to_owned())?;
+        let address = address(endpoint).ok_or(PeerCheckError::InvalidEndpoint)?;
+        let channel = secure::connect(&address).await.map_err(|_| PeerCheckError::Unreachable)?;
         let encrypted = channel.is_encrypted();
         let who = MetadataValue::from_static("?");
         let answer = if is_tablet {
@@ -139,16 +153,14 @@ async fn knows_us(endpoint: &str, is_tablet: bool) -> Result<bool, String> {
                 .await
                 .map(|reply| reply.metadata().clone())
         };
-        let answer = answer.map_err(|status| status.message().to_owned())?;
+        let answer = answer.map_err(PeerCheckError::Rpc)?;
         match answer.get(WHO).and_then(|who| who.to_str().ok()) {
             Some(PEER) => Ok(encrypted),
-            Some(_) => Err("it does not know the certificate or the secret of this server".into()),
-            None => Err("its version has no users: upgrade it".into()),
+            Some(_) => Err(PeerCheckError::NotAuthenticated),
+            None => Err(PeerCheckError::VersionTooOld),
         }
     };
-    tokio::time::timeout(ANSWER_TIMEOUT, ask)
-        .await
-        .unwrap_or_else(|_| Err("it does not answer".into()))
+    tokio::time::timeout(ANSWER_TIMEOUT, ask).await.unwrap_or(Err(PeerCheckError::Unreachable))
 }
 
 impl NameserverService {

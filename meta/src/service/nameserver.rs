@@ -612,7 +612,11 @@ impl Nameserver for NameserverService {
             let access = self.group.store().read(State::access);
             let access = if passwords { access } else { access.without_passwords() };
             let access = serde_json::to_string(&access).map_err(|e| failed(e.to_string()))?;
-            Ok((recovery::save(&self.group.store(), passwords).map_err(failed)?, access))
+            Ok((
+                recovery::save(&self.group.store(), passwords)
+                    .map_err(|e| failed(e.to_string()))?,
+                access,
+            ))
         });
         let parts = match saved {
             Ok((data, access)) => {
@@ -676,7 +680,7 @@ impl Nameserver for NameserverService {
         request: Request<pb::HoldLevelRequest>,
     ) -> Result<Response<pb::WriteReply>, Status> {
         let held = self.group.hold_level(request.into_inner().hold).await;
-        let held = held.map_err(|why| Refusal::new(Code::WriteDataFailed, why));
+        let held = held.map_err(|why| Refusal::new(Code::WriteDataFailed, why.to_string()));
         let reply = written(held.map(|()| (Reply::Done, 0)));
         Ok(Response::new(pb::WriteReply { spreads: true, ..reply }))
     }

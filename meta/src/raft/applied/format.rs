@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use prost::Message as _;
 use stela_proto::raft as pb;
 
+use super::error::CopyError;
 use crate::raft::codec;
 use crate::raft::types::{LogId, StoredMembership};
 
@@ -75,9 +76,11 @@ pub(super) fn encode_meta(
     .encode_to_vec()
 }
 
-pub(super) fn decode_meta(bytes: &[u8]) -> Result<(Option<LogId>, StoredMembership, u64), String> {
-    let meta = pb::SnapshotMeta::decode(bytes).map_err(|e| e.to_string())?;
-    let hash = u64::from_str_radix(&meta.id, 16).map_err(|e| e.to_string())?;
-    let meta = codec::snapshot_meta_of(&meta).map_err(|e| e.to_string())?;
+pub(super) fn decode_meta(
+    bytes: &[u8],
+) -> Result<(Option<LogId>, StoredMembership, u64), CopyError> {
+    let meta = pb::SnapshotMeta::decode(bytes)?;
+    let hash = u64::from_str_radix(&meta.id, 16)?;
+    let meta = codec::snapshot_meta_of(&meta)?;
     Ok((meta.last_log_id, meta.last_membership, hash))
 }

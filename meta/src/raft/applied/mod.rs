@@ -17,6 +17,7 @@
 //!   not used), a crash leaves `snap.*.generating` (D3: removed before opening), a new directory is not synced (D5:
 //!   created under another name, synced, renamed), a background flusher (D8: off).
 
+mod error;
 mod format;
 mod open;
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use stela_common::fs::{self, Disk, Why};
 use stela_meta_state::object::{Key, Object};
 
+use super::error::CopyError;
 use super::format::{META, Sums, decode_meta};
 use super::{Applied, DIR, FAILED, Stored};
 use crate::error::StartError;
@@ -40,9 +41,9 @@ pub fn open(
     remove_aside(dir, 1);
     if fs::exists(&path) {
         let found = catch_unwind(AssertUnwindSafe(|| open_existing(&path)))
-            .unwrap_or_else(|_| Err("sled cannot open it".into()))
+            .unwrap_or(Err(CopyError::OpenPanicked))
             .and_then(|(stored, applied)| match applied.as_ref().map(|a| fit(a.last)) {
-                Some(Fit::Foreign) => Err("its applied entry is not one of this log".to_owned()),
+                Some(Fit::Foreign) => Err(CopyError::ForeignLog),
                 Some(Fit::Older) => {
                     tracing::info!(
                         "the copy of the applied state is older than the snapshot: rewriting it"
@@ -56,7 +57,7 @@ pub fn open(
             Err(reason) => {
                 remove_aside(dir, 0);
                 let aside = move_aside(&Disk::real(), &path)?;
-                tracing::warn!(reason, aside = %aside.display(), "rebuilding the applied state from snapshot and log");
+                tracing::warn!(reason = reason.to_string(), aside = %aside.display(), "rebuilding the applied state from snapshot and log");
             }
         }
     }
@@ -128,26 +129,25 @@ fn sync_all(dir: &Path) -> std::io::Result<()> {
     fs::sync_dir(dir)
 }
 
-fn open_existing(path: &Path) -> Result<(Stored, Option<Applied>), String> {
-    let text = |e: &dyn std::fmt::Display| e.to_string();
+fn open_existing(path: &Path) -> Result<(Stored, Option<Applied>), CopyError> {
     if let Ok(why) = fs::read_to_string(path.join(FAILED)) {
-        return Err(format!("it was given up: {why}"));
+        return Err(CopyError::Abandoned { reason: why });
     }
-    for file in fs::read_dir(path).map_err(|e| text(&e))? {
+    for file in fs::read_dir(path)? {
         let name = file.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
         if name.starts_with("snap.") && name.ends_with(".generating") {
-            fs::remove_file(&file).map_err(|e| text(&e))?; // D3
+            fs::remove_file(&file)?; // D3
         }
     }
     if fs::read_dir(path.join("blobs")).is_ok_and(|files| !files.is_empty()) {
-        return Err("it has blobs, which sled never syncs".into()); // D4
+        return Err(CopyError::HasBlobs); // D4
     }
-    let db = sled_open(path).map_err(|e| text(&e))?;
-    let Some(meta) = db.get(META).map_err(|e| text(&e))? else {
+    let db = sled_open(path)?;
+    let Some(meta) = db.get(META)? else {
         return if db.is_empty() {
             Ok((Stored { db, sums: Sums::default() }, None))
         } else {
-            Err("it does not say how far it is applied".into())
+            Err(CopyError::MissingMeta)
         };
     };
     let (last, membership, hash) = decode_meta(&meta)?;
@@ -156,27 +156,27 @@ fn open_existing(path: &Path) -> Result<(Stored, Option<Applied>), String> {
     let mut value = Vec::new();
     let mut left = 0u16;
     for item in db.scan_prefix(b"o") {
-        let (key, piece) = item.map_err(|e| text(&e))?;
-        let split = key.len().checked_sub(2).ok_or("a key is too short")?;
+        let (key, piece) = item?;
+        let split = key.len().checked_sub(2).ok_or(CopyError::TruncatedKey)?;
         let mut piece: &[u8] = &piece;
         if left == 0 {
             value.clear();
             let count;
-            (count, piece) = piece.split_at_checked(2).ok_or("a piece is too short")?;
+            (count, piece) = piece.split_at_checked(2).ok_or(CopyError::TruncatedChunk)?;
             left = u16::from_le_bytes([count[0], count[1]]);
         }
         value.extend_from_slice(piece);
-        left = left.checked_sub(1).ok_or("an object has no pieces")?;
+        left = left.checked_sub(1).ok_or(CopyError::NoChunks)?;
         if left == 0 {
             let key = &key[1..split];
             sums.set(key, Some(&value));
-            let key: Key = rmp_serde::from_slice(key).map_err(|e| text(&e))?;
-            let object: Object = rmp_serde::from_slice(&value).map_err(|e| text(&e))?;
-            applied.state.put(key, object).map_err(|e| text(&e))?;
+            let key: Key = rmp_serde::from_slice(key)?;
+            let object: Object = rmp_serde::from_slice(&value)?;
+            applied.state.put(key, object)?;
         }
     }
     if left != 0 || sums.sum != hash {
-        return Err("its hash differs".into());
+        return Err(CopyError::HashMismatch);
     }
     Ok((Stored { db, sums }, Some(applied)))
 }

@@ -16,6 +16,7 @@ use stela_common::failpoint;
 use stela_common::fs::{self, Disk, Why};
 use stela_meta_state::object::{Key, Object};
 
+use super::error::CopyError;
 use super::format::{META, Sums, encode_meta, piece_key, put};
 use super::{Applied, DIR, Delta, FAILED, Stored};
 use crate::error::StartError;
@@ -232,15 +233,15 @@ impl Writer {
     }
 
     /// After an error nothing is written any more.
-    fn attempt(&mut self, what: impl FnOnce(&mut Self) -> Result<(), String>) {
+    fn attempt(&mut self, what: impl FnOnce(&mut Self) -> Result<(), CopyError>) {
         if self.db.is_none() {
             return;
         }
         *self.health.calling.lock() = Some(Instant::now());
         let done = catch_unwind(AssertUnwindSafe(|| what(self)));
         *self.health.calling.lock() = None;
-        if let Err(error) = done.unwrap_or_else(|_| Err("sled panicked".into())) {
-            self.health.fail(&error);
+        if let Err(error) = done.unwrap_or(Err(CopyError::WritePanicked)) {
+            self.health.fail(&error.to_string());
         }
         if self.health.has_failed() {
             // Not dropped: that would flush, and wait for a thread that has ended.
@@ -262,26 +263,26 @@ impl Writer {
     }
 
     /// Writes what was gathered.
-    fn write(&mut self) -> Result<(), String> {
+    fn write(&mut self) -> Result<(), CopyError> {
         let Some(Gathered { membership, objects }) = self.gathered.take() else { return Ok(()) };
         let mut batch = sled::Batch::default();
         for (key, object) in objects {
-            let key = rmp_serde::to_vec(&key).map_err(|e| e.to_string())?;
+            let key = rmp_serde::to_vec(&key)?;
             let value = object.as_ref().map(rmp_serde::to_vec_named).transpose();
-            self.put(&mut batch, &key, value.map_err(|e| e.to_string())?.as_deref());
+            self.put(&mut batch, &key, value?.as_deref());
         }
         batch.insert(META, encode_meta(self.upto, &membership, self.sums.sum));
         self.apply(batch)
     }
 
-    fn write_all(&mut self, all: &Applied) -> Result<(), String> {
+    fn write_all(&mut self, all: &Applied) -> Result<(), CopyError> {
         let mut batch = sled::Batch::default();
         let mut gone: HashSet<Vec<u8>> = self.sums.objects.keys().cloned().collect();
         self.upto = all.last;
         for key in all.state.keys() {
             let Some(object) = all.state.get(&key) else { continue };
-            let key = rmp_serde::to_vec(&key).map_err(|e| e.to_string())?;
-            let value = rmp_serde::to_vec_named(&object).map_err(|e| e.to_string())?;
+            let key = rmp_serde::to_vec(&key)?;
+            let value = rmp_serde::to_vec_named(&object)?;
             self.put(&mut batch, &key, Some(&value));
             gone.remove(&key);
         }
@@ -298,20 +299,20 @@ impl Writer {
         }
     }
 
-    fn apply(&self, batch: sled::Batch) -> Result<(), String> {
+    fn apply(&self, batch: sled::Batch) -> Result<(), CopyError> {
         let Some(db) = &self.db else { return Ok(()) };
-        db.apply_batch(batch).map_err(|e| e.to_string())?;
+        db.apply_batch(batch)?;
         failpoint::pass(|| Some("raft.copy.written".into()));
         Ok(())
     }
 
-    fn flush(&mut self) -> Result<(), String> {
+    fn flush(&mut self) -> Result<(), CopyError> {
         let Some(db) = &self.db else { return Ok(()) };
-        db.flush().map_err(|e| e.to_string())?;
+        db.flush()?;
         failpoint::pass(|| Some("raft.copy.flushed".into()));
         let synced =
             Disk::real().open(&self.health.dir.join("db")).and_then(|f| f.sync(Why::Replace)); // D1
-        synced.map_err(|e| e.to_string())?;
+        synced?;
         failpoint::pass(|| Some("raft.copy.synced".into()));
         Ok(())
     }

@@ -43,6 +43,7 @@ use tokio::sync::watch;
 
 use super::codec;
 use super::snapshot::Covered;
+use super::types::CodecError;
 use super::types::{Entry, LogId, StorageError, TypeConfig, Vote};
 use crate::error::StartError;
 use tail::Tail;
@@ -52,6 +53,25 @@ const PARTITION: PartitionKey =
     PartitionKey { tid: stela_types::ids::TableId(0), pid: stela_types::ids::PartitionId(0) };
 /// The most bytes of entries that are returned at once, which one message to a follower carries.
 const READ: usize = 512 << 10;
+
+/// The reason why the commands of a range of log entries cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadBatchesError {
+    /// The log cannot be read.
+    #[error(transparent)]
+    Storage(Box<StorageError>),
+    /// The log does not contain the whole range.
+    #[error("entries {first} to {last} are not all in the log")]
+    Missing {
+        /// The index of the first requested entry.
+        first: u64,
+        /// The index of the last requested entry.
+        last: u64,
+    },
+    /// An entry does not contain a valid batch.
+    #[error(transparent)]
+    Codec(#[from] CodecError),
+}
 
 /// The Raft log. Clones share it.
 #[derive(Clone)]
@@ -103,7 +123,7 @@ impl LogStore {
         let damaged = |what: String| StartError::Damaged { dir: dir.to_owned(), what };
         let mut tail = Tail::default();
         if let Some(blob) = &recovery.checkpoint {
-            tail.restore(blob).map_err(damaged)?;
+            tail.restore(blob).map_err(|e| damaged(e.to_string()))?;
         }
         // Both votes and entries may be lost, so any damage is an error. Another member has everything.
         if let Some(damage) = recovery.damage.first() {
@@ -118,7 +138,7 @@ impl LogStore {
         loop {
             let at = walk.position();
             let Some(record) = walk.next() else { break };
-            tail.replay(&record, at).map_err(damaged)?;
+            tail.replay(&record, at).map_err(|e| damaged(e.to_string()))?;
         }
         let follows = match (tail.entries.front(), tail.purged) {
             (Some(first), Some(purged)) => first.id.index == purged.index + 1,
@@ -212,10 +232,16 @@ impl LogStore {
     ///
     /// # Errors
     /// Some of them are missing or cannot be read.
-    pub fn batches(&self, first: u64, last: u64) -> Result<Vec<(u64, Arc<Batch>)>, String> {
-        let found = self.entries(first, last + 1, usize::MAX).map_err(|e| e.to_string())?;
+    pub fn batches(
+        &self,
+        first: u64,
+        last: u64,
+    ) -> Result<Vec<(u64, Arc<Batch>)>, ReadBatchesError> {
+        let found = self
+            .entries(first, last + 1, usize::MAX)
+            .map_err(|e| ReadBatchesError::Storage(Box::new(e)))?;
         if found.len() as u64 != (last + 1).saturating_sub(first) {
-            return Err(format!("entries {first} to {last} are not all in the log"));
+            return Err(ReadBatchesError::Missing { first, last });
         }
         let batch = |entry: &Entry| match &entry.payload {
             openraft::EntryPayload::Normal(payload) => {
@@ -223,7 +249,7 @@ impl LogStore {
             }
             _ => None,
         };
-        found.iter().filter_map(batch).collect()
+        Ok(found.iter().filter_map(batch).collect::<Result<_, _>>()?)
     }
 
     /// How long its syncs took.

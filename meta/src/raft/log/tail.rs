@@ -12,6 +12,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use stela_common::log::{Kind, Position, Record};
 use stela_proto::raft as pb;
+use stela_types::ids::PartitionKey;
 
 use super::super::codec;
 use super::super::types::{Entry, LogId, Vote};
@@ -19,6 +20,19 @@ use super::PARTITION;
 
 /// Decoded entries that are kept in memory, in bytes of their encoding.
 const CACHE: usize = 4 << 20;
+
+/// The reason why the log's index cannot be rebuilt from its checkpoint and records.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReplayError {
+    #[error("the checkpoint of its log is not readable: {0}")]
+    Checkpoint(#[from] prost::DecodeError),
+    #[error("its log holds a record of partition {0}: it is a tablet's")]
+    TabletRecord(PartitionKey),
+    #[error("its log holds {what} at byte {byte} that is not readable")]
+    CorruptRecord { what: &'static str, byte: u64 },
+    #[error("its log has entry {index} after entry {previous}")]
+    Gap { index: u64, previous: u64 },
+}
 
 /// The log's index in memory.
 #[derive(Default)]
@@ -122,13 +136,11 @@ impl Tail {
         .encode_to_vec()
     }
 
-    pub(super) fn restore(&mut self, blob: &[u8]) -> Result<(), String> {
-        let decode =
-            |e: prost::DecodeError| format!("the checkpoint of its log is not readable: {e}");
-        let chunk = pb::SnapshotChunk::decode(blob).map_err(decode)?;
+    pub(super) fn restore(&mut self, blob: &[u8]) -> Result<(), ReplayError> {
+        let chunk = pb::SnapshotChunk::decode(blob)?;
         self.vote = chunk.vote.as_ref().map(codec::vote_of);
         self.purged = chunk.meta.and_then(|m| m.last).as_ref().map(codec::log_id_of);
-        let committed = pb::SnapshotMeta::decode(chunk.data).map_err(decode)?;
+        let committed = pb::SnapshotMeta::decode(chunk.data)?;
         self.committed = committed.last.as_ref().map(codec::log_id_of);
         Ok(())
     }
@@ -141,15 +153,11 @@ impl Tail {
     }
 
     /// Adds one record to the index.
-    pub(super) fn replay(&mut self, record: &Record<'_>, at: Position) -> Result<(), String> {
+    pub(super) fn replay(&mut self, record: &Record<'_>, at: Position) -> Result<(), ReplayError> {
         if record.partition != PARTITION {
-            return Err(format!(
-                "its log holds a record of partition {}: it is a tablet's",
-                record.partition
-            ));
+            return Err(ReplayError::TabletRecord(record.partition));
         }
-        let unreadable =
-            |what: &str| format!("its log holds {what} at byte {} that is not readable", at.0);
+        let unreadable = |what| ReplayError::CorruptRecord { what, byte: at.0 };
         match record.kind {
             Kind::Entry => {
                 // Only the id is kept: entries are decoded when they are read.
@@ -165,10 +173,7 @@ impl Tail {
                 if let Some(last) = self.entries.back().map(|s| s.id)
                     && id.index != last.index + 1
                 {
-                    return Err(format!(
-                        "its log has entry {} after entry {}",
-                        id.index, last.index
-                    ));
+                    return Err(ReplayError::Gap { index: id.index, previous: last.index });
                 }
                 self.push(id, at, None);
             }

@@ -18,6 +18,7 @@ mod hidden;
 mod in_sync;
 mod jobs;
 mod level;
+mod op_error;
 mod ops;
 mod order;
 mod register;

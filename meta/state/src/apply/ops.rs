@@ -10,6 +10,7 @@ use stela_types::code::{Code, Refusal};
 use stela_types::ids::{JobId, OpId, PartitionKey, TableId, TabletId};
 use stela_types::level::Level;
 
+use super::op_error::OpError;
 use super::{Outcome, Step};
 use crate::command::{Reply, Work};
 use crate::object::Key;
@@ -33,9 +34,6 @@ impl About {
         Self { tablet, ..Self::default() }
     }
 }
-
-/// The reason why an operation cannot begin.
-type Begun = Result<(), String>;
 
 impl Step<'_> {
     /// Records a change that the present command makes itself, as an operation that has begun and ended.
@@ -172,11 +170,11 @@ impl Step<'_> {
             }
         };
         if let Err(why) = begun {
-            self.end_op(id, OpStatus::Failed, &why);
+            self.end_op(id, OpStatus::Failed, &why.to_string());
         }
     }
 
-    fn begin_switch(&mut self, id: OpId, op: &Op) -> Begun {
+    fn begin_switch(&mut self, id: OpId, op: &Op) -> Result<(), OpError> {
         if op.hold {
             self.hold(op.key, op.tablet);
         }
@@ -192,8 +190,8 @@ impl Step<'_> {
             return Ok(());
         }
         if let Some(to) = op.to {
-            let partition = self.partition(op.key).map_err(|e| e.text)?;
-            self.may_take_over(partition, to).map_err(|e| e.why())?;
+            let partition = self.partition(op.key).map_err(OpError::Rejected)?;
+            self.may_take_over(partition, to).map_err(OpError::IneligibleCandidate)?;
         }
         if let Some(partition) = self.state.partitions.get_mut(&op.key) {
             partition.switch = Some(Switch { target: op.to, op: id });
@@ -204,15 +202,15 @@ impl Step<'_> {
 
     /// R22: the replica is released. If its partition has a leader, that takes it back into the set (R8, R21).
     /// Otherwise it becomes the leader itself, if possible.
-    fn begin_recovery(&mut self, id: OpId, op: &Op) -> Begun {
+    fn begin_recovery(&mut self, id: OpId, op: &Op) -> Result<(), OpError> {
         if !self.state.is_healthy(op.tablet) {
-            return Err(Code::TabletNotHealthy.text().into());
+            return Err(Code::TabletNotHealthy.into());
         }
-        if self.partition(op.key).map_err(|e| e.text)?.replica(op.tablet).is_none() {
-            return Err(format!("{} holds no replica", self.state.endpoint(op.tablet)));
+        if self.partition(op.key).map_err(OpError::Rejected)?.replica(op.tablet).is_none() {
+            return Err(OpError::NoReplicaAt { endpoint: self.state.endpoint(op.tablet) });
         }
         self.release(op.key, op.tablet);
-        let partition = self.partition(op.key).map_err(|e| e.text)?;
+        let partition = self.partition(op.key).map_err(OpError::Rejected)?;
         let led = self.state.leader_runs(partition);
         let single = partition.replicas.len() == 1;
         let child = if led && self.state.is_alive(partition, op.tablet) {
@@ -230,23 +228,23 @@ impl Step<'_> {
         Ok(())
     }
 
-    fn begin_copy(&mut self, id: OpId, op: &Op) -> Begun {
+    fn begin_copy(&mut self, id: OpId, op: &Op) -> Result<(), OpError> {
         let to = op.to.unwrap_or(op.tablet);
         if !self.state.is_healthy(to) {
-            return Err(Code::TabletNotHealthy.text().into());
+            return Err(Code::TabletNotHealthy.into());
         }
         self.add_replica(op.key, to)?;
         self.set_task(id, Task::SendSnapshot);
         Ok(())
     }
 
-    fn may_migrate(&self, op: &Op) -> Begun {
-        let partition = self.partition(op.key).map_err(|e| e.text)?;
+    fn may_migrate(&self, op: &Op) -> Result<(), OpError> {
+        let partition = self.partition(op.key).map_err(OpError::Rejected)?;
         if partition.replica(op.tablet).is_none() {
-            return Err("src_endpoint has no replica".into());
+            return Err(OpError::NoSourceReplica);
         }
         if partition.leader == op.tablet {
-            return Err("cannot migrate leader".into());
+            return Err(OpError::MigratesLeader);
         }
         Ok(())
     }
@@ -272,7 +270,7 @@ impl Step<'_> {
             Ok(()) => self.set_task(id, Task::DropTable),
             Err(why) => {
                 self.set_task(id, Task::DelReplica);
-                self.end_op(id, OpStatus::Failed, &why);
+                self.end_op(id, OpStatus::Failed, &why.to_string());
             }
         }
         Ok(Reply::Done)

@@ -7,6 +7,7 @@
 use stela_types::code::Code;
 use stela_types::ids::{PartitionKey, TabletId};
 
+use super::op_error::OpError;
 use super::{Outcome, Step};
 use crate::command::Reply;
 use crate::object::Key;
@@ -14,16 +15,16 @@ use crate::state::{Removal, Replica};
 
 impl Step<'_> {
     /// Adds an empty replica. The leader adds it to the set when it has caught up (R8).
-    pub(super) fn add_replica(&mut self, key: PartitionKey, to: TabletId) -> Result<(), String> {
+    pub(super) fn add_replica(&mut self, key: PartitionKey, to: TabletId) -> Result<(), OpError> {
         let version = self.version();
         if self.state.removals.get(&key).is_some_and(|gone| gone.contains_key(&to)) {
-            return Err("a former replica is still being dropped there".into());
+            return Err(OpError::RemovalPending);
         }
         let Some(partition) = self.state.partitions.get_mut(&key) else {
-            return Err(Code::PidNotFound.text().into());
+            return Err(Code::PidNotFound.into());
         };
         if partition.replica(to).is_some() {
-            return Err("a replica is there already".into());
+            return Err(OpError::ReplicaExists);
         }
         partition.replicas.push(Replica {
             tablet: to,
@@ -37,24 +38,28 @@ impl Step<'_> {
     }
 
     /// Removes a replica. The remaining members of the set have everything that was acknowledged.
-    pub(super) fn take_replica(&mut self, key: PartitionKey, from: TabletId) -> Result<(), String> {
+    pub(super) fn take_replica(
+        &mut self,
+        key: PartitionKey,
+        from: TabletId,
+    ) -> Result<(), OpError> {
         let version = self.version();
         let created_index = self.state.tables.get(&key.tid).map_or(0, |t| t.created_index);
         let Some(partition) = self.state.partitions.get(&key) else {
-            return Err(Code::PidNotFound.text().into());
+            return Err(Code::PidNotFound.into());
         };
         if partition.replica(from).is_none() {
-            return Err("no replica is there".into());
+            return Err(OpError::NoReplica);
         }
         if partition.leader == from {
-            return Err("can not del leader".into());
+            return Err(OpError::RemovesLeader);
         }
         if !self.state.leader_runs(partition) {
-            return Err("the partition has no leader".into());
+            return Err(OpError::NoLeader);
         }
         let least = self.state.tables.get(&key.tid).map_or(1, |t| t.options.min_insync as usize);
         if partition.replicas.len() <= least {
-            return Err(format!("the table wants {least} replicas in sync: min_insync"));
+            return Err(OpError::BelowMinInSync { min_insync: least });
         }
         if let Some(partition) = self.state.partitions.get_mut(&key) {
             let stay = partition.in_sync.iter().filter(|m| m.tablet != from).copied().collect();

@@ -1,0 +1,41 @@
+//! The reasons why an operation fails.
+//!
+//! The messages are stored in the replicated state. Every version must produce the same text, or the checksums of the
+//! nameservers' states differ during an upgrade.
+
+use stela_types::code::{Code, Refusal};
+
+use super::switch::Ineligible;
+
+/// A precondition of an operation that does not hold.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OpError {
+    #[error("{}", .0.text)]
+    Rejected(Refusal),
+    #[error("{}", .0.why())]
+    IneligibleCandidate(Ineligible),
+    #[error("{endpoint} holds no replica")]
+    NoReplicaAt { endpoint: String },
+    #[error("src_endpoint has no replica")]
+    NoSourceReplica,
+    #[error("cannot migrate leader")]
+    MigratesLeader,
+    #[error("a former replica is still being dropped there")]
+    RemovalPending,
+    #[error("a replica is there already")]
+    ReplicaExists,
+    #[error("no replica is there")]
+    NoReplica,
+    #[error("can not del leader")]
+    RemovesLeader,
+    #[error("the partition has no leader")]
+    NoLeader,
+    #[error("the table wants {min_insync} replicas in sync: min_insync")]
+    BelowMinInSync { min_insync: usize },
+}
+
+impl From<Code> for OpError {
+    fn from(code: Code) -> Self {
+        Self::Rejected(Refusal::new(code, code.text()))
+    }
+}
