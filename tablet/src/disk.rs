@@ -349,15 +349,26 @@ fn sum(object: &serde_json::Value) -> serde_json::Result<String> {
     Ok(format!("{:08x}", crc32c::crc32c(&serde_json::to_vec(object)?)))
 }
 
+/// The reason why a checksummed JSON file is corrupt.
+#[derive(Debug, thiserror::Error)]
+enum ParseError {
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("it has no checksum")]
+    MissingChecksum,
+    #[error("its checksum is not that of its content")]
+    ChecksumMismatch,
+}
+
 /// Parses a file and verifies its checksum: JSON alone would not detect a changed digit.
-fn parse<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, String> {
-    let mut object: serde_json::Value = serde_json::from_slice(bytes).map_err(|e| e.to_string())?;
+fn parse<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, ParseError> {
+    let mut object: serde_json::Value = serde_json::from_slice(bytes)?;
     let stored = object.as_object_mut().and_then(|fields| fields.remove(SUM));
-    let stored = stored.ok_or("it has no checksum")?;
-    if stored.as_str() != Some(&sum(&object).map_err(|e| e.to_string())?) {
-        return Err("its checksum is not that of its content".into());
+    let stored = stored.ok_or(ParseError::MissingChecksum)?;
+    if stored.as_str() != Some(&sum(&object)?) {
+        return Err(ParseError::ChecksumMismatch);
     }
-    serde_json::from_value(object).map_err(|e| e.to_string())
+    Ok(serde_json::from_value(object)?)
 }
 
 #[cfg(test)]

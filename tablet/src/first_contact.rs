@@ -75,8 +75,8 @@ pub(crate) async fn refused_by(config: &Config) -> Result<Option<String>, StartE
     for (endpoint, found) in config.nameservers.iter().zip(names) {
         let found = match found {
             Ok(found) => found,
-            Err(text) => {
-                why = format!("{endpoint}: {text}");
+            Err(error) => {
+                why = format!("{endpoint}: {error}");
                 continue;
             }
         };
@@ -92,20 +92,34 @@ pub(crate) async fn refused_by(config: &Config) -> Result<Option<String>, StartE
     Ok((!answered).then_some(why))
 }
 
-async fn cluster_of(endpoint: &str) -> Result<String, String> {
-    let address = Endpoint::from_shared(format!("http://{endpoint}")).map_err(|e| e.to_string())?;
+/// The reason why a nameserver did not report the name of its cluster.
+#[derive(Debug, thiserror::Error)]
+enum LookupError {
+    #[error(transparent)]
+    InvalidEndpoint(#[from] tonic::transport::Error),
+    #[error("nobody answers")]
+    Unreachable,
+    #[error("it does not know this server: --peer_secrets or the certificate is missing or wrong ({})", .0.message())]
+    NotAuthenticated(tonic::Status),
+    #[error("{}", .0.message())]
+    Rpc(tonic::Status),
+    #[error("it is in no cluster yet")]
+    NoCluster,
+}
+
+async fn cluster_of(endpoint: &str) -> Result<String, LookupError> {
+    let address = Endpoint::from_shared(format!("http://{endpoint}"))?;
     let address = address.connect_timeout(Duration::from_millis(300));
-    let channel = secure::connect(&address).await.map_err(|_| "nobody answers".to_owned())?;
+    let channel = secure::connect(&address).await.map_err(|_| LookupError::Unreachable)?;
     let mut request = tonic::Request::new(ns::ClusterRequest {});
     request.set_timeout(Duration::from_millis(500));
     let answer = NameserverClient::new(channel).cluster(request).await;
     let refused = |status: tonic::Status| match status.code() {
-        tonic::Code::Unauthenticated | tonic::Code::PermissionDenied => format!(
-            "it does not know this server: --peer_secrets or the certificate is missing or wrong ({})",
-            status.message()
-        ),
-        _ => status.message().to_owned(),
+        tonic::Code::Unauthenticated | tonic::Code::PermissionDenied => {
+            LookupError::NotAuthenticated(status)
+        }
+        _ => LookupError::Rpc(status),
     };
     let cluster = answer.map_err(refused)?.into_inner().cluster;
-    if cluster.is_empty() { Err("it is in no cluster yet".into()) } else { Ok(cluster) }
+    if cluster.is_empty() { Err(LookupError::NoCluster) } else { Ok(cluster) }
 }

@@ -34,6 +34,23 @@ const AT_ONCE: usize = 8;
 /// The reason why a copy is not deleted yet is logged again after this.
 const SAYS: Duration = Duration::from_secs(60);
 
+/// The reason why a removed replica cannot be deleted yet.
+#[derive(Debug, thiserror::Error)]
+enum RemovalError {
+    #[error("no tablet is known that leads the partition")]
+    NoLeader,
+    #[error("{endpoint} does not know yet that it leads")]
+    StaleLeader { endpoint: String },
+    #[error("the leader's answer is invalid")]
+    InvalidReply,
+    #[error("{endpoint}: {}", status.message())]
+    Rpc { endpoint: String, status: Status },
+    #[error(transparent)]
+    Save(#[from] std::io::Error),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
 /// An order to delete a copy. The partition gets no new replica here before this is confirmed, so the one that is here
 /// is meant. An order that is older than the last one received was refused before, by the fences. It is repeated when
 /// another replica leads.
@@ -92,7 +109,7 @@ pub async fn run(node: Arc<Node>) {
             let now = Millis::now();
             if said.get(&key).is_none_or(|at| now.since(*at) > SAYS) {
                 said.insert(key, now);
-                tracing::warn!(%key, why, "a copy that is not a replica any more is not deleted yet; tries again");
+                tracing::warn!(%key, why = why.to_string(), "a copy that is not a replica any more is not deleted yet; tries again");
             }
         }
         tokio::select! {
@@ -104,13 +121,13 @@ pub async fn run(node: Arc<Node>) {
 }
 
 /// Deletes one copy if its leader answers, after everything that the leader does not have is saved.
-async fn settle(node: &Arc<Node>, removal: Removal) -> Result<(), String> {
+async fn settle(node: &Arc<Node>, removal: Removal) -> Result<(), RemovalError> {
     let key = removal.key;
     let there = elsewhere(node, removal).await?;
     let _one = node.snapshots.lock().await;
     let saving = node.clone();
     let saved = tokio::task::spawn_blocking(move || saving.set_aside(key, &there)).await;
-    let saved = saved.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
+    let saved = saved??;
     let gone = node.act(key, |section| {
         let shard = &section.shard;
         // It may be a replica again, or another leader may have been named.
@@ -127,7 +144,7 @@ async fn settle(node: &Arc<Node>, removal: Removal) -> Result<(), String> {
 }
 
 /// The entries that need not be saved, as the leader has them.
-async fn elsewhere(node: &Node, removal: Removal) -> Result<Elsewhere, String> {
+async fn elsewhere(node: &Node, removal: Removal) -> Result<Elsewhere, RemovalError> {
     let key = removal.key;
     let (last, joined) = {
         let shard = node.shard(key);
@@ -144,20 +161,20 @@ async fn elsewhere(node: &Node, removal: Removal) -> Result<Elsewhere, String> {
         let leader = |id| removal.leader.is_none_or(|leader| leader == id);
         others.filter(|(id, _)| leader(**id)).map(|(_, a)| a.endpoint.clone()).collect()
     };
-    let mut why = "no tablet is known that leads the partition".to_owned();
+    let mut why = RemovalError::NoLeader;
     let mut old = false;
     for endpoint in asked {
         match ask(node, &endpoint, removal, last).await {
             Ok(reply) if reply.epoch < removal.epoch.0 => {
-                why = format!("{endpoint} does not know yet that it leads");
+                why = RemovalError::StaleLeader { endpoint };
             }
             Ok(reply) => {
-                let epochs = history(&reply.history).ok_or("the leader's answer is invalid")?;
+                let epochs = history(&reply.history).ok_or(RemovalError::InvalidReply)?;
                 return Ok(Elsewhere { epochs, last: Offset(reply.last), ..Elsewhere::default() });
             }
             Err(status) => {
                 old |= status.code() == Code::Unimplemented;
-                why = format!("{endpoint}: {}", status.message());
+                why = RemovalError::Rpc { endpoint, status };
             }
         }
     }

@@ -182,7 +182,9 @@ impl Node {
             return Ok(None);
         }
         let replay_from = if p.last() > offset {
-            p.entries.place(&self.log, key, offset.next()).map_err(Unmade::Unreadable)?
+            p.entries
+                .place(&self.log, key, offset.next())
+                .map_err(|e| Unmade::Unreadable(e.to_string()))?
         } else {
             // Its entries are appended under this lock, so the log has none that are not known here.
             self.log.end()
@@ -241,7 +243,7 @@ impl Node {
         let (from, to) = (store.base().next(), plan.header.offset);
         source
             .replay(from, to, &mut store, Some(&mut dedup), &go_on)
-            .map_err(Unmade::Unreadable)?;
+            .map_err(|e| Unmade::Unreadable(e.to_string()))?;
         self.go_on()?;
 
         fs::create_dir_all(disk, self.files.snapshots_of(key))?;
@@ -289,7 +291,10 @@ impl Node {
                 let until = Instant::now() + SECTION;
                 while have < p.applied && Instant::now() < until {
                     let next = have.next();
-                    let at = p.entries.place(&self.log, key, next).map_err(Unmade::Unreadable)?;
+                    let at = p
+                        .entries
+                        .place(&self.log, key, next)
+                        .map_err(|e| Unmade::Unreadable(e.to_string()))?;
                     let record = self.log.read(at).map_err(io::Error::other)?;
                     let applied = store.apply_step(&self.log, at, record.body());
                     match applied.map_err(|e| Unmade::Unreadable(e.to_string()))? {
@@ -304,9 +309,10 @@ impl Node {
                 if have >= p.applied {
                     let first = store.base().next();
                     let replay_from = match p.last() >= first {
-                        true => {
-                            p.entries.place(&self.log, key, first).map_err(Unmade::Unreadable)?
-                        }
+                        true => p
+                            .entries
+                            .place(&self.log, key, first)
+                            .map_err(|e| Unmade::Unreadable(e.to_string()))?,
                         false => replay_from,
                     };
                     let before = p.switch(store, replay_from);
@@ -321,7 +327,7 @@ impl Node {
             let go_on = || self.go_on().is_ok();
             have = source
                 .replay(have.next(), to, &mut store, None, &go_on)
-                .map_err(Unmade::Unreadable)?;
+                .map_err(|e| Unmade::Unreadable(e.to_string()))?;
             self.go_on()?;
         }
     }

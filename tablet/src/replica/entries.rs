@@ -4,16 +4,30 @@
 
 use std::collections::VecDeque;
 
-use stela_common::log::{Log, Position, RecordRef};
+use stela_common::log::{Log, Position, ReadError, RecordRef};
 use stela_replica::epochs::Epochs;
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use crate::snapshot::Header;
-use crate::store::places::{self, Places};
+use crate::store::places::{self, Places, Unreadable};
 use crate::store::recover::{Loaded, Loading};
 
 /// Readable entries whose places are kept in `recent`, for followers that are a little behind.
 const RECENT: usize = 256;
+
+/// The reason why an entry of a replica cannot be read from the log.
+#[derive(Debug, thiserror::Error)]
+pub enum EntryReadError {
+    /// The search through the sparse offset index failed.
+    #[error(transparent)]
+    Lookup(#[from] Unreadable),
+    /// The record at a known position cannot be read.
+    #[error(transparent)]
+    Log(#[from] ReadError),
+    /// The log does not contain the entry.
+    #[error("it is not there")]
+    Missing,
+}
 
 /// The place and the epoch of an entry.
 #[derive(Clone, Copy, Debug)]
@@ -166,13 +180,17 @@ impl Entries {
     ///
     /// # Errors
     /// It cannot be read.
-    pub fn place(&self, log: &Log, key: PartitionKey, offset: Offset) -> Result<Position, String> {
+    pub fn place(
+        &self,
+        log: &Log,
+        key: PartitionKey,
+        offset: Offset,
+    ) -> Result<Position, EntryReadError> {
         if let Some(recent) = self.recent(offset) {
             return Ok(recent.at);
         }
-        let found = places::read_entries(log, &self.places, key, offset, offset, 0)
-            .map_err(|e| e.to_string())?;
-        found.first().map(|r| r.position()).ok_or_else(|| "it is not there".into())
+        let found = places::read_entries(log, &self.places, key, offset, offset, 0)?;
+        found.first().map(|r| r.position()).ok_or(EntryReadError::Missing)
     }
 
     /// The records of the entries from an offset on: as many as the budget, in bytes, allows, and at least one.
@@ -185,16 +203,15 @@ impl Entries {
         key: PartitionKey,
         from: Offset,
         budget: usize,
-    ) -> Result<Vec<RecordRef>, String> {
+    ) -> Result<Vec<RecordRef>, EntryReadError> {
         if self.recent(from).is_none() {
-            return places::read_entries(log, &self.places, key, from, self.last(), budget)
-                .map_err(|e| e.to_string());
+            return Ok(places::read_entries(log, &self.places, key, from, self.last(), budget)?);
         }
         let mut records = Vec::new();
         let mut bytes = 0;
         let mut next = from;
         while let Some(recent) = self.recent(next) {
-            let record = log.read(recent.at).map_err(|e| e.to_string())?;
+            let record = log.read(recent.at)?;
             bytes += record.raw().len();
             if bytes > budget && !records.is_empty() {
                 break;

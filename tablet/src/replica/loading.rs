@@ -1,11 +1,12 @@
 //! Fills the stores of replicas from their snapshots and the log, several at a time.
 
 use std::collections::VecDeque;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use stela_common::log::{Log, Position, SegmentRef};
+use stela_common::log::{Log, Position, ReadError, SegmentRef};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Offset, PartitionKey};
 use stela_types::schema::{Ack, Table};
@@ -15,11 +16,13 @@ use crate::snapshot::Snapshot;
 use crate::store::Store;
 use crate::store::bulk::Bulk;
 use crate::store::checkpoint::Saved;
-use crate::store::entry::Entry;
+use crate::store::entry::{Entry, Malformed};
+use crate::store::image::InvalidIndex;
 use crate::store::places::Places;
 use crate::store::recover::{Loaded, Loading};
-use crate::store::replay::Source;
+use crate::store::replay::{ReplayError, Source};
 use stela_shard::dedup::Dedup;
+use stela_shard::replica::Unapplied;
 
 /// The part of the log that is read for one replica after the other, bytes.
 const WINDOW: u64 = 1 << 20;
@@ -192,10 +195,31 @@ impl Void {
         });
         let (store, wrong) = match filled {
             Ok(store) => (store, None),
-            Err(why) => (Store::new(self.table), Some(why)),
+            Err(why) => (Store::new(self.table), Some(why.to_string())),
         };
         Ready { store, dedup, applied: self.to, tail, wrong }
     }
+}
+
+/// The reason why a replica's store cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+enum LoadError {
+    #[error("{} is of another creation of the table", .0.display())]
+    ForeignSnapshot(PathBuf),
+    #[error(transparent)]
+    Snapshot(#[from] std::io::Error),
+    #[error(transparent)]
+    Checkpoint(#[from] InvalidIndex),
+    #[error(transparent)]
+    Log(#[from] ReadError),
+    #[error("there is none at its place")]
+    MissingRecord,
+    #[error(transparent)]
+    MalformedEntry(#[from] Malformed),
+    #[error(transparent)]
+    Apply(Unapplied),
+    #[error(transparent)]
+    Replay(#[from] ReplayError),
 }
 
 /// A replica that is being loaded.
@@ -221,7 +245,7 @@ impl Making {
         let base = saved.as_ref().map_or(base, Saved::applied);
         let (store, wrong) = match load(&table, snapshot, saved.as_ref()) {
             Ok(store) => (store, None),
-            Err(why) => (Store::new(table), Some(why)),
+            Err(why) => (Store::new(table), Some(why.to_string())),
         };
         progress.add(progress.total - committed as u64);
         let bulk = Bulk::default();
@@ -250,7 +274,7 @@ impl Making {
                 }
                 self.dedup.appended(entry.offset, body.session(), body.seq());
                 let gathered = self.store.gather(log, &mut self.bulk, entry.at, &body);
-                gathered.map(|()| true).map_err(|e| e.to_string())
+                gathered.map(|()| true).map_err(LoadError::Apply)
             });
             match gathered {
                 Ok(true) => self.done += 1,
@@ -336,13 +360,13 @@ impl Reader<'_> {
         }
     }
 
-    fn read(&mut self, entry: &Loading) -> Result<Entry<'_>, String> {
+    fn read(&mut self, entry: &Loading) -> Result<Entry<'_>, LoadError> {
         if self.segment.as_ref().is_none_or(|s| s.from(entry.at).is_none()) {
-            self.segment = Some(self.log.hold(entry.at).map_err(|e| e.to_string())?);
+            self.segment = Some(self.log.hold(entry.at)?);
         }
         let record = self.segment.as_ref().and_then(|s| s.record(entry.at));
-        let record = record.ok_or("there is none at its place")?;
-        Entry::parse(record.body).map_err(|e| e.to_string())
+        let record = record.ok_or(LoadError::MissingRecord)?;
+        Ok(Entry::parse(record.body)?)
     }
 }
 
@@ -350,15 +374,15 @@ fn load(
     table: &Arc<Table>,
     snapshot: Option<Arc<Snapshot>>,
     saved: Option<&Saved>,
-) -> Result<Store, String> {
+) -> Result<Store, LoadError> {
     if let Some(snapshot) = &snapshot
         && ![0, table.created_index].contains(&snapshot.header().created_index)
     {
-        return Err(format!("{} is of another creation of the table", snapshot.path().display()));
+        return Err(LoadError::ForeignSnapshot(snapshot.path().to_owned()));
     }
     match (saved, snapshot) {
-        (Some(saved), snapshot) => Store::thaw(table.clone(), snapshot, saved),
-        (None, Some(snapshot)) => Store::load(table.clone(), snapshot).map_err(|e| e.to_string()),
+        (Some(saved), snapshot) => Ok(Store::thaw(table.clone(), snapshot, saved)?),
+        (None, Some(snapshot)) => Ok(Store::load(table.clone(), snapshot)?),
         (None, None) => Ok(Store::new(table.clone())),
     }
 }

@@ -204,7 +204,7 @@ impl LocalReplica {
         let Self { standing, store, entries, refused, .. } = self;
         let late = || Instant::now() >= until;
         let waits = standing.apply(late, |next| {
-            let at = entries.place(log, key, next).map_err(Unapplied::Here)?;
+            let at = entries.place(log, key, next).map_err(|e| Unapplied::Here(e.to_string()))?;
             let record = log.read(at).map_err(|e| Unapplied::Here(e.to_string()))?;
             let applied = store.apply_step(log, at, record.body());
             match &applied {

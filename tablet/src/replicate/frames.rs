@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use futures::Stream;
-use stela_common::log::{self, Log, RecordRef};
+use stela_common::log::{self, Log, Position, RecordRef};
 use stela_proto::replication as pb;
 use stela_replica::message::Conn;
 use stela_shard::outbox::FollowerBox;
@@ -21,6 +21,7 @@ use super::FRAME;
 use crate::batch_queue::{BatchQueue, Taker};
 use crate::node::Node;
 use crate::replica::LocalReplica;
+use crate::replica::entries::EntryReadError;
 
 /// The outgoing messages of a stream. Each is built, and its records are read, when the transport asks for it.
 pub struct Frames {
@@ -77,11 +78,22 @@ impl Stream for Frames {
     }
 }
 
+/// The reason why records cannot be sent to a follower.
+#[derive(Debug, thiserror::Error)]
+enum ShipError {
+    #[error(transparent)]
+    Read(EntryReadError),
+    #[error("entry at {at}: {cause}")]
+    Corrupt { at: Position, cause: log::Malformed },
+    #[error("entry at {at}: it is not there")]
+    Missing { at: Position },
+}
+
 /// The records to send, and the run that will contain them.
 struct Due {
     key: PartitionKey,
     run: pb::Run,
-    records: Result<Vec<RecordRef>, String>,
+    records: Result<Vec<RecordRef>, EntryReadError>,
 }
 
 /// The records to send on a connection, at most about `room` bytes. Partitions with more stay dirty.
@@ -126,7 +138,7 @@ fn due(
 fn runs(node: &Node, due: Vec<Due>) -> Vec<pb::Run> {
     let mut runs = Vec::with_capacity(due.len());
     for Due { key, run, records } in due {
-        let copied = records.and_then(|records| {
+        let copied = records.map_err(ShipError::Read).and_then(|records| {
             let mut raw = Vec::with_capacity(records.iter().map(|r| r.raw().len()).sum());
             for record in &records {
                 whole(record)?;
@@ -149,10 +161,10 @@ fn runs(node: &Node, due: Vec<Due>) -> Vec<pb::Run> {
 
 /// Verifies a record before it is sent. It was verified when it was written or the log was opened, but may have been
 /// corrupted since, and every follower would refuse it.
-fn whole(record: &RecordRef) -> Result<(), String> {
+fn whole(record: &RecordRef) -> Result<(), ShipError> {
     match log::parse(record.raw()).next() {
         Some(Ok(_)) => Ok(()),
-        Some(Err(e)) => Err(format!("entry at {}: {e}", record.position())),
-        None => Err(format!("entry at {}: it is not there", record.position())),
+        Some(Err(e)) => Err(ShipError::Corrupt { at: record.position(), cause: e }),
+        None => Err(ShipError::Missing { at: record.position() }),
     }
 }

@@ -150,7 +150,7 @@ impl Read for pb::ChangesRequest {
             return Ok(found);
         }
         let records = p.entries.read(&node.log, key_of(self.target()), after.next(), BYTES);
-        for record in records.map_err(|e| Refusal::new(Code::Quarantined, e))? {
+        for record in records.map_err(|e| Refusal::new(Code::Quarantined, e.to_string()))? {
             if record.offset() > last {
                 break;
             }

@@ -55,13 +55,29 @@ pub fn publish(disk: &Disk, from: &Path, to: &Path) -> io::Result<()> {
     }
 }
 
+/// The reason why a snapshot file cannot be used for a partition.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// The file is unreadable or corrupt.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The file belongs to another partition.
+    #[error("{} is of partition {found}", path.display())]
+    OtherPartition {
+        /// The path of the file.
+        path: PathBuf,
+        /// The partition that the header names.
+        found: PartitionKey,
+    },
+}
+
 /// The snapshots of one partition that were found.
 #[derive(Debug, Default)]
 pub struct FoundSnapshots {
     /// The newest undamaged one that was made here.
     pub local: Option<Arc<Snapshot>>,
     /// The leaders' snapshots, by id.
-    pub installed: BTreeMap<u64, Result<Arc<Snapshot>, String>>,
+    pub installed: BTreeMap<u64, Result<Arc<Snapshot>, OpenError>>,
     /// What is wrong with newer ones that were made here, or with all of them.
     pub wrong: Option<String>,
 }
@@ -101,7 +117,7 @@ impl FoundSnapshots {
                 }
                 Err(why) => {
                     tracing::error!(%key, %why, "a snapshot cannot be used");
-                    found.wrong.get_or_insert(why);
+                    found.wrong.get_or_insert_with(|| why.to_string());
                 }
             }
         }
@@ -115,11 +131,11 @@ impl FoundSnapshots {
     }
 }
 
-fn open(disk: &Disk, key: PartitionKey, path: &Path) -> Result<Arc<Snapshot>, String> {
-    let snapshot = Snapshot::open(disk, path).map_err(|e| e.to_string())?;
+fn open(disk: &Disk, key: PartitionKey, path: &Path) -> Result<Arc<Snapshot>, OpenError> {
+    let snapshot = Snapshot::open(disk, path)?;
     match snapshot.header().key {
         found if found == key => Ok(Arc::new(snapshot)),
-        found => Err(format!("{} is of partition {found}", path.display())),
+        found => Err(OpenError::OtherPartition { path: path.to_owned(), found }),
     }
 }
 

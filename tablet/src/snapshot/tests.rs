@@ -319,7 +319,9 @@ fn the_newest_that_checks_out_is_found() {
     assert_eq!(found.local.as_ref().unwrap().path(), local(1 << 50));
     assert!(found.wrong.is_none() && found.installed[&0xab].is_ok());
     assert!(
-        found.installed[&0xcd].as_ref().is_err_and(|e| e.contains("00000000000000cd.installed"))
+        found.installed[&0xcd]
+            .as_ref()
+            .is_err_and(|e| e.to_string().contains("00000000000000cd.installed"))
     );
     let cut = stela_common::fs::read(local(1 << 50)).unwrap();
     stela_common::fs::write(local(1 << 50), &cut[1..]).unwrap();

@@ -36,6 +36,47 @@ const MAGIC: [u8; 8] = *b"STELACKP";
 const FORMAT: u32 = 1;
 const NAME: &str = "index.checkpoint";
 
+/// The reason why the checkpoint cannot be used, so that the replicas are loaded from the log.
+#[derive(Debug, thiserror::Error)]
+enum CheckpointError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The framing or the checksum of the file is invalid.
+    #[error("{0}")]
+    Corrupt(String),
+    #[error(transparent)]
+    InvalidHeader(#[from] serde_json::Error),
+    #[error("{0}")]
+    InvalidSection(&'static str),
+    #[error("the indexes do not fill it")]
+    LengthMismatch,
+    #[error("it belongs to another log, or the log has continued since")]
+    Stale,
+    #[error("no table here names {0}")]
+    UnknownTable(PartitionKey),
+    #[error("it does not have partition {0}")]
+    MissingPartition(PartitionKey),
+    #[error("{key}: {cause}")]
+    Replica { key: PartitionKey, cause: ReplicaError },
+}
+
+/// The reason why the saved state of one replica is inconsistent with itself, the log or the snapshots.
+#[derive(Debug, thiserror::Error)]
+enum ReplicaError {
+    #[error("{0}")]
+    InvalidRequestIds(&'static str),
+    #[error("entries are missing")]
+    MissingEntries,
+    #[error("entries are not in order")]
+    UnorderedEntries,
+    #[error("its snapshot is not there")]
+    MissingSnapshot,
+    #[error("the log does not have all that it needs")]
+    LogPurged,
+    #[error("it ends where the log does not")]
+    EndMismatch,
+}
+
 /// The log that it belongs to, and the replicas.
 #[derive(PartialEq, Debug, Serialize, Deserialize)]
 struct Header {
@@ -181,7 +222,7 @@ pub(crate) fn restore(
     }
     let restored = open(disk, &path).and_then(|file| {
         match file.header.replicas.iter().find(|r| !is_here(r.key)) {
-            Some(orphan) => Err(format!("no table here names {}", orphan.key)),
+            Some(orphan) => Err(CheckpointError::UnknownTable(orphan.key)),
             None => file.loaded(log, recovery, found),
         }
     });
@@ -208,15 +249,18 @@ pub(crate) fn look(disk: &Disk, dir: &Path) -> Option<(PathBuf, io::Result<Strin
     })
 }
 
-fn open(disk: &Disk, path: &Path) -> Result<Arc<File>, String> {
-    let map = disk.open(path).and_then(|file| Map::new(&file)).map_err(|e| e.to_string())?;
-    let Checked { header, header_at, .. } =
-        checksummed_file::check(map.all(), MAGIC, FORMAT).map_err(|wrong| wrong.of(&map))?;
-    let header: Header = serde_json::from_slice(header).map_err(|e| e.to_string())?;
+fn open(disk: &Disk, path: &Path) -> Result<Arc<File>, CheckpointError> {
+    let map = disk.open(path).and_then(|file| Map::new(&file))?;
+    let Checked { header, header_at, .. } = checksummed_file::check(map.all(), MAGIC, FORMAT)
+        .map_err(|wrong| CheckpointError::Corrupt(wrong.of(&map)))?;
+    let header: Header = serde_json::from_slice(header)?;
     let sections = header.replicas.iter().flat_map(|r| &r.indexes);
-    let end = sections.into_iter().try_fold(HEAD as u64, |end, section| section.check(end))?;
+    let end = sections
+        .into_iter()
+        .try_fold(HEAD as u64, |end, section| section.check(end))
+        .map_err(CheckpointError::InvalidSection)?;
     if end != header_at as u64 {
-        return Err("the indexes do not fill it".into());
+        return Err(CheckpointError::LengthMismatch);
     }
     Ok(Arc::new(File { map, header }))
 }
@@ -227,16 +271,16 @@ impl File {
         log: &Log,
         recovery: &Recovery,
         found: &BTreeMap<PartitionKey, FoundSnapshots>,
-    ) -> Result<BTreeMap<PartitionKey, Loaded>, String> {
+    ) -> Result<BTreeMap<PartitionKey, Loaded>, CheckpointError> {
         let end = self.header.end;
         let same = self.header.log == log.id().to_string() && end <= log.end();
         if !same || log.walk(end).next().is_some() {
-            return Err("it belongs to another log, or the log has continued since".into());
+            return Err(CheckpointError::Stale);
         }
         let here: BTreeMap<_, _> = self.header.replicas.iter().map(|r| (r.key, r)).collect();
         let unknown = recovery.ends.keys().chain(found.keys()).find(|key| !here.contains_key(key));
         if let Some(key) = unknown {
-            return Err(format!("it does not have partition {key}"));
+            return Err(CheckpointError::MissingPartition(*key));
         }
         (0..self.header.replicas.len())
             .map(|at| {
@@ -245,7 +289,7 @@ impl File {
                 let loaded = saved
                     .clone()
                     .loaded(log, recovery, found.get(&key))
-                    .map_err(|why| format!("{key}: {why}"))?;
+                    .map_err(|cause| CheckpointError::Replica { key, cause })?;
                 Ok((key, loaded))
             })
             .collect()
@@ -258,29 +302,29 @@ impl Saved {
         log: &Log,
         recovery: &Recovery,
         found: Option<&FoundSnapshots>,
-    ) -> Result<Loaded, String> {
+    ) -> Result<Loaded, ReplicaError> {
         let r = self.replica();
-        r.dedup.check(r.applied)?;
+        r.dedup.check(r.applied).map_err(ReplicaError::InvalidRequestIds)?;
         if r.last.0 != r.applied.0 + r.tail.len() as u64 || r.commit > r.last {
-            return Err("entries are missing".into());
+            return Err(ReplicaError::MissingEntries);
         }
         for (offset, entry) in (r.applied.0 + 1..).zip(&r.tail) {
             if entry.offset.0 != offset {
-                return Err("entries are not in order".into());
+                return Err(ReplicaError::UnorderedEntries);
             }
         }
         let end = recovery.ends.get(&r.key).copied().unwrap_or_default();
-        let snapshot = r.snapshot.map(|id| named(found, id).ok_or("its snapshot is not there"));
+        let snapshot = r.snapshot.map(|id| named(found, id).ok_or(ReplicaError::MissingSnapshot));
         let snapshot = snapshot.transpose()?;
         let base = snapshot.as_ref().map_or(Offset(0), |s| s.header().offset);
         if r.last > base && r.replay_from < log.start() {
-            return Err("the log does not have all that it needs".into());
+            return Err(ReplicaError::LogPurged);
         }
         if (r.last, r.epochs.epoch_at(r.last)) != (end.offset, end.epoch)
             || r.epoch < end.acted
             || r.applied < base
         {
-            return Err("it ends where the log does not".into());
+            return Err(ReplicaError::EndMismatch);
         }
         let mut loaded = Loaded::default();
         (loaded.snapshot, loaded.replay_from, loaded.installed) =
@@ -349,7 +393,7 @@ mod tests {
         };
         let read = |bytes: &[u8]| {
             fs::write(&path, bytes).unwrap();
-            let file = open(&Disk::real(), &path)?;
+            let file = open(&Disk::real(), &path).map_err(|e| e.to_string())?;
             let mut header = Arc::into_inner(file).ok_or("it is still open")?.header;
             assert_eq!(header.replicas[0].indexes.drain(..).map(|i| i.rows).sum::<u64>(), 1);
             Ok::<_, String>(header)

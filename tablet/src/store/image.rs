@@ -27,6 +27,15 @@ use crate::snapshot::write::Writer;
 /// How many keys are written between two checks of `go_on`.
 const STRIDE: usize = 256;
 
+/// An index in the checkpoint that cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+#[error("{what} (index {index} of {checkpoint})")]
+pub struct InvalidIndex {
+    what: &'static str,
+    index: usize,
+    checkpoint: String,
+}
+
 impl Store {
     /// Loads the store from a snapshot.
     ///
@@ -56,12 +65,14 @@ impl Store {
         table: Arc<Table>,
         snapshot: Option<Arc<Snapshot>>,
         saved: &Saved,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, InvalidIndex> {
         let mut store = Self { snapshot, grown: saved.grown(), ..Self::new(table) };
         for (at, (keys, rows)) in saved.indexes().enumerate() {
-            store
-                .fill(at, keys, rows, Index::before, Some)
-                .map_err(|what| format!("{what} (index {at} of {saved:?})"))?;
+            store.fill(at, keys, rows, Index::before, Some).map_err(|what| InvalidIndex {
+                what,
+                index: at,
+                checkpoint: format!("{saved:?}"),
+            })?;
         }
         Ok(store)
     }

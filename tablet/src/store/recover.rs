@@ -269,7 +269,7 @@ impl Loaded {
                 Self { installed: true, ..Self::of(snapshot, at) }
             }
             Some(Ok(_)) => Self::without("the snapshot that it got is another one"),
-            Some(Err(why)) => Self::without(why),
+            Some(Err(why)) => Self::without(&why.to_string()),
             None => Self::without("the snapshot that it got is not there any more"),
         };
         // Its own epoch stays: those in which the other replica acted do not count.
