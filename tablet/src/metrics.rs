@@ -128,7 +128,8 @@ impl Node {
         let help = "How long writes wait for a follower whose disk is slow; none if all are well.";
         text.gauges("stela_tablet_slow_follower_seconds", help, slow);
         let syncing = self.log.syncing_since().map_or(Duration::ZERO, |since| now.since(since));
-        let (free, size) = fs::free_bytes(self.files.log_dir()).unwrap_or_default();
+        let fs::DiskSpace { available: free, total: size } =
+            fs::free_bytes(self.files.log_dir()).unwrap_or_default();
         let flag = |flag: &std::sync::atomic::AtomicBool| {
             f64::from(u8::from(flag.load(Ordering::Relaxed)))
         };

@@ -82,7 +82,7 @@ pub async fn watch(node: Arc<Node>) {
     let available = available();
     loop {
         let (indexes, files) = used(&node);
-        let free = fs::free_bytes(node.files.log_dir()).map_or(u64::MAX, |(free, _)| free);
+        let free = fs::free_bytes(node.files.log_dir()).map_or(u64::MAX, |space| space.available);
         let (short, reserve) = (free < node.config.disk_reserve, node.config.disk_reserve);
         if node.short.swap(short, Ordering::Relaxed) != short {
             tracing::warn!(
@@ -137,7 +137,7 @@ fn is_tight(node: &Node, indexes: u64, free: u64) -> bool {
 /// # Errors
 /// There is no room for so many bytes.
 pub fn room(node: &Node, memory: u64, disk: u64) -> Result<(), Refusal> {
-    let (free, _) = fs::free_bytes(node.files.log_dir()).unwrap_or_default();
+    let free = fs::free_bytes(node.files.log_dir()).unwrap_or_default().available;
     let fits = memory < available() / 2 && disk < free;
     if fits && !is_tight(node, used(node).0.saturating_add(memory), free - disk) {
         return Ok(());

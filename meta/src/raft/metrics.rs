@@ -79,7 +79,8 @@ impl RaftNode {
         ] {
             text.gauge(&format!("stela_raft_{name}"), help, value);
         }
-        let (free, size) = fs::free_bytes(&self.config().dir).unwrap_or_default();
+        let fs::DiskSpace { available: free, total: size } =
+            fs::free_bytes(&self.config().dir).unwrap_or_default();
         for (name, help, value) in [
             ("disk_free_bytes", "The free space of the disk of a nameserver.", free),
             ("disk_bytes", "The size of that disk.", size),

@@ -157,7 +157,7 @@ impl Node {
 
     /// The free disk space, in bytes.
     pub(super) fn free(&self) -> u64 {
-        fs::free_bytes(self.files.dir()).map_or(u64::MAX, |(free, _)| free)
+        fs::free_bytes(self.files.dir()).map_or(u64::MAX, |space| space.available)
     }
 
     fn plan(&self, key: PartitionKey, damaged: bool) -> Result<Option<Plan>, Unmade> {

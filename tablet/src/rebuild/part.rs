@@ -81,7 +81,7 @@ impl Part {
     ) -> io::Result<Self> {
         fs::create_dir_all(disk, dir)?;
         remove(disk, dir, |of| of == key)?;
-        let (free, _) = fs::free_bytes(dir)?;
+        let free = fs::free_bytes(dir)?.available;
         if total.saturating_add(RESERVE) > free {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,

@@ -94,8 +94,8 @@ fn forget_strangers(node: &Node) {
 
 fn tidy(node: &Node) {
     let segments = FULL * node.config.segment_bytes;
-    let full =
-        stela_common::fs::free_bytes(node.files.log_dir()).is_ok_and(|(free, _)| free < segments);
+    let full = stela_common::fs::free_bytes(node.files.log_dir())
+        .is_ok_and(|space| space.available < segments);
     let tidied = node.transfers.sources.lock().tidy(node.log.end(), full, Millis::now());
     drop(tidied.over);
     for (key, peer) in tidied.outrun {

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
-use super::{Handle, Op, Why};
+use super::{DiskSpace, Handle, Op, Why};
 
 /// The object of a sync.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub trait Hook: Send + Sync {
     -> io::Result<()>;
 
     /// Returns the free and the total bytes of the disk, given those that the operating system reports.
-    fn free_bytes(&self, real: (u64, u64)) -> (u64, u64) {
+    fn free_bytes(&self, real: DiskSpace) -> DiskSpace {
         real
     }
 }

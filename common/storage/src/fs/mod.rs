@@ -16,6 +16,7 @@ mod hook;
 mod lock;
 mod plain;
 mod record;
+mod space;
 mod steady;
 mod uncached;
 
@@ -28,6 +29,7 @@ pub use plain::{
     remove_dir_all, remove_file, rename, replace, set_mode, share_owner, sync_dir, write,
 };
 pub use record::{Handle, Op, Recorder, Skip};
+pub use space::DiskSpace;
 
 #[cfg(test)]
 mod tests;

@@ -3,7 +3,7 @@
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use super::{Disk, Why, hook};
+use super::{Disk, DiskSpace, Why, hook};
 
 /// Reads a whole file.
 pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
@@ -192,8 +192,11 @@ pub fn read_dir(dir: impl AsRef<Path>) -> io::Result<Vec<PathBuf>> {
 }
 
 /// The bytes available to this process and the total bytes of the file system that has `path`.
-pub fn free_bytes(path: impl AsRef<Path>) -> io::Result<(u64, u64)> {
+pub fn free_bytes(path: impl AsRef<Path>) -> io::Result<DiskSpace> {
     let stat = rustix::fs::statvfs(path.as_ref())?;
-    let real = (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize);
+    let real = DiskSpace {
+        available: stat.f_bavail * stat.f_frsize,
+        total: stat.f_blocks * stat.f_frsize,
+    };
     Ok(hook::of_the_process().map_or(real, |hook| hook.free_bytes(real)))
 }

@@ -187,7 +187,7 @@ impl Spares {
 
     /// Fails if the disk has no space for another segment. Filling its last bytes would take long.
     fn check_space(&self) -> io::Result<()> {
-        let (free, _) = crate::fs::free_bytes(&self.dir)?;
+        let free = crate::fs::free_bytes(&self.dir)?.available;
         if free < self.length { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
