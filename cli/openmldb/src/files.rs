@@ -8,9 +8,8 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use crate::blocks::{BLOCK, Ending, Form, RecordOrDamage, Records};
-use crate::problem::{Lost, Problem};
+use crate::problem::{Lost, OddEnd, Problem};
 use crate::record::Record;
-use crate::survey::OddEnd;
 use crate::text::{Message, TextError};
 
 /// The longest text file that is read. Tables with thousands of columns and partitions have less.

@@ -6,10 +6,31 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::survey::{Skipped, SurveyError};
-
 /// How far below a path data are looked for: cluster, tablet, root, partition.
 const DEEPEST: usize = 3;
+
+/// A directory that is left out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Skipped {
+    /// The directory.
+    pub path: PathBuf,
+    /// Why it is left out.
+    pub reason: String,
+}
+
+/// Why there is no survey.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum SurveyError {
+    /// A directory cannot be read.
+    #[error("cannot read {}", path.display())]
+    Io {
+        /// The directory.
+        path: PathBuf,
+        /// The reason.
+        source: std::io::Error,
+    },
+}
 
 #[derive(Default)]
 pub(crate) struct FoundPartitions {

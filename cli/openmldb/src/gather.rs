@@ -6,8 +6,11 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use crate::find::Skipped;
 use crate::meta::{Meta, near};
-use crate::survey::{Part, Skipped, Table, copy, part};
+use crate::partition::{Part, part};
+use crate::replica::copy;
+use crate::table::Table;
 
 /// The directory of a copy, the number of its partition, and what it says.
 pub(crate) type Told = (PathBuf, u32, Option<Meta>);

@@ -4,7 +4,7 @@
 //! `table_meta.txt`, and building an index appends entries with old terms. So the entries themselves are compared.
 
 use crate::files::Files;
-use crate::survey::Copy;
+use crate::replica::Copy;
 
 /// How far the comparison looks back for an entry that both copies have.
 const MAX_UNKNOWN_ENTRIES: usize = 64;

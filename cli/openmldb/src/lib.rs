@@ -22,14 +22,17 @@ mod log;
 mod meta;
 pub mod migrate;
 pub mod pack;
+mod partition;
 mod problem;
 pub mod push;
 mod record;
+mod replica;
 mod row;
 pub mod rows;
 mod schema;
 mod shape;
 pub mod survey;
+mod table;
 mod text;
 
 #[cfg(any(test, feature = "fuzz"))]

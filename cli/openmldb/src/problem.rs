@@ -120,6 +120,15 @@ pub enum Problem {
     },
 }
 
+/// What is odd about the end of a binlog.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct OddEnd {
+    /// What it is, with the file.
+    pub text: String,
+    /// An entry has begun and cannot be read, or a snapshot lacks its folder of binlogs. Otherwise nothing may be missing at all.
+    pub is_torn: bool,
+}
+
 /// A range of log indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lost {

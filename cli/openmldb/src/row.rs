@@ -4,6 +4,22 @@ use bytes::Bytes;
 
 use crate::schema::{Column, Kind};
 
+/// A row.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Row {
+    /// The entry that put it.
+    pub log_index: u64,
+    /// When it was inserted, in milliseconds since 1970 UTC, by the clock of the client. Releases up to 0.3 left 0
+    /// here if an index has a time column.
+    pub put: u64,
+    /// The key, in tables without columns.
+    pub key: Bytes,
+    /// The value, in tables without columns.
+    pub value: Bytes,
+    /// A value for each column.
+    pub values: Vec<Value>,
+}
+
 /// A value of a column.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {

@@ -16,25 +16,9 @@ use crate::files::Files;
 use crate::log::{Log, Place};
 pub use crate::problem::{Lost, Problem};
 use crate::record::{self, Record};
-pub use crate::row::{RowError, Value, width};
+pub use crate::row::{Row, RowError, Value, width};
 use crate::shape::Shape;
 use crate::survey::{Copy, Table};
-
-/// A row.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Row {
-    /// The entry that put it.
-    pub log_index: u64,
-    /// When it was inserted, in milliseconds since 1970 UTC, by the clock of the client. Releases up to 0.3 left 0
-    /// here if an index has a time column.
-    pub put: u64,
-    /// The key, in tables without columns.
-    pub key: Bytes,
-    /// The value, in tables without columns.
-    pub value: Bytes,
-    /// A value for each column.
-    pub values: Vec<Value>,
-}
 
 /// Why a partition cannot be read at all.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -4,10 +4,9 @@ use bytes::Bytes;
 
 use crate::deletes::Deletes;
 use crate::record::Record;
-use crate::row::{self, RowError, Value};
-use crate::rows::Row;
+use crate::row::{self, Row, RowError, Value};
 use crate::schema::Column;
-use crate::survey::Table;
+use crate::table::Table;
 
 pub(crate) struct Shape {
     columns: Vec<Column>,

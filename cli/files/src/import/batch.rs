@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use stela_client::{Row, TableHandle};
+use stela_client::{Row, TableHandle, WriteError};
 use stela_common::clock::wall_ms;
 use tokio::sync::mpsc;
 
@@ -41,6 +41,17 @@ impl Batch {
             self.lines.last().copied().unwrap_or_default(),
         )
     }
+}
+
+/// The outcome of a batch.
+#[derive(Default)]
+pub(super) struct Done {
+    /// The number of stored rows.
+    pub(super) stored: u64,
+    /// Rows that the table does not accept, with their lines.
+    pub(super) bad: Vec<(u64, String)>,
+    /// Lines that are not known to be stored.
+    pub(super) failed: Option<((u64, u64), WriteError)>,
 }
 
 /// The results of reading.

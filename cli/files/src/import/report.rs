@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use stela_client::WriteError;
 
-use super::send::Done;
+use super::batch::Done;
 use stela_terminal::print;
 
 /// The number of bad rows that are reported one by one.

@@ -12,24 +12,13 @@ use stela_types::code::Code;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use super::batch::{Batch, Read};
+use super::batch::{Batch, Done, Read};
 use super::report::Report;
 
 /// The number of batches in flight.
 const AT_ONCE: usize = 16;
 /// The time between two checks of the progress.
 const TICK: std::time::Duration = std::time::Duration::from_millis(200);
-
-/// The outcome of a batch.
-#[derive(Default)]
-pub(super) struct Done {
-    /// The number of stored rows.
-    pub(super) stored: u64,
-    /// Rows that the table does not accept, with their lines.
-    pub(super) bad: Vec<(u64, String)>,
-    /// Lines that are not known to be stored.
-    pub(super) failed: Option<((u64, u64), WriteError)>,
-}
 
 /// Sends all batches of an input and reports their outcomes. `false`: no other input may be read.
 pub(super) async fn all<W: Write>(

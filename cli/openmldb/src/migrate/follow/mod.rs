@@ -20,10 +20,12 @@ mod finish;
 mod lease;
 mod origin;
 mod part;
+mod progress;
 mod release;
 mod round;
 mod seen;
 mod senders;
+mod source;
 mod target;
 mod verify;
 

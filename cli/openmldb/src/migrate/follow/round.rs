@@ -23,7 +23,8 @@ use super::part::Part;
 use super::release::release;
 use super::seen::Report;
 use super::senders;
-use super::target::{Source, Store, Target};
+use super::source::Source;
+use super::target::{Store, Target};
 
 /// The tablets that are asked at a time.
 const AT_ONCE: usize = 16;

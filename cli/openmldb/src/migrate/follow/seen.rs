@@ -10,7 +10,7 @@ use crate::push::messages::Manifest;
 use crate::push::tables::Term;
 use anyhow::{Result, bail};
 
-use super::part::PartProgress;
+use super::progress::PartProgress;
 
 /// A leader reports that it serves a moment before it reports its offset, so a short log counts after this time.
 const SHORT_LOG_TIMEOUT: Duration = Duration::from_secs(3);

@@ -6,7 +6,6 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use crate::changes::Changes;
 use crate::entry::Entry;
 use crate::push::fetch::Fetch;
 use crate::push::receiver::{AppendError, Sink};
@@ -24,22 +23,7 @@ use super::super::texts::Other;
 use super::part::{Part, Put};
 use super::seen::Seen;
 use super::senders::Senders;
-
-/// A table as OpenMLDB has it now.
-pub(super) struct Source {
-    pub(super) table: Arc<Table>,
-    pub(super) changes: Changes,
-    /// The partition of a row does not follow from its key.
-    pub(super) own_partitions: bool,
-}
-
-impl Source {
-    pub(super) fn new(info: &TableInfo) -> Arc<Self> {
-        let table = info.table();
-        let (changes, own_partitions) = (Changes::new(&table), !info.partition_key.is_empty());
-        Arc::new(Self { table: Arc::new(table), changes, own_partitions })
-    }
-}
+use super::source::Source;
 
 /// A table that is followed.
 pub(super) struct Target {

@@ -1,0 +1,111 @@
+//! The progress of a followed partition. It is stored in the cluster, so its field names must not change.
+
+use serde::{Deserialize, Serialize};
+
+use super::super::marks::Mark;
+
+/// How far a partition is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PartProgress {
+    /// The number of the table in OpenMLDB; 0: nothing was followed yet.
+    pub(super) tid: u32,
+    /// The last entry that is stored.
+    pub(super) last: u64,
+    /// Its term.
+    pub(super) term: u64,
+    /// When the newest row was put, by the clock of the client of OpenMLDB.
+    pub(super) put: u64,
+    /// The rows that should be there, and their [sum](super::super::compare::sum).
+    pub(super) rows: u64,
+    pub(super) sum: u64,
+    /// The changes that the table did not take.
+    pub(super) refused: u64,
+    /// The end of the batch behind `last` that has begun, and may be stored.
+    pub(super) batch: Option<Last>,
+    /// A delete that has begun.
+    pub(super) deleting: Option<Deleting>,
+    /// The fingerprint of the last entry. It is unknown after a snapshot that has dropped that entry.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) fingerprint: Option<u64>,
+    /// The last entry after which the partition had no rows, or else the one before the first that could be checked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) empty_at: Option<u64>,
+}
+
+/// An entry, and the term of the leader that wrote it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Last {
+    pub(super) last: u64,
+    pub(super) term: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) fingerprint: Option<u64>,
+}
+
+/// The rows that a delete removes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Deleting {
+    pub(super) entry: u64,
+    pub(super) rows: u64,
+    pub(super) sum: u64,
+}
+
+impl PartProgress {
+    /// Goes on behind the files of a copy that was imported.
+    pub(super) fn after(mark: &Mark) -> Option<Self> {
+        let mut numbers = mark.copy.split(' ').map(str::parse);
+        let (term, last) = (numbers.next()?.ok()?, numbers.next()?.ok()?);
+        let tid = u32::try_from(numbers.next()?.ok()?).ok()?;
+        let rows = mark.read - mark.refused;
+        Some(Self {
+            tid,
+            last,
+            term,
+            rows,
+            sum: mark.sum,
+            refused: mark.refused,
+            fingerprint: mark.fingerprint,
+            empty_at: Some(last.saturating_sub(u64::from(rows > 0))),
+            ..Self::default()
+        })
+    }
+
+    /// The last entry that is stored, or may be.
+    pub(super) fn reach(&self) -> u64 {
+        let begun =
+            self.batch.map(|batch| batch.last).max(self.deleting.map(|deleting| deleting.entry));
+        self.last.max(begun.unwrap_or(0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_progress_of_a_release() {
+        let full = PartProgress {
+            tid: 5,
+            last: 300,
+            term: 4,
+            put: 1_700_000_000_000,
+            rows: 298,
+            sum: u64::MAX,
+            refused: 2,
+            batch: Some(Last { last: 310, term: 6, fingerprint: None }),
+            deleting: Some(Deleting { entry: 301, rows: 3, sum: 7 }),
+            ..PartProgress::default()
+        };
+        crate::migrate::released::compare("PartProgress", |_| {
+            vec![("empty".into(), PartProgress::default()), ("full".into(), full.clone())]
+        });
+    }
+
+    #[test]
+    fn an_import_is_where_following_begins() {
+        let mark =
+            Mark { copy: "4 120 12 9000".into(), read: 100, refused: 2, sum: 7, fingerprint: None };
+        let after = PartProgress::after(&mark).unwrap();
+        assert_eq!((after.term, after.last, after.rows, after.sum), (4, 120, 98, 7));
+        assert_eq!(after.tid, 12, "a table that was created again since the copy is noticed");
+    }
+}
