@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, bail};
 use stela_client::Client;
 use stela_types::schema::Options;
 
@@ -14,7 +14,7 @@ use crate::print::Answer;
 #[derive(clap::Subcommand, Clone, Debug)]
 pub(crate) enum Command {
     /// Change options: ack=all|leader sync=commit|interval:MS min_insync=N read=permit|confirm
-    #[command(after_help = options::HELP)]
+    #[command(after_help = options::help())]
     Set {
         /// db.table
         table: String,
@@ -41,7 +41,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
     block_on(async {
         match command {
             Command::Set { table, options, cluster } => {
-                let changes = options::read(&options).map_err(|e| anyhow!(e))?;
+                let changes = options::read(&options)?;
                 let client = cluster.connect().await?;
                 let (db, name) = super::table(&client, &table).await?;
                 client

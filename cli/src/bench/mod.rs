@@ -126,7 +126,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         under_way <= MOST_UNDER_WAY,
         "--callers times --pipeline must be at most {MOST_UNDER_WAY}, and is {under_way}"
     );
-    let options = crate::options::read_new(&args.options).map_err(anyhow::Error::msg)?;
+    let options = crate::options::read_new(&args.options)?;
     // A single thread is the parent of the servers: the kernel kills them when the thread that started them ends.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -60,7 +60,7 @@ fn common(flags: &Flags) -> Result<Common, FlagError> {
     given("nameservers", &list)?;
     let nameservers = flags.list("nameservers");
     let listen = Some(flags.text("listen").to_owned()).filter(|text| !text.is_empty());
-    let wrong = |why: String| {
+    let wrong = |why: endpoint::EndpointError| {
         FlagError::new(format!("{why}; correct --endpoint, --listen and --nameservers"))
     };
     for endpoint in nameservers.iter().chain([&endpoint]) {

@@ -44,7 +44,7 @@ pub(super) fn parse(at: &mut Cursor<'_>, name: &str) -> Result<NewTable> {
     if at.keywords("options") {
         at.expect('(')?;
         let words: Vec<String> = at.list(')', |at| new.option(at))?.into_iter().flatten().collect();
-        new.table.options = options::read_new(&words).map_err(anyhow::Error::msg)?;
+        new.table.options = options::read_new(&words)?;
     }
     Ok(new)
 }
@@ -102,13 +102,14 @@ impl NewTable {
                 "TTL_TYPE" => {
                     let word = at.text("a TTL_TYPE")?;
                     let kind = TTL_TYPES.iter().find(|(name, _)| name.eq_ignore_ascii_case(&word));
-                    let invalid = || { anyhow!(
+                    let invalid = || {
+                        anyhow!(
                             "invalid TTL_TYPE {word}: use ABSOLUTE, LATEST, ABSANDLAT or ABSORLAT"
                         )
                     };
                     index.ttl.kind = kind.ok_or_else(invalid)?.1;
                 }
-                "TIME_UNIT" => { let unit = at.text("a unit")?.to_lowercase(); index.time_unit = Some(unit.parse().map_err(anyhow::Error::msg)?); }
+                "TIME_UNIT" => index.time_unit = Some(at.text("a unit")?.to_lowercase().parse()?),
                 "CKEY" | "SKEY" => {
                     bail!(
                         "{option} is not supported: use KEY, and OPTIONS(REPLACE='time') for rows that replace each other"

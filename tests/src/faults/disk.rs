@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
-use stela_common::fs::{Handle, Hook, Op, Synced, Why};
+use stela_common::fs::{DiskSpace, Handle, Hook, Op, Synced, Why};
 
 use super::plan::Disk;
 use super::undo::Undo;
@@ -75,7 +75,7 @@ impl Hook for FaultyDisk {
         Ok(())
     }
 
-    fn free_bytes(&self, real: (u64, u64)) -> (u64, u64) {
-        if self.faults().full { (0, real.1) } else { real }
+    fn free_bytes(&self, real: DiskSpace) -> DiskSpace {
+        if self.faults().full { DiskSpace { available: 0, ..real } } else { real }
     }
 }

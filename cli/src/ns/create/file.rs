@@ -124,9 +124,7 @@ fn index(message: &Message) -> Result<Index> {
             ("index_name", Value::Word(word)) => made.name.clone_from(word),
             ("col_name", Value::Word(word)) => made.columns.push(word.clone()),
             ("ts_name", Value::Word(word)) => made.ts = Some(word.clone()),
-            ("time_unit", Value::Word(word)) => {
-                made.time_unit = Some(word.parse().map_err(anyhow::Error::msg)?)
-            }
+            ("time_unit", Value::Word(word)) => made.time_unit = Some(word.parse()?),
             ("ttl", Value::Message(message)) => made.ttl = ttl(message)?,
             ("flag" | "type", _) => {}
             _ => return Err(malformed()),
@@ -171,7 +169,7 @@ fn check(table: &Table) -> Result<()> {
             bail!("duplicate column_key");
         }
     }
-    table.check().map_err(anyhow::Error::msg)
+    Ok(table.check()?)
 }
 
 #[cfg(test)]

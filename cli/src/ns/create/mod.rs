@@ -52,7 +52,7 @@ fn from_words(
     let (columns, words) =
         columns.split_at(columns.iter().position(|w| options::is(w)).unwrap_or(columns.len()));
     let (columns, indexes) = read_columns(columns, ttl)?;
-    let options = options::read_new(words).map_err(anyhow::Error::msg)?;
+    let options = options::read_new(words)?;
     Ok(Table { options, columns, indexes, ..Table::new(name, partitions, replicas) })
 }
 

@@ -38,7 +38,7 @@ pub(crate) async fn run(plan: Plan) -> Result<Outcome> {
     let setup = Setup { nameservers: 1, tablets: 1, tablet, ..Setup::default() };
     let cluster = Cluster::start(&setup).await?;
     let total = sizes.stored_mb * 1_000_000;
-    let (free, _) = fs::free_bytes(cluster.root())?;
+    let free = fs::free_bytes(cluster.root())?.available;
     ensure!(free > total * ROOM, "{free} bytes are free: too few for {total} bytes of rows");
 
     let client = cluster.client().await?;
