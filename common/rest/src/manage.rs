@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::{Path, State};
 use serde::Deserialize;
 use serde_json::{Map, Value};
-use stela_client::{Code, ColumnType, NewTable, Refusal, TableOption, TimeUnit, Ttl};
+use stela_client::{Code, ColumnType, NewTable, Refusal, Replace, TableOption, TimeUnit, Ttl};
 
 use super::body::Sent;
 use super::reply::{Failure, Result, ok};
@@ -26,6 +26,8 @@ struct Table {
     ttl_rows: u64,
     partitions: Option<u32>,
     replicas: Option<u32>,
+    /// This table option has a field of its own, because released applications rely on its error message.
+    replace: Option<String>,
     /// It may be there already.
     #[serde(default)]
     exist_ok: bool,
@@ -92,6 +94,12 @@ impl Table {
             }
         }
         table = table.ttl(Ttl::either(self.ttl_minutes, self.ttl_rows));
+        if let Some(replace) = &self.replace {
+            let replace = Replace::parse(replace).ok_or_else(|| {
+                Failure::invalid(format!("replace is 'nothing' or 'time', not '{replace}'"))
+            })?;
+            table = table.replace(replace);
+        }
         for (name, value) in &self.options {
             if TableOption::named(name).is_none() {
                 return Err(unknown_field_error(name));
