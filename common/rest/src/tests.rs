@@ -144,3 +144,16 @@ fn every_table_option_is_in_the_openapi_document() {
         );
     }
 }
+
+#[test]
+fn every_aggregate_function_is_in_the_openapi_document() {
+    let api: Value = serde_json::from_str(OPENAPI).unwrap();
+    let parameters =
+        api["paths"]["/dbs/{db}/tables/{table}/rows"]["get"]["parameters"].as_array().unwrap();
+    for name in stela_client::Function::ALL.iter().map(ToString::to_string) {
+        assert!(
+            parameters.iter().any(|parameter| parameter["name"] == name),
+            "add {name} to openapi.json"
+        );
+    }
+}

@@ -1,7 +1,9 @@
-//! Functions over the values of a column.
+//! Aggregate functions. Each is defined once, in the `functions!` list; parsing, type checking, accumulation and the wire
+//! encoding follow from its [`Definition`].
 
 use std::fmt;
 
+use stela_proto::tablet as pb;
 use stela_types::code::Refusal;
 use stela_types::schema::{Column, ColumnType};
 
@@ -11,49 +13,184 @@ use super::wrong;
 pub(crate) const MILLION: u32 = 1_000_000;
 const PERCENT: u32 = MILLION / 100;
 
-/// What is computed from the values of a column. Nulls are left out.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub enum Function {
-    /// Their number; without a column, that of the rows.
-    Count,
-    /// Their sum: a `bigint`, or a `double` if they are such or `float`.
-    Sum,
-    /// The smallest one.
-    Min,
-    /// The greatest one. NaN is greater than any other number.
-    Max,
-    /// Their average, a `double`.
-    Avg,
-    /// That of the oldest row.
-    First,
-    /// That of the newest row.
-    Last,
-    /// How many different ones there are: exact up to 2,000, and an estimate above.
-    Distinct,
-    /// The 50th percentile.
-    Median,
-    /// A percentile in millionths, a `double`: 990,000 is the 99th. Exact for up to 2,000 values, and an estimate for more.
-    Percentile(u32),
+/// The properties of an aggregate function.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Definition {
+    /// The name in queries, and the prefix of the result column.
+    name: &'static str,
+    /// The value in `tablet.proto`.
+    pub(crate) wire: pb::Function,
+    argument: Argument,
+    result: ResultType,
+    pub(crate) accumulator: Accumulator,
 }
 
-const NAMES: [(Function, &str); 9] = [
-    (Function::Count, "count"),
-    (Function::Sum, "sum"),
-    (Function::Min, "min"),
-    (Function::Max, "max"),
-    (Function::Avg, "avg"),
-    (Function::First, "first"),
-    (Function::Last, "last"),
-    (Function::Distinct, "distinct"),
-    (Function::Median, "median"),
-];
+/// The columns that a function accepts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Argument {
+    /// A column of any type, or no column: then the function applies to the rows.
+    OptionalColumn,
+    AnyColumn,
+    NumericColumn,
+}
+
+/// The type of a function's result.
+#[derive(Clone, Copy, Debug)]
+enum ResultType {
+    Fixed(ColumnType),
+    SameAsArgument,
+    /// `bigint` for an integer argument, and `double` for a floating-point argument.
+    WidenedArgument,
+}
+
+impl ResultType {
+    fn of(self, argument: ColumnType) -> ColumnType {
+        match self {
+            Self::Fixed(kind) => kind,
+            Self::SameAsArgument => argument,
+            Self::WidenedArgument if matches!(argument, ColumnType::Float | ColumnType::Double) => {
+                ColumnType::Double
+            }
+            Self::WidenedArgument => ColumnType::BigInt,
+        }
+    }
+}
+
+/// The algorithm that computes a function.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Accumulator {
+    Count,
+    Sum,
+    Mean,
+    Select(Selection),
+    Distinct,
+    Quantile { millionths: u32 },
+}
+
+/// The rule by which a function selects one of the values.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Selection {
+    Smallest,
+    Greatest,
+    Oldest,
+    Newest,
+}
+
+/// Declares [`Function`], [`Function::ALL`] and `Function::definition` from one list. `Percentile` is not in the list,
+/// because its name contains a parameter.
+macro_rules! functions {
+    ($($(#[$doc:meta])* $variant:ident => $definition:expr,)*) => {
+        /// An aggregate function over the values of a column. Nulls are ignored.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        #[non_exhaustive]
+        pub enum Function {
+            $($(#[$doc])* $variant,)*
+            /// A percentile in millionths, as a `double`: 990,000 is the 99th. The result is exact for up to 2,000 values,
+            /// and an estimate for more.
+            Percentile(u32),
+        }
+
+        impl Function {
+            /// All functions that have a fixed name, which excludes percentiles. `to_string` returns the name.
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
+
+            pub(crate) fn definition(self) -> Definition {
+                match self {
+                    $(Self::$variant => $definition,)*
+                    Self::Percentile(millionths) => Definition {
+                        name: "p",
+                        wire: pb::Function::Percentile,
+                        argument: Argument::NumericColumn,
+                        result: ResultType::Fixed(ColumnType::Double),
+                        accumulator: Accumulator::Quantile { millionths },
+                    },
+                }
+            }
+        }
+    };
+}
+
+functions! {
+    /// The number of values, or without a column the number of rows.
+    Count => Definition {
+        name: "count",
+        wire: pb::Function::Count,
+        argument: Argument::OptionalColumn,
+        result: ResultType::Fixed(ColumnType::BigInt),
+        accumulator: Accumulator::Count,
+    },
+    /// The sum: a `bigint` for integers, and a `double` for floating-point numbers.
+    Sum => Definition {
+        name: "sum",
+        wire: pb::Function::Sum,
+        argument: Argument::NumericColumn,
+        result: ResultType::WidenedArgument,
+        accumulator: Accumulator::Sum,
+    },
+    /// The arithmetic mean, as a `double`.
+    Avg => Definition {
+        name: "avg",
+        wire: pb::Function::Avg,
+        argument: Argument::NumericColumn,
+        result: ResultType::Fixed(ColumnType::Double),
+        accumulator: Accumulator::Mean,
+    },
+    /// The smallest value.
+    Min => Definition {
+        name: "min",
+        wire: pb::Function::Min,
+        argument: Argument::AnyColumn,
+        result: ResultType::SameAsArgument,
+        accumulator: Accumulator::Select(Selection::Smallest),
+    },
+    /// The greatest value. NaN is greater than any other number.
+    Max => Definition {
+        name: "max",
+        wire: pb::Function::Max,
+        argument: Argument::AnyColumn,
+        result: ResultType::SameAsArgument,
+        accumulator: Accumulator::Select(Selection::Greatest),
+    },
+    /// The value of the oldest row.
+    First => Definition {
+        name: "first",
+        wire: pb::Function::First,
+        argument: Argument::AnyColumn,
+        result: ResultType::SameAsArgument,
+        accumulator: Accumulator::Select(Selection::Oldest),
+    },
+    /// The value of the newest row.
+    Last => Definition {
+        name: "last",
+        wire: pb::Function::Last,
+        argument: Argument::AnyColumn,
+        result: ResultType::SameAsArgument,
+        accumulator: Accumulator::Select(Selection::Newest),
+    },
+    /// The number of distinct values: exact up to 2,000, and an estimate above.
+    Distinct => Definition {
+        name: "distinct",
+        wire: pb::Function::Distinct,
+        argument: Argument::AnyColumn,
+        result: ResultType::Fixed(ColumnType::BigInt),
+        accumulator: Accumulator::Distinct,
+    },
+    /// The 50th percentile.
+    Median => Definition {
+        name: "median",
+        wire: pb::Function::Percentile,
+        argument: Argument::NumericColumn,
+        result: ResultType::Fixed(ColumnType::Double),
+        accumulator: Accumulator::Quantile { millionths: MILLION / 2 },
+    },
+}
 
 impl Function {
     /// The function with a name such as `avg`, `p95`, `p99.9` or `p99_9`.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
-        if let Some((function, _)) = NAMES.iter().find(|(_, known)| *known == name) {
+        if let Some(function) = Self::ALL.iter().find(|function| function.definition().name == name)
+        {
             return Some(*function);
         }
         let percent = name.strip_prefix('p')?.replace('_', ".");
@@ -67,17 +204,35 @@ impl Function {
         let millionths = (percent * f64::from(PERCENT)).round();
         Self::Percentile(if millionths >= 0.0 { millionths as u32 } else { u32::MAX })
     }
+
+    /// Decodes the function of a message. Returns `None` if this version does not know it.
+    pub(crate) fn from_wire(message: &pb::Aggregate) -> Option<Self> {
+        let wire = pb::Function::try_from(message.function).ok()?;
+        // The median is sent as a percentile, so percentiles are tried first.
+        let mut candidates =
+            [Self::Percentile(message.millionths)].into_iter().chain(Self::ALL.iter().copied());
+        candidates.find(|function| function.definition().wire == wire)
+    }
+
+    /// The quantile that the function computes, in millionths, or 0 if it computes none.
+    pub(crate) fn millionths(self) -> u32 {
+        if let Accumulator::Quantile { millionths } = self.definition().accumulator {
+            millionths
+        } else {
+            0
+        }
+    }
 }
 
 /// Its name in answers.
 impl fmt::Display for Function {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.definition().name)?;
         if let Self::Percentile(millionths) = self {
             let fraction = format!("_{:04}", millionths % PERCENT);
-            return write!(f, "p{}{}", millionths / PERCENT, fraction.trim_end_matches(['0', '_']));
+            write!(f, "{}{}", millionths / PERCENT, fraction.trim_end_matches(['0', '_']))?;
         }
-        let named = NAMES.iter().find(|(function, _)| function == self);
-        f.write_str(named.map_or("", |(_, name)| name))
+        Ok(())
     }
 }
 
@@ -98,7 +253,9 @@ impl Aggregate {
     pub fn answer(self, columns: &[Column]) -> Result<Column, Refusal> {
         let function = self.function;
         let (name, kind) = match self.column {
-            None if self.function == Function::Count => (function.to_string(), ColumnType::BigInt),
+            None if function.definition().argument == Argument::OptionalColumn => {
+                (function.to_string(), function.definition().result.of(ColumnType::BigInt))
+            }
             None => return Err(wrong(format!("{function} needs a column"))),
             Some(at) => {
                 let column =
@@ -111,18 +268,50 @@ impl Aggregate {
 
     fn kind(self, column: &Column) -> Result<ColumnType, Refusal> {
         use ColumnType::{BigInt, Double, Float, Int, SmallInt};
-        match (self.function, column.kind) {
-            (Function::Count | Function::Distinct, _) => Ok(BigInt),
-            (Function::Min | Function::Max | Function::First | Function::Last, kind) => Ok(kind),
-            (Function::Percentile(millionths), _) if millionths > MILLION => {
-                Err(wrong("a percentile must be from 0 to 100, such as p95 or p99.9"))
-            }
-            (Function::Sum, SmallInt | Int | BigInt) => Ok(BigInt),
-            (_, SmallInt | Int | BigInt | Float | Double) => Ok(Double),
-            (function, kind) => Err(wrong(format!(
-                "{function} needs a column of numbers, and {} is a {kind}",
-                column.name
-            ))),
+        let (function, kind) = (self.function, column.kind);
+        if function.millionths() > MILLION {
+            return Err(wrong("a percentile must be from 0 to 100, such as p95 or p99.9"));
+        }
+        let definition = function.definition();
+        let is_accepted = match definition.argument {
+            Argument::OptionalColumn | Argument::AnyColumn => true,
+            Argument::NumericColumn => matches!(kind, SmallInt | Int | BigInt | Float | Double),
+        };
+        if !is_accepted {
+            let name = &column.name;
+            return Err(wrong(format!(
+                "{function} needs a column of numbers, and {name} is a {kind}"
+            )));
+        }
+        Ok(definition.result.of(kind))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_function_is_found_by_its_name() {
+        for function in Function::ALL.iter().copied().chain([Function::percentile(99.9)]) {
+            assert_eq!(Function::named(&function.to_string()), Some(function));
+        }
+    }
+
+    #[test]
+    fn a_tablet_computes_the_function_that_the_client_sent() {
+        for function in Function::ALL.iter().copied().chain([Function::percentile(99.9)]) {
+            let message = pb::Aggregate::from(&Aggregate { function, column: None });
+            let received = Function::from_wire(&message).unwrap();
+            assert_eq!(received.definition().accumulator, function.definition().accumulator);
+        }
+    }
+
+    #[test]
+    fn exactly_the_wire_numbers_of_the_protobuf_file_are_decoded() {
+        for function in -1..100 {
+            let decoded = Function::from_wire(&pb::Aggregate { function, ..Default::default() });
+            assert_eq!(decoded.is_some(), pb::Function::try_from(function).is_ok(), "{function}");
         }
     }
 }

@@ -122,10 +122,8 @@ impl<'a> Gathering<'a> {
             let Some(OpenBucket { times, parts, .. }) = &mut self.open else { break };
             let more = rows[1..].iter().take_while(|(time, _)| times.contains(time)).count();
             let (inside, rest) = rows.split_at(1 + more);
-            for ((part, aggregate), column) in
-                parts.iter_mut().zip(&question.aggregates).zip(&self.locators)
-            {
-                part.add_column(aggregate.function, column.as_ref(), inside)?;
+            for (part, column) in parts.iter_mut().zip(&self.locators) {
+                part.add_column(column.as_ref(), inside)?;
             }
             rows = rest;
         }
@@ -161,7 +159,7 @@ impl<'a> Gathering<'a> {
                 Some(at) => (fields[at], columns[at].kind),
                 None => (Field::Bool(true), ColumnType::Bool),
             };
-            part.add(aggregate.function, time, field, kind);
+            part.add(time, field, kind);
         }
     }
 

@@ -10,7 +10,7 @@ use stela_types::wire::Malformed;
 use super::condition::compare;
 use super::distinct::Distinct;
 use super::distribution::Distribution;
-use super::function::MILLION;
+use super::function::{Accumulator, Selection};
 use super::gather::TimedRow;
 use super::{Aggregate, Function, wrong};
 
@@ -22,7 +22,7 @@ pub(crate) enum Part {
     /// Their sum and number.
     Sum(Sum),
     /// One of the values, with the time of its row.
-    One(Option<(u64, Value)>),
+    One(Selection, Option<(u64, Value)>),
     Distinct(Distinct),
     Distribution(Distribution),
 }
@@ -94,37 +94,29 @@ impl Sum {
 impl Part {
     /// Of no rows.
     pub(crate) fn of(function: Function) -> Self {
-        match function {
-            Function::Count => Self::Count(0),
-            Function::Sum | Function::Avg => Self::Sum(Sum::default()),
-            Function::Distinct => Self::Distinct(Distinct::default()),
-            Function::Median | Function::Percentile(_) => {
-                Self::Distribution(Distribution::default())
-            }
-            Function::Min | Function::Max | Function::First | Function::Last => Self::One(None),
+        match function.definition().accumulator {
+            Accumulator::Count => Self::Count(0),
+            Accumulator::Sum | Accumulator::Mean => Self::Sum(Sum::default()),
+            Accumulator::Select(selection) => Self::One(selection, None),
+            Accumulator::Distinct => Self::Distinct(Distinct::default()),
+            Accumulator::Quantile { .. } => Self::Distribution(Distribution::default()),
         }
     }
 
     /// About how many bytes it has.
     pub(crate) fn bytes(&self) -> usize {
         let heap = match self {
-            Self::One(Some((_, Value::Varchar(text)))) => text.len(),
+            Self::One(_, Some((_, Value::Varchar(text)))) => text.len(),
             Self::Distinct(distinct) => distinct.heap_bytes(),
             Self::Distribution(numbers) => numbers.heap_bytes(),
-            _ => 0,
+            Self::Count(_) | Self::Sum(_) | Self::One(..) => 0,
         };
         size_of::<Self>() + heap
     }
 
     /// Adds a value. Of rows with the same time, the newest insert comes first.
     #[inline]
-    pub(crate) fn add(
-        &mut self,
-        function: Function,
-        time: u64,
-        field: Field<'_>,
-        kind: ColumnType,
-    ) {
+    pub(crate) fn add(&mut self, time: u64, field: Field<'_>, kind: ColumnType) {
         match (self, field) {
             (_, Field::Null) => {}
             (Self::Count(count), _) => *count += 1,
@@ -140,8 +132,8 @@ impl Part {
             (Self::Distribution(numbers), Field::Whole(number)) => numbers.add(number as f64),
             (Self::Distribution(numbers), Field::Real(number)) => numbers.add(number),
             (Self::Sum(_) | Self::Distribution(_), _) => {}
-            (Self::One(one), field) => {
-                if one.as_ref().is_none_or(|old| replaces(function, old, time, field)) {
+            (Self::One(selection, one), field) => {
+                if one.as_ref().is_none_or(|old| replaces(*selection, old, time, field)) {
                     *one = field.value(kind).map(|value| (time, value));
                 }
             }
@@ -151,7 +143,6 @@ impl Part {
     /// Adds a column of some rows, or without one the rows themselves.
     pub(crate) fn add_column(
         &mut self,
-        function: Function,
         column: Option<&Locator<'_>>,
         mut rows: &[TimedRow<'_>],
     ) -> Result<(), RowError> {
@@ -161,15 +152,15 @@ impl Part {
             }
             let Some(((time, row), rest)) = rows.split_first() else { return Ok(()) };
             match column {
-                Some(column) => self.add(function, *time, column.field(row)?, column.kind()),
-                None => self.add(function, *time, Field::Bool(true), ColumnType::Bool),
+                Some(column) => self.add(*time, column.field(row)?, column.kind()),
+                None => self.add(*time, Field::Bool(true), ColumnType::Bool),
             }
             rows = rest;
         }
     }
 
     /// Adds what other rows have given. Of rows with the same time, those of this part are newer inserts.
-    pub(crate) fn merge(&mut self, function: Function, other: &Self) -> Result<(), Malformed> {
+    pub(crate) fn merge(&mut self, other: &Self) -> Result<(), Malformed> {
         match (self, other) {
             (Self::Count(count), Self::Count(more)) => *count += more,
             (Self::Sum(sum), Self::Sum(more)) => {
@@ -178,14 +169,24 @@ impl Part {
                 sum.add(more.real);
                 sum.lost += more.lost;
             }
-            (Self::One(one), Self::One(Some((time, value))))
-                if one.as_ref().is_none_or(|old| replaces(function, old, *time, value.into())) =>
+            (Self::One(selection, one), Self::One(_, Some((time, value))))
+                if one
+                    .as_ref()
+                    .is_none_or(|old| replaces(*selection, old, *time, value.into())) =>
             {
                 *one = Some((*time, value.clone()));
             }
             (Self::Distinct(distinct), Self::Distinct(more)) => distinct.merge(more),
             (Self::Distribution(numbers), Self::Distribution(more)) => numbers.merge(more)?,
-            _ => {}
+            // The accumulators are named so that a new one cannot be omitted above.
+            (
+                Self::Count(_)
+                | Self::Sum(_)
+                | Self::One(..)
+                | Self::Distinct(_)
+                | Self::Distribution(_),
+                _,
+            ) => {}
         }
         Ok(())
     }
@@ -204,7 +205,7 @@ impl Part {
             Self::Count(count) => Value::BigInt(i64::try_from(count).unwrap_or(i64::MAX)),
             Self::Sum(sum) if sum.count == 0 => Value::Null,
             #[allow(clippy::cast_precision_loss)]
-            Self::Sum(sum) if aggregate.function == Function::Avg => {
+            Self::Sum(sum) if aggregate.function.definition().accumulator == Accumulator::Mean => {
                 let total = if reals { sum.total() } else { sum.whole as f64 };
                 Value::Double(total / sum.count as f64)
             }
@@ -213,13 +214,10 @@ impl Part {
                 let name = column.map_or("", |column| &column.name);
                 wrong(format!("the sum of {name} does not fit into 64 bits: ask for its average"))
             })?),
-            Self::One(one) => one.map_or(Value::Null, |(_, value)| value),
+            Self::One(_, one) => one.map_or(Value::Null, |(_, value)| value),
             Self::Distinct(distinct) => Self::Count(distinct.count()).value(aggregate, column)?,
             Self::Distribution(numbers) => {
-                let millionths = match aggregate.function {
-                    Function::Percentile(millionths) => millionths,
-                    _ => MILLION / 2,
-                };
+                let millionths = aggregate.function.millionths();
                 numbers.percentile(millionths).map_or(Value::Null, Value::Double)
             }
         })
@@ -227,12 +225,17 @@ impl Part {
 }
 
 /// Whether another value takes the place of the one that is kept.
-fn replaces(function: Function, (old_time, old): &(u64, Value), time: u64, new: Field<'_>) -> bool {
-    match function {
-        Function::Min => compare(new, old.into()) == Some(Ordering::Less),
-        Function::Max => compare(new, old.into()) == Some(Ordering::Greater),
-        Function::First => time <= *old_time,
-        _ => time > *old_time,
+fn replaces(
+    selection: Selection,
+    (old_time, old): &(u64, Value),
+    time: u64,
+    new: Field<'_>,
+) -> bool {
+    match selection {
+        Selection::Smallest => compare(new, old.into()) == Some(Ordering::Less),
+        Selection::Greatest => compare(new, old.into()) == Some(Ordering::Greater),
+        Selection::Oldest => time <= *old_time,
+        Selection::Newest => time > *old_time,
     }
 }
 

@@ -91,7 +91,6 @@ impl Question {
 
     /// Adds what other rows say to the parts of a bucket.
     pub(crate) fn merge(&self, parts: &mut [Part], more: &[Part]) -> Result<(), Malformed> {
-        let mut each = parts.iter_mut().zip(more).zip(&self.aggregates);
-        each.try_for_each(|((part, more), aggregate)| part.merge(aggregate.function, more))
+        parts.iter_mut().zip(more).try_for_each(|(part, more)| part.merge(more))
     }
 }

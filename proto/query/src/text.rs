@@ -56,13 +56,7 @@ impl QuestionText {
             ("fill", _) => return Err(wrong(format!("fill={value} is neither true nor false"))),
             ("count", "true") => self.aggregates.push((Function::Count, None)),
             _ => {
-                let function = Function::named(word).ok_or_else(|| {
-                    wrong(format!(
-                        "a question has no '{word}': it has count, sum, avg, min, max, first, last, distinct, \
-                         median, percentiles such as p95, and {}",
-                        OPTIONS.join(", ")
-                    ))
-                })?;
+                let function = Function::named(word).ok_or_else(|| unknown_word_error(word))?;
                 self.aggregates.push((function, Some(value.into())));
             }
         }
@@ -104,4 +98,12 @@ impl QuestionText {
     pub(crate) fn window(&self, every: &Every) -> Result<Option<Window>, Refusal> {
         self.window.as_deref().map(|text| Window::parse(text, every)).transpose()
     }
+}
+
+fn unknown_word_error(word: &str) -> Refusal {
+    let functions: Vec<_> = Function::ALL.iter().map(ToString::to_string).collect();
+    let (functions, options) = (functions.join(", "), OPTIONS.join(", "));
+    wrong(format!(
+        "a question has no '{word}': it has {functions}, percentiles such as p95, and {options}"
+    ))
 }

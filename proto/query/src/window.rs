@@ -152,8 +152,8 @@ mod tests {
         let mut sliding = Sliding::new(&question, Window(BUCKETS));
         for bucket in 0..3 * BUCKETS {
             let mut parts = question.none();
-            for (part, aggregate) in parts.iter_mut().zip(aggregates) {
-                part.add(aggregate.function, 0, Field::Real(bucket as f64), ColumnType::Double);
+            for part in &mut parts {
+                part.add(0, Field::Real(bucket as f64), ColumnType::Double);
             }
             let window = sliding.advance(bucket * 1000, parts).unwrap();
             assert!(

@@ -12,7 +12,7 @@ use super::condition::{Comparison, Condition, Test};
 use super::distinct::Distinct;
 use super::distribution::Distribution;
 use super::every::{Every, Length};
-use super::function::{Aggregate, Function, MILLION};
+use super::function::{Aggregate, Function};
 use super::gather::{BucketId, Group};
 use super::part::{Part, Sum};
 use super::zone_rules::ZoneRules;
@@ -45,17 +45,6 @@ fn value(scalar: &pb::Scalar, kind: ColumnType) -> Result<Value, Malformed> {
     };
     field.value(kind).ok_or(Malformed("value"))
 }
-
-const FUNCTIONS: [(Function, pb::Function); 8] = [
-    (Function::Count, pb::Function::Count),
-    (Function::Sum, pb::Function::Sum),
-    (Function::Min, pb::Function::Min),
-    (Function::Max, pb::Function::Max),
-    (Function::Avg, pb::Function::Avg),
-    (Function::First, pb::Function::First),
-    (Function::Last, pb::Function::Last),
-    (Function::Distinct, pb::Function::Distinct),
-];
 
 const COMPARISONS: [(Comparison, pb::Comparison); 6] = [
     (Comparison::Equal, pb::Comparison::Equal),
@@ -148,13 +137,8 @@ impl RowFilter {
 
 impl From<&Aggregate> for pb::Aggregate {
     fn from(aggregate: &Aggregate) -> Self {
-        let same = FUNCTIONS.iter().find(|(function, _)| *function == aggregate.function);
-        let function = same.map_or(pb::Function::Percentile, |(_, function)| *function).into();
-        let millionths = match aggregate.function {
-            Function::Percentile(millionths) => millionths,
-            Function::Median => MILLION / 2,
-            _ => 0,
-        };
+        let function = aggregate.function.definition().wire.into();
+        let millionths = aggregate.function.millionths();
         Self { function, column: aggregate.column.map(number), millionths }
     }
 }
@@ -187,11 +171,7 @@ impl Question {
     /// It does not fit them, or the message is malformed.
     pub fn read(message: &pb::Question, columns: &[Column]) -> Result<Self, Refusal> {
         let aggregates = message.aggregates.iter().map(|aggregate| {
-            let same = FUNCTIONS.iter().find(|(_, f)| i32::from(*f) == aggregate.function);
-            let function = match aggregate.function() {
-                pb::Function::Percentile => Function::Percentile(aggregate.millionths),
-                _ => same.ok_or(Malformed("function"))?.0,
-            };
+            let function = Function::from_wire(aggregate).ok_or(Malformed("function"))?;
             Ok(Aggregate { function, column: aggregate.column.map(|at| at as usize) })
         });
         let length = match (message.every_ms, message.every_days, message.every_months) {
@@ -257,8 +237,8 @@ fn write_part(part: Part) -> Result<pb::Part, Malformed> {
         Part::Sum(Sum { count, whole, real, lost }) => {
             pb::Part { count, high: (whole >> 64) as i64, low: whole as u64, real, lost, ..none }
         }
-        Part::One(None) => none,
-        Part::One(Some((time, value))) => pb::Part { value: Some(scalar(&value)), time, ..none },
+        Part::One(_, None) => none,
+        Part::One(_, Some((time, value))) => pb::Part { value: Some(scalar(&value)), time, ..none },
         Part::Distinct(distinct) => distinct.write(),
         Part::Distribution(numbers) => numbers.write()?,
     })
@@ -275,11 +255,11 @@ fn read_part(aggregate: Aggregate, part: &pb::Part, columns: &[Column]) -> Resul
         }),
         Part::Distinct(_) => Part::Distinct(Distinct::read(part)?),
         Part::Distribution(_) => Part::Distribution(Distribution::read(part)?),
-        Part::One(_) => {
+        Part::One(selection, _) => {
             let column =
                 aggregate.column.and_then(|at| columns.get(at)).ok_or(Malformed("column"))?;
             let one = part.value.as_ref().map(|v| Ok((part.time, value(v, column.kind)?)));
-            Part::One(one.transpose()?)
+            Part::One(selection, one.transpose()?)
         }
     })
 }
