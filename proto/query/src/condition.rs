@@ -108,6 +108,14 @@ impl Comparison {
     }
 }
 
+/// The size of a filter, which determines its cost per row.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct FilterSize {
+    pub(crate) comparisons: usize,
+    /// The number of values in all `in` lists.
+    pub(crate) list_values: usize,
+}
+
 impl Condition {
     /// Whether it holds for a row with these fields.
     #[must_use]
@@ -119,15 +127,19 @@ impl Condition {
         }
     }
 
-    /// How many comparisons it has, and how many values in lists.
-    pub(crate) fn size(&self) -> (usize, usize) {
+    /// Counts the comparisons and the values in lists.
+    pub(crate) fn size(&self) -> FilterSize {
         match self {
             Self::All(parts) | Self::Any(parts) => {
-                let sizes = parts.iter().map(Self::size);
-                sizes.fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1))
+                parts.iter().map(Self::size).fold(FilterSize::default(), |sum, part| FilterSize {
+                    comparisons: sum.comparisons + part.comparisons,
+                    list_values: sum.list_values + part.list_values,
+                })
             }
-            Self::Column(_, Test::In(_, values)) => (1, values.len()),
-            Self::Column(..) => (1, 0),
+            Self::Column(_, Test::In(_, values)) => {
+                FilterSize { comparisons: 1, list_values: values.len() }
+            }
+            Self::Column(..) => FilterSize { comparisons: 1, list_values: 0 },
         }
     }
 
@@ -142,7 +154,7 @@ impl Condition {
 
     /// The columns that it looks at. Refuses a condition that takes too long for each row.
     pub(crate) fn checked_columns(&self) -> Result<Vec<usize>, Refusal> {
-        let (comparisons, values) = self.size();
+        let FilterSize { comparisons, list_values: values } = self.size();
         if comparisons > MOST_COMPARISONS || values > MOST_VALUES {
             return Err(wrong(format!(
                 "a condition has at most {MOST_COMPARISONS} comparisons, and {MOST_VALUES} values in lists"

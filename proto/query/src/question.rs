@@ -81,7 +81,8 @@ impl Question {
     /// How many aggregates and comparisons each row takes; at least 1.
     #[must_use]
     pub fn steps_per_row(&self) -> usize {
-        self.answer.len() + self.condition.as_ref().map_or(0, |condition| condition.size().0)
+        self.answer.len()
+            + self.condition.as_ref().map_or(0, |condition| condition.size().comparisons)
     }
 
     /// What no rows say.
