@@ -22,6 +22,13 @@ pub(crate) struct EntryId {
     pub(crate) fingerprint: u64,
 }
 
+/// The position of an entry in the log. Both fields are 0 for an empty log.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LogPosition {
+    pub(crate) term: u64,
+    pub(crate) log_index: u64,
+}
+
 /// A binlog or a snapshot.
 #[derive(Clone, Debug)]
 pub(crate) struct LogFile {
@@ -96,7 +103,7 @@ impl LogFile {
     }
 
     /// Term and log index of the last entry, for which only the end of the file is read if that is enough.
-    fn last(&self) -> Option<(u64, u64)> {
+    fn last(&self) -> Option<LogPosition> {
         let mut tail = 16 * BLOCK as u64;
         loop {
             let from = self.len.saturating_sub(tail);
@@ -136,14 +143,15 @@ impl LogFile {
         }
     }
 
-    fn first(&self) -> Option<(u64, u64)> {
+    fn first(&self) -> Option<LogPosition> {
         self.open().ok()?.find_map(entry)
     }
 }
 
-fn entry(found: RecordOrDamage) -> Option<(u64, u64)> {
+fn entry(found: RecordOrDamage) -> Option<LogPosition> {
     let RecordOrDamage::Record(bytes) = found else { return None };
-    Record::parse(&bytes).map(|record| (record.term, record.log_index))
+    Record::parse(&bytes)
+        .map(|record| LogPosition { term: record.term, log_index: record.log_index })
 }
 
 impl Files {
@@ -204,18 +212,19 @@ impl Files {
     }
 
     /// Term and log index of the last entry.
-    pub(crate) fn last(&self) -> (u64, u64) {
+    pub(crate) fn last(&self) -> LogPosition {
         let binlog = self.binlogs.iter().rev().find_map(LogFile::last);
-        let covered = self.manifest.as_ref().map_or((0, 0), |m| (m.term, m.offset));
-        match binlog {
-            Some((term, last)) if last > covered.1 => (term, last),
-            _ => covered,
-        }
+        let covered = self.manifest.as_ref().map_or_else(LogPosition::default, |m| LogPosition {
+            term: m.term,
+            log_index: m.offset,
+        });
+        binlog.filter(|last| last.log_index > covered.log_index).unwrap_or(covered)
     }
 
     /// The entry with this log index, if a binlog or the snapshot still has it.
     pub(crate) fn entry_at(&self, index: u64) -> Option<EntryId> {
-        let begins_before = |file: &&LogFile| file.first().is_some_and(|(_, first)| first <= index);
+        let begins_before =
+            |file: &&LogFile| file.first().is_some_and(|first| first.log_index <= index);
         let binlog = self.binlogs.iter().rev().find(begins_before);
         let snapshot = self.snapshot.as_ref().filter(|_| index <= self.offset());
         binlog.into_iter().chain(snapshot).find_map(|file| file.entry_at(index))
@@ -250,7 +259,7 @@ impl Files {
 
     /// What shows without reading everything: whether the binlog fits to the snapshot.
     pub(crate) fn gap(&self) -> Option<Problem> {
-        let (_, first) = self.binlogs.iter().find_map(LogFile::first)?;
+        let first = self.binlogs.iter().find_map(LogFile::first)?.log_index;
         let offset = self.offset();
         (first > offset + 1).then(|| Problem::Gap {
             pid: self.pid,

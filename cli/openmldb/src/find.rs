@@ -6,6 +6,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::PartitionId;
+
 /// How far below a path data are looked for: cluster, tablet, root, partition.
 const DEEPEST: usize = 3;
 
@@ -35,7 +37,7 @@ pub enum SurveyError {
 #[derive(Default)]
 pub(crate) struct FoundPartitions {
     /// The directories, with the numbers of table and partition.
-    pub(crate) partitions: Vec<(PathBuf, u32, u32)>,
+    pub(crate) partitions: Vec<(PathBuf, PartitionId)>,
     pub(crate) skipped: Vec<Skipped>,
 }
 
@@ -46,7 +48,7 @@ pub(crate) fn partitions(roots: &[PathBuf]) -> Result<FoundPartitions, SurveyErr
         let failed = |source| SurveyError::Io { path: root.clone(), source };
         let whole = fs::canonicalize(root).map_err(failed)?;
         match numbers(&whole) {
-            Some((tid, pid)) => found.add(root.clone(), tid, pid, &mut known),
+            Some(id) => found.add(root.clone(), id, &mut known),
             None => {
                 fs::read_dir(&whole).map_err(failed)?;
                 found.search(root, 0, &mut known);
@@ -57,11 +59,11 @@ pub(crate) fn partitions(roots: &[PathBuf]) -> Result<FoundPartitions, SurveyErr
 }
 
 /// The numbers in `TID_PID`.
-fn numbers(path: &Path) -> Option<(u32, u32)> {
+fn numbers(path: &Path) -> Option<PartitionId> {
     let (tid, pid) = path.file_name()?.to_str()?.split_once('_')?;
     let number =
         |text: &str| text.bytes().all(|b| b.is_ascii_digit()).then(|| text.parse().ok())?;
-    Some((number(tid)?, number(pid)?))
+    Some(PartitionId::new(number(tid)?, number(pid)?))
 }
 
 /// Whether it is a dropped table, or a part of one: `TID_PID_TIME` or `TID_PID_binlog_TIME`.
@@ -73,12 +75,12 @@ fn is_dropped(path: &Path) -> bool {
 }
 
 impl FoundPartitions {
-    fn add(&mut self, path: PathBuf, tid: u32, pid: u32, known: &mut BTreeSet<PathBuf>) {
+    fn add(&mut self, path: PathBuf, id: PartitionId, known: &mut BTreeSet<PathBuf>) {
         if fs::canonicalize(&path).is_ok_and(|whole| !known.insert(whole)) {
             return;
         }
         if ["table_meta.txt", "binlog", "snapshot"].iter().any(|name| path.join(name).exists()) {
-            self.partitions.push((path, tid, pid));
+            self.partitions.push((path, id));
         } else {
             self.skipped.push(Skipped { path, reason: "it holds no table".into() });
         }
@@ -107,7 +109,7 @@ impl FoundPartitions {
                 continue;
             }
             match numbers(&path) {
-                Some((tid, pid)) => self.add(path, tid, pid, known),
+                Some(id) => self.add(path, id, known),
                 None if depth < DEEPEST => self.search(&path, depth + 1, known),
                 None => {}
             }

@@ -12,18 +12,23 @@ use crate::partition::{Part, part};
 use crate::replica::copy;
 use crate::table::Table;
 
-/// The directory of a copy, the number of its partition, and what it says.
-pub(crate) type Told = (PathBuf, u32, Option<Meta>);
+/// The directory of one replica of a partition.
+pub(crate) struct FoundReplica {
+    pub(crate) path: PathBuf,
+    pub(crate) pid: u32,
+    /// The content of its `table_meta.txt`, or `None` if that file cannot be read.
+    pub(crate) meta: Option<Meta>,
+}
 
 /// Separates tables that have the same number, as they come from several clusters. A letter more or less is taken for
 /// damage.
-pub(crate) fn separate(mut copies: Vec<Told>) -> Vec<Vec<Told>> {
-    copies.sort_by_key(|(.., meta)| meta.is_none());
-    let mut tables: Vec<Vec<Told>> = Vec::new();
+pub(crate) fn separate(mut copies: Vec<FoundReplica>) -> Vec<Vec<FoundReplica>> {
+    copies.sort_by_key(|copy| copy.meta.is_none());
+    let mut tables: Vec<Vec<FoundReplica>> = Vec::new();
     for copy in copies {
         let alike =
             |one: &Meta, other: &Meta| near(&one.db, &other.db) && near(&one.name, &other.name);
-        let table = tables.iter_mut().find(|table| match (&table[0].2, &copy.2) {
+        let table = tables.iter_mut().find(|table| match (&table[0].meta, &copy.meta) {
             (Some(one), Some(other)) => alike(one, other),
             _ => true,
         });
@@ -36,9 +41,13 @@ pub(crate) fn separate(mut copies: Vec<Told>) -> Vec<Vec<Told>> {
 }
 
 /// Puts the copies of a table together; `None`: no copy says what it is.
-pub(crate) fn table(tid: u32, copies: &[Told], skipped: &mut Vec<Skipped>) -> Option<Table> {
+pub(crate) fn table(
+    tid: u32,
+    copies: &[FoundReplica],
+    skipped: &mut Vec<Skipped>,
+) -> Option<Table> {
     let mut parts = BTreeMap::new();
-    for (path, pid, _) in copies {
+    for FoundReplica { path, pid, .. } in copies {
         parts.entry(*pid).or_insert_with(Vec::new).push(copy(path, *pid));
     }
     let mut parts: BTreeMap<u32, Part> =
@@ -66,7 +75,7 @@ pub(crate) fn table(tid: u32, copies: &[Told], skipped: &mut Vec<Skipped>) -> Op
             differences.push(format!("{file}: {what}"));
         }
     }
-    for (path, pid, meta) in copies {
+    for FoundReplica { path, pid, meta } in copies {
         if meta.as_ref().is_some_and(|meta| (meta.tid, meta.pid) != (tid, *pid)) {
             let file = path.join("table_meta.txt");
             differences.push(format!(
@@ -75,7 +84,7 @@ pub(crate) fn table(tid: u32, copies: &[Told], skipped: &mut Vec<Skipped>) -> Op
             ));
         }
     }
-    let count = copies.iter().map(|(_, pid, _)| pid.saturating_add(1)).max().unwrap_or(0);
+    let count = copies.iter().map(|copy| copy.pid.saturating_add(1)).max().unwrap_or(0);
     if meta.partitions == 0 {
         differences.push("table_meta.txt does not say how many partitions there are".into());
     } else if count > meta.partitions {
@@ -117,9 +126,9 @@ struct Said<'a> {
     is_furthest: bool,
 }
 
-fn definitions<'a>(copies: &'a [Told], parts: &BTreeMap<u32, Part>) -> Vec<Said<'a>> {
+fn definitions<'a>(copies: &'a [FoundReplica], parts: &BTreeMap<u32, Part>) -> Vec<Said<'a>> {
     let mut said: Vec<Said<'a>> = Vec::new();
-    for (path, pid, meta) in copies {
+    for FoundReplica { path, pid, meta } in copies {
         let (Some(meta), Some(part)) = (meta, parts.get(pid)) else { continue };
         let end = part.latest.map(|at| (part.copies[at].term, part.copies[at].last));
         let is_furthest =

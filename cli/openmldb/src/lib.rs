@@ -23,6 +23,7 @@ mod meta;
 pub mod migrate;
 pub mod pack;
 mod partition;
+mod partition_id;
 mod problem;
 pub mod push;
 mod record;
@@ -37,3 +38,4 @@ mod text;
 
 #[cfg(any(test, feature = "fuzz"))]
 pub use fuzz::fuzz;
+pub use partition_id::PartitionId;

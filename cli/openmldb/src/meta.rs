@@ -6,7 +6,7 @@
 use std::io;
 use std::num::TryFromIntError;
 
-use crate::schema::{Column, Index, Kind, Ttl, TtlKind};
+use crate::schema::{Column, Index, Kind, SchemaVersion, Ttl, TtlKind};
 use crate::text::{Message, TextError};
 
 /// The fields that matter, and those that could be mistaken for them.
@@ -78,7 +78,7 @@ pub(crate) struct Meta {
     pub(crate) columns: Vec<Column>,
     pub(crate) defaults: Vec<String>,
     pub(crate) first_columns: usize,
-    pub(crate) versions: Vec<(u8, usize)>,
+    pub(crate) versions: Vec<SchemaVersion>,
     pub(crate) indexes: Vec<Index>,
     pub(crate) compressed: bool,
     pub(crate) partitions: u32,
@@ -104,7 +104,10 @@ impl Meta {
         }
         let mut versions = Vec::new();
         for version in message.messages("schema_versions") {
-            versions.push((version.number("id")?, version.number("field_count")?));
+            versions.push(SchemaVersion {
+                id: version.number("id")?,
+                columns: version.number("field_count")?,
+            });
         }
         let (mut indexes, mut further) = (Vec::new(), Vec::new());
         for key in message.messages("column_key") {

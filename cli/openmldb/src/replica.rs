@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::files::Files;
+use crate::files::{Files, LogPosition};
 use crate::problem::{OddEnd, Problem};
 
 /// A copy of a partition.
@@ -34,7 +34,7 @@ impl Copy {
 
 pub(crate) fn copy(dir: &Path, pid: u32) -> Copy {
     let files = Files::find(dir, pid);
-    let (term, last) = files.last();
+    let LogPosition { term, log_index: last } = files.last();
     let bytes = files.binlogs.iter().chain(&files.snapshot).map(|file| file.len).sum();
     let gap = files.gap();
     Copy {

@@ -81,3 +81,12 @@ impl Ttl {
         }
     }
 }
+
+/// A version of a table's row format. Adding a column creates a new version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SchemaVersion {
+    /// The version number that each row carries in its header.
+    pub id: u8,
+    /// The number of columns in rows of this version.
+    pub columns: usize,
+}

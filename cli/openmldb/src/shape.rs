@@ -24,8 +24,8 @@ impl Shape {
     pub(crate) fn new(table: &Table) -> Self {
         let mut counts = vec![None; 256];
         counts[1] = Some(table.first_columns);
-        for &(version, count) in &table.versions {
-            counts[usize::from(version)] = Some(count);
+        for version in &table.versions {
+            counts[usize::from(version.id)] = Some(version.columns);
         }
         let first = table.indexes.first();
         let time = first.and_then(|index| index.time.clone());

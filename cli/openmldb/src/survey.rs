@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use crate::PartitionId;
 use crate::files;
 use crate::find::{self, FoundPartitions};
 pub use crate::find::{Skipped, SurveyError};
@@ -15,7 +16,7 @@ use crate::meta::{Meta, MetaError};
 pub use crate::partition::Part;
 pub use crate::problem::OddEnd;
 pub use crate::replica::Copy;
-pub use crate::schema::{Column, Index, Kind, Ttl, TtlKind};
+pub use crate::schema::{Column, Index, Kind, SchemaVersion, Ttl, TtlKind};
 pub use crate::table::Table;
 
 /// What the directories hold.
@@ -35,8 +36,8 @@ pub struct Survey {
 /// [`SurveyError::Io`]: one of the paths cannot be read.
 pub fn survey(roots: &[PathBuf]) -> Result<Survey, SurveyError> {
     let FoundPartitions { partitions, mut skipped } = find::partitions(roots)?;
-    let mut tables: BTreeMap<u32, Vec<gather::Told>> = BTreeMap::new();
-    for (path, tid, pid) in partitions {
+    let mut tables: BTreeMap<u32, Vec<gather::FoundReplica>> = BTreeMap::new();
+    for (path, PartitionId { tid, pid }) in partitions {
         let file = path.join("table_meta.txt");
         let meta = read_meta(&file)
             .map_err(|error| skipped.push(Skipped { path: file, reason: error.to_string() }))
@@ -48,14 +49,14 @@ pub fn survey(roots: &[PathBuf]) -> Result<Survey, SurveyError> {
             }
             Some(meta) if meta.derived => "it holds aggregations of another table".into(),
             _ => {
-                tables.entry(tid).or_default().push((path, pid, meta));
+                tables.entry(tid).or_default().push(gather::FoundReplica { path, pid, meta });
                 continue;
             }
         };
         skipped.push(Skipped { path, reason });
     }
     let undescribed =
-        tables.iter().filter(|(_, copies)| copies.iter().all(|(.., meta)| meta.is_none()));
+        tables.iter().filter(|(_, copies)| copies.iter().all(|copy| copy.meta.is_none()));
     let undescribed = undescribed.map(|(tid, _)| *tid).collect();
     // Numbers of tables only grow, so of two with one name the first was dropped while its tablet was away.
     let mut found = BTreeMap::new();

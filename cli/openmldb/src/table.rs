@@ -1,7 +1,7 @@
 //! The definition of an OpenMLDB table, with the replicas of its partitions that were found on disk.
 
 use crate::partition::Part;
-use crate::schema::{Column, Index};
+use crate::schema::{Column, Index, SchemaVersion};
 
 /// A table, as its partitions describe it.
 #[derive(Clone, Debug, PartialEq)]
@@ -19,7 +19,7 @@ pub struct Table {
     /// How many columns there were when the table was created.
     pub first_columns: usize,
     /// The version of rows, and how many columns they have. Version 1 has the first ones.
-    pub versions: Vec<(u8, usize)>,
+    pub versions: Vec<SchemaVersion>,
     /// The indexes. Those that were dropped keep their places.
     pub indexes: Vec<Index>,
     /// Whether each value is compressed.

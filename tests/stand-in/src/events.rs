@@ -1,6 +1,7 @@
 //! What happens to the partitions of a real tablet besides puts and deletions, and what the tablet reports about them.
 
 use super::tablet::{Shared, Tablet};
+use stela_openmldb::PartitionId;
 use stela_openmldb::entry::Entry;
 use stela_openmldb::push::messages::{IndexStatus, LOADING, NORMAL, Status, Statuses};
 
@@ -8,7 +9,7 @@ impl Tablet {
     /// Restarts a leader after a power failure that cost up to `lost` entries after its snapshot. It takes its term from
     /// `table_meta.txt`, and is loading until [`finish_loading`](Self::finish_loading). Returns how many entries are lost.
     pub fn crash(&self, tid: u32, pid: u32, lost: usize) -> usize {
-        self.shared.partition((tid, pid), |partition| {
+        self.shared.partition(PartitionId { tid, pid }, |partition| {
             let lost = lost.min(partition.log.len() - partition.snapshot);
             partition.log.truncate(partition.log.len() - lost);
             partition.replicas.clear();
@@ -20,18 +21,18 @@ impl Tablet {
 
     /// Lets a restarted leader serve again.
     pub fn finish_loading(&self, tid: u32, pid: u32) {
-        self.shared.partition((tid, pid), |partition| partition.is_loading = false);
+        self.shared.partition(PartitionId { tid, pid }, |partition| partition.is_loading = false);
         self.shared.changed.send_replace(());
     }
 
     /// Sets the term of a leader, as the nameserver does after an election.
     pub fn set_term(&self, tid: u32, pid: u32, term: u64) {
-        self.shared.partition((tid, pid), |partition| partition.term = term);
+        self.shared.partition(PartitionId { tid, pid }, |partition| partition.term = term);
     }
 
     /// Fills an index: each row is appended again for that index alone, with its old term.
     pub fn build_index(&self, tid: u32, pid: u32, index: u32) {
-        self.shared.partition((tid, pid), |partition| {
+        self.shared.partition(PartitionId { tid, pid }, |partition| {
             for mut entry in partition.rows() {
                 entry.dimensions.iter_mut().for_each(|dimension| dimension.index = index);
                 entry.log_index = partition.log.len() as u64 + 1;
@@ -43,7 +44,7 @@ impl Tablet {
 
     /// Removes all rows by writing an empty snapshot. No entry records that.
     pub fn truncate(&self, tid: u32, pid: u32) {
-        self.shared.partition((tid, pid), |partition| {
+        self.shared.partition(PartitionId { tid, pid }, |partition| {
             (partition.emptied, partition.snapshot) = (partition.log.len(), partition.log.len());
             partition.garbage = 0;
         });
@@ -51,18 +52,18 @@ impl Tablet {
 
     /// Stops counting the deleted rows.
     pub fn collect_garbage(&self, tid: u32, pid: u32) {
-        self.shared.partition((tid, pid), |partition| partition.garbage = 0);
+        self.shared.partition(PartitionId { tid, pid }, |partition| partition.garbage = 0);
     }
 
     /// Drops a partition.
     pub fn drop_partition(&self, tid: u32, pid: u32) {
-        self.shared.partitions.lock().remove(&(tid, pid));
+        self.shared.partitions.lock().remove(&PartitionId { tid, pid });
     }
 
     /// The puts whose rows the first index has.
     #[must_use]
     pub fn rows(&self, tid: u32, pid: u32) -> Vec<Entry> {
-        self.shared.partition((tid, pid), |partition| partition.rows())
+        self.shared.partition(PartitionId { tid, pid }, |partition| partition.rows())
     }
 
     /// Whether any partition keeps its binlogs or postpones its snapshots for a replica.
@@ -78,7 +79,7 @@ impl Tablet {
 impl Shared {
     pub(crate) fn statuses(&self) -> Statuses {
         let partitions = self.partitions.lock();
-        let statuses = partitions.iter().map(|(&(tid, pid), partition)| {
+        let statuses = partitions.iter().map(|(&PartitionId { tid, pid }, partition)| {
             let (state, rows) = match partition.is_loading {
                 true => (LOADING, 0),
                 false => (NORMAL, partition.rows().len() as u64 + partition.garbage),

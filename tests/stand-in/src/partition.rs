@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
 use super::binlog::binlog;
+use stela_openmldb::PartitionId;
 use stela_openmldb::entry::{DELETE, Entry};
 use stela_openmldb::push::messages::AppendEntries;
 
@@ -69,7 +70,11 @@ impl Partition {
 
     /// The entries to send to a replica that has those up to `has`; `None`: there is nothing that can be sent. That is so,
     /// without an error, if the next entry is not in the binlogs any more. A tablet keeps the file with the last trimmed entry.
-    pub(crate) fn behind(&self, (tid, pid): (u32, u32), has: u64) -> Option<AppendEntries> {
+    pub(crate) fn behind(
+        &self,
+        PartitionId { tid, pid }: PartitionId,
+        has: u64,
+    ) -> Option<AppendEntries> {
         let from = usize::try_from(has)
             .ok()
             .filter(|from| *from + 1 >= self.trimmed && !self.is_loading)?;

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::tablet::Shared;
+use stela_openmldb::PartitionId;
 use stela_openmldb::push::call::Channel;
 use stela_openmldb::push::messages::{APPEND_ENTRIES, AppendEntries, Appended, code};
 
@@ -16,7 +17,7 @@ pub(crate) const TABLET: Bytes = Bytes::from_static(b"sdefault");
 /// Asks the replica how far it is, and goes on from there, one call after the other. `acknowledged` is told what it has.
 pub(crate) async fn push(
     shared: Arc<Shared>,
-    place: (u32, u32),
+    place: PartitionId,
     question: AppendEntries,
     address: String,
     acknowledged: Arc<Mutex<Option<u64>>>,

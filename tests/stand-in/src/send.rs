@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use super::partition::SNAPSHOT;
 use super::push::TABLET;
 use super::tablet::Shared;
+use stela_openmldb::PartitionId;
 use stela_openmldb::push::call::{Channel, Error};
 use stela_openmldb::push::messages::{
     CHECK_FILE, CheckFile, Done, GET_MANIFEST, Manifest, PAUSE_SNAPSHOT, Partition,
@@ -32,7 +33,8 @@ impl Shared {
         let begun = Partition::decode(request.clone()).map_err(|e| Failure::bad_request(&e));
         Some(begun.map(|Partition { tid, pid }| {
             let mut partitions = self.partitions.lock();
-            let partition = partitions.get_mut(&(tid, pid)).filter(|partition| partition.leads);
+            let partition =
+                partitions.get_mut(&PartitionId { tid, pid }).filter(|partition| partition.leads);
             let Some(partition) = partition else {
                 return Done { code: code::NOT_LEADER, msg: "table is follower".into() }
                     .encode_to_vec();
@@ -75,7 +77,7 @@ async fn send(shared: Arc<Shared>, to: SendSnapshot, files: Vec<(&'static str, V
             break;
         }
     }
-    if let Some(partition) = shared.partitions.lock().get_mut(&(to.tid, to.pid)) {
+    if let Some(partition) = shared.partitions.lock().get_mut(&PartitionId::new(to.tid, to.pid)) {
         partition.sending = false;
     }
 }

@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 
 use super::partition::{Partition, Replica};
 use super::push::push;
+use stela_openmldb::PartitionId;
 use stela_openmldb::entry::{DELETE, Dimension, Entry};
 use stela_openmldb::push::call::authentication;
 use stela_openmldb::push::messages::{
@@ -63,7 +64,7 @@ pub struct Tablet {
 
 pub(crate) struct Shared {
     pub(crate) options: Options,
-    pub(crate) partitions: Mutex<BTreeMap<(u32, u32), Partition>>,
+    pub(crate) partitions: Mutex<BTreeMap<PartitionId, Partition>>,
     /// Something about a partition or a replica is new.
     pub(crate) changed: watch::Sender<()>,
 }
@@ -97,18 +98,18 @@ impl Tablet {
             counts_garbage: self.shared.options.counts_garbage,
             ..Partition::default()
         };
-        self.shared.partitions.lock().insert((tid, pid), partition);
+        self.shared.partitions.lock().insert(PartitionId { tid, pid }, partition);
     }
 
     /// Sets the `table_meta.txt` of a partition.
     pub fn describe(&self, tid: u32, pid: u32, meta: String) {
-        self.shared.partition((tid, pid), |partition| partition.meta = meta);
+        self.shared.partition(PartitionId { tid, pid }, |partition| partition.meta = meta);
     }
 
     /// Whether it makes no snapshots of a partition, since somebody gets the last one.
     #[must_use]
     pub fn is_paused(&self, tid: u32, pid: u32) -> bool {
-        self.shared.partition((tid, pid), |partition| partition.paused)
+        self.shared.partition(PartitionId { tid, pid }, |partition| partition.paused)
     }
 
     /// Puts a row, with a key for each of some indexes. Returns its log index.
@@ -131,7 +132,7 @@ impl Tablet {
 
     /// Appends any entry, with the term of the leader and the next log index. Returns that.
     pub fn append(&self, tid: u32, pid: u32, entry: Entry) -> u64 {
-        let index = self.shared.partition((tid, pid), |partition| {
+        let index = self.shared.partition(PartitionId { tid, pid }, |partition| {
             assert!(partition.leads, "{} does not lead {tid}/{pid}", self.address);
             partition.append(entry)
         });
@@ -142,13 +143,13 @@ impl Tablet {
     /// The whole log, also what is not in the binlogs any more.
     #[must_use]
     pub fn log(&self, tid: u32, pid: u32) -> Vec<Entry> {
-        self.shared.partition((tid, pid), |partition| partition.log.clone())
+        self.shared.partition(PartitionId { tid, pid }, |partition| partition.log.clone())
     }
 
     /// Makes a snapshot and deletes the binlogs that no replica needs. Returns the log index of the first entry that is
     /// kept, or would be.
     pub fn trim(&self, tid: u32, pid: u32) -> u64 {
-        self.shared.partition((tid, pid), |partition| {
+        self.shared.partition(PartitionId { tid, pid }, |partition| {
             partition.trim();
             partition.trimmed as u64 + 1
         })
@@ -157,7 +158,7 @@ impl Tablet {
     /// The addresses of the replicas to which the log goes.
     #[must_use]
     pub fn replicas(&self, tid: u32, pid: u32) -> Vec<String> {
-        self.shared.partition((tid, pid), |partition| {
+        self.shared.partition(PartitionId { tid, pid }, |partition| {
             partition.replicas.iter().map(|replica| replica.address.clone()).collect()
         })
     }
@@ -166,7 +167,7 @@ impl Tablet {
     pub async fn caught_up(&self, tid: u32, pid: u32) {
         let mut changed = self.shared.changed.subscribe();
         let is_behind = || {
-            self.shared.partition((tid, pid), |partition| {
+            self.shared.partition(PartitionId { tid, pid }, |partition| {
                 let all = partition.log.len() as u64;
                 let mut replicas = partition.replicas.iter();
                 partition.replicas.is_empty()
@@ -187,7 +188,7 @@ impl Tablet {
     /// Makes another tablet the leader of a partition, in the next term. It did not get the last `lost` entries. This tablet
     /// keeps them, but forgets its replicas. Returns the last log index before the new term.
     pub fn change_leader(&self, to: &Self, tid: u32, pid: u32, lost: usize) -> u64 {
-        let mut partition = self.shared.partition((tid, pid), |partition| {
+        let mut partition = self.shared.partition(PartitionId { tid, pid }, |partition| {
             assert!(partition.leads, "{} does not lead {tid}/{pid}", self.address);
             partition.leads = false;
             partition.replicas.clear();
@@ -211,7 +212,7 @@ impl Tablet {
         for count in [&mut partition.trimmed, &mut partition.snapshot, &mut partition.emptied] {
             *count = end.min(*count);
         }
-        to.shared.partitions.lock().insert((tid, pid), partition);
+        to.shared.partitions.lock().insert(PartitionId { tid, pid }, partition);
         end as u64
     }
 }
@@ -229,13 +230,13 @@ fn dimension((index, key): &(u32, &str)) -> Dimension {
 
 impl Shared {
     /// The entries to send to a replica that has those up to `has`, if there are any.
-    pub(crate) fn behind(&self, place: (u32, u32), has: u64) -> Option<AppendEntries> {
+    pub(crate) fn behind(&self, place: PartitionId, has: u64) -> Option<AppendEntries> {
         self.partitions.lock().get(&place)?.behind(place, has)
     }
 
     pub(crate) fn partition<T>(
         &self,
-        place @ (tid, pid): (u32, u32),
+        place @ PartitionId { tid, pid }: PartitionId,
         use_it: impl FnOnce(&mut Partition) -> T,
     ) -> T {
         let mut partitions = self.partitions.lock();
@@ -246,7 +247,7 @@ impl Shared {
         use_it(partition)
     }
 
-    fn followers(&self, place: (u32, u32)) -> Followers {
+    fn followers(&self, place: PartitionId) -> Followers {
         let partitions = self.partitions.lock();
         let partition = partitions.get(&place);
         let code = match partition {
@@ -272,7 +273,7 @@ impl Shared {
     fn change(self: &Arc<Self>, adds: bool, request: messages::Replica) -> (i32, &'static str) {
         let messages::Replica { tid, pid, endpoint: address } = request;
         let mut partitions = self.partitions.lock();
-        let Some(partition) = partitions.get_mut(&(tid, pid)) else {
+        let Some(partition) = partitions.get_mut(&PartitionId { tid, pid }) else {
             return (code::NO_TABLE, "table does not exist");
         };
         if !partition.leads {
@@ -285,8 +286,13 @@ impl Shared {
                 let question =
                     AppendEntries { tid, pid, term: partition.term, ..AppendEntries::default() };
                 let has = Arc::default();
-                let push =
-                    push(self.clone(), (tid, pid), question, address.clone(), Arc::clone(&has));
+                let push = push(
+                    self.clone(),
+                    PartitionId { tid, pid },
+                    question,
+                    address.clone(),
+                    Arc::clone(&has),
+                );
                 let task = tokio::spawn(push).abort_handle();
                 partition.replicas.push(Replica { address, has, task });
             }
@@ -317,7 +323,9 @@ impl Service for Shared {
                 let (code, msg) = self.change(method == ADD_REPLICA, asked);
                 Ok(Done { code, msg: msg.to_owned() }.encode_to_vec())
             }
-            GET_FOLLOWERS => Ok(self.followers((asked.tid, asked.pid)).encode_to_vec()),
+            GET_FOLLOWERS => {
+                Ok(self.followers(PartitionId::new(asked.tid, asked.pid)).encode_to_vec())
+            }
             _ => Err(Failure::no_method(&method)),
         });
         async move { of_snapshot.unwrap_or(answer) }

@@ -35,12 +35,19 @@ pub(super) struct Batch {
 
 impl Batch {
     /// The first and the last line.
-    pub(super) fn range(&self) -> (u64, u64) {
-        (
-            self.lines.first().copied().unwrap_or_default(),
-            self.lines.last().copied().unwrap_or_default(),
-        )
+    pub(super) fn range(&self) -> LineRange {
+        LineRange {
+            first: self.lines.first().copied().unwrap_or_default(),
+            last: self.lines.last().copied().unwrap_or_default(),
+        }
     }
+}
+
+/// An inclusive range of line numbers in the input.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LineRange {
+    pub(super) first: u64,
+    pub(super) last: u64,
 }
 
 /// The outcome of a batch.
@@ -51,7 +58,7 @@ pub(super) struct Done {
     /// Rows that the table does not accept, with their lines.
     pub(super) bad: Vec<(u64, String)>,
     /// Lines that are not known to be stored.
-    pub(super) failed: Option<((u64, u64), WriteError)>,
+    pub(super) failed: Option<(LineRange, WriteError)>,
 }
 
 /// The results of reading.

@@ -238,7 +238,7 @@ pub fn run(args: &Args, delimiter_given: bool) -> Result<ExitCode> {
                     unused.join(", ")
                 ));
             }
-            report.left_out(plan.totals.map_or(0, |(_, records)| records));
+            report.left_out(plan.totals.map_or(0, |totals| totals.records));
             let rows = plan.into_rows()?;
             let gather = Gather { most: args.batch as usize, strict: args.strict };
             let batches = batch::read(rows, table.clone(), gather)?;

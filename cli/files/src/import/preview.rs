@@ -27,7 +27,7 @@ pub(super) fn show(plans: Vec<Plan>, table: &TableHandle) -> Result<ExitCode> {
 }
 
 fn file(plan: Plan, table: &TableHandle) -> Result<Answer> {
-    let left_out = plan.totals.map_or(0, |(_, count)| count);
+    let left_out = plan.totals.map_or(0, |totals| totals.records);
     let mut parts = vec![Part::Line(plan.name.clone())];
     parts.extend(plan.notes.iter().map(|note| Part::Line(format!("  {note}"))));
     let mut columns = Table::new(&["column of the file", "becomes"]);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use stela_client::WriteError;
 
-use super::batch::Done;
+use super::batch::{Done, LineRange};
 use stela_terminal::print;
 
 /// The number of bad rows that are reported one by one.
@@ -151,7 +151,7 @@ impl<W: Write> Report<W> {
         for (line, why) in done.bad {
             self.bad(line, &why)?;
         }
-        let Some(((first, last), error)) = done.failed else { return Ok(true) };
+        let Some((LineRange { first, last }, error)) = done.failed else { return Ok(true) };
         let lines =
             if first == last { format!("line {first}") } else { format!("lines {first}-{last}") };
         let text = match error {
@@ -300,7 +300,8 @@ mod tests {
         report.bad(3, "no").unwrap();
         report.note("x");
         assert!(said(&report).is_empty());
-        let failed = Some(((5, 9), WriteError::Unknown("no answer".into())));
+        let failed =
+            Some((LineRange { first: 5, last: 9 }, WriteError::Unknown("no answer".into())));
         assert!(!report.done(Done { stored: 0, bad: Vec::new(), failed }).unwrap());
         assert!(said(&report)[0].starts_with("lines 5-9: it is not known"));
         assert!(!report.good());
@@ -311,7 +312,11 @@ mod tests {
         let mut report = report(false);
         let refusal = WriteError::Refused(Refusal::new(Code::DiskFull, "disk is full"));
         let more = report
-            .done(Done { stored: 4, bad: vec![(6, "no".into())], failed: Some(((7, 7), refusal)) })
+            .done(Done {
+                stored: 4,
+                bad: vec![(6, "no".into())],
+                failed: Some((LineRange { first: 7, last: 7 }, refusal)),
+            })
             .unwrap();
         assert!(!more);
         assert_eq!(said(&report), ["line 6: no", "line 7: not stored: disk is full"]);

@@ -12,7 +12,7 @@ use stela_types::code::Code;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use super::batch::{Batch, Done, Read};
+use super::batch::{Batch, Done, LineRange, Read};
 use super::report::Report;
 
 /// The number of batches in flight.
@@ -35,7 +35,7 @@ pub(super) async fn all<W: Write>(
     let mut follows: Option<Batch> = None;
     while more || !under_way.is_empty() || follows.is_some() {
         if let Some(batch) = follows.take_if(|_| under_way.is_empty()) {
-            taken = batch.range().1;
+            taken = batch.range().last;
             under_way.push(Box::pin(send(client, table, batch)));
         }
         let may_read = more && follows.is_none() && under_way.len() < AT_ONCE;
@@ -52,7 +52,7 @@ pub(super) async fn all<W: Write>(
                         follows = Some(batch);
                         continue;
                     }
-                    taken = batch.range().1;
+                    taken = batch.range().last;
                     under_way.push(Box::pin(send(client, table, batch)));
                 }
                 Some(Read::Bad { line, why }) => report.bad(line, &why)?,
@@ -77,13 +77,13 @@ async fn send(client: &Client, table: &TableHandle, batch: Batch) -> Done {
 }
 
 async fn one_by_one(client: &Client, table: &TableHandle, batch: Batch) -> Done {
-    let (mut done, (_, last)) = (Done::default(), batch.range());
+    let (mut done, last) = (Done::default(), batch.range().last);
     for (line, row) in batch.lines.into_iter().zip::<Vec<Row>>(batch.rows) {
         match client.put(table, vec![row]).await {
             Ok(_) => done.stored += 1,
             Err(error) if blames_a_row(&error) => done.bad.push((line, error.to_string())),
             Err(error) => {
-                done.failed = Some(((line, last), error));
+                done.failed = Some((LineRange { first: line, last }, error));
                 break;
             }
         }

@@ -16,6 +16,7 @@ use super::messages::{
     Meta, PAUSE_SNAPSHOT, Partition, RECOVER_SNAPSHOT, Replica, Request, SEND_SNAPSHOT, SERVICE,
     SendSnapshot, Shown, Status, Statuses, code,
 };
+use crate::PartitionId;
 
 /// How long a tablet may take to answer, unless something else is said.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -124,12 +125,12 @@ impl Tablet {
     /// The tablet does not answer. It may answer for some partitions only: it does not lead the others.
     pub async fn logs(
         &self,
-        partitions: &[(u32, u32)],
+        partitions: &[PartitionId],
     ) -> Result<Vec<Result<Followers, Error>>, Error> {
         let connecting = Channel::open(&self.address, self.authentication.clone());
         let mut channel = timeout(self.patience, connecting).await.map_err(io::Error::from)??;
         let mut found = Vec::with_capacity(partitions.len());
-        for &(tid, pid) in partitions {
+        for &PartitionId { tid, pid } in partitions {
             let request = Replica { tid, pid, endpoint: String::new() };
             let asked = channel.call::<Followers>(GET_FOLLOWERS, &request);
             let answer = timeout(self.patience, asked).await.map_err(io::Error::from)??;
@@ -160,12 +161,12 @@ impl Tablet {
     /// The tablet does not answer.
     pub async fn manifests(
         &self,
-        partitions: &[(u32, u32)],
+        partitions: &[PartitionId],
     ) -> Result<Vec<Option<Manifest>>, Error> {
         let connecting = Channel::open(&self.address, self.authentication.clone());
         let mut channel = timeout(self.patience, connecting).await.map_err(io::Error::from)??;
         let mut found = Vec::with_capacity(partitions.len());
-        for &(tid, pid) in partitions {
+        for &PartitionId { tid, pid } in partitions {
             let request = Partition { tid, pid };
             let asked = timeout(self.patience, channel.call::<Shown>(GET_MANIFEST, &request));
             found.push(match asked.await.map_err(io::Error::from)? {
@@ -199,7 +200,10 @@ impl Tablet {
     }
 
     /// Whether the leader of a partition has a snapshot of it.
-    pub(super) async fn has_snapshot(&self, (tid, pid): (u32, u32)) -> Result<bool, Error> {
+    pub(super) async fn has_snapshot(
+        &self,
+        PartitionId { tid, pid }: PartitionId,
+    ) -> Result<bool, Error> {
         let shown: Shown = self.once(GET_MANIFEST, &Partition { tid, pid }).await?;
         match error(shown.code, shown.msg) {
             Some(error) => Err(error),
@@ -208,7 +212,10 @@ impl Tablet {
     }
 
     /// Asks the leader of a partition to make no snapshots.
-    pub(super) async fn pause_snapshots(&self, (tid, pid): (u32, u32)) -> Result<(), Error> {
+    pub(super) async fn pause_snapshots(
+        &self,
+        PartitionId { tid, pid }: PartitionId,
+    ) -> Result<(), Error> {
         self.done(PAUSE_SNAPSHOT, &Partition { tid, pid }).await
     }
 
@@ -216,14 +223,17 @@ impl Tablet {
     ///
     /// # Errors
     /// It may not.
-    pub async fn resume_snapshots(&self, (tid, pid): (u32, u32)) -> Result<(), Error> {
+    pub async fn resume_snapshots(
+        &self,
+        PartitionId { tid, pid }: PartitionId,
+    ) -> Result<(), Error> {
         self.done(RECOVER_SNAPSHOT, &Partition { tid, pid }).await
     }
 
     /// Asks the leader of a partition to send its snapshot, which it does afterwards.
     pub(super) async fn send_snapshot(
         &self,
-        (tid, pid): (u32, u32),
+        PartitionId { tid, pid }: PartitionId,
         receiver: &str,
     ) -> Result<(), Error> {
         let endpoint = receiver.to_owned();

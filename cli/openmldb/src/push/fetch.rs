@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::call::{Error, Tablet};
 use super::files::Files;
+use crate::PartitionId;
 
 /// The pause before a leader is asked again that is making a snapshot.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -26,7 +27,7 @@ pub struct Fetch {
     /// Where they arrive.
     pub files: Files,
     /// The partitions whose leaders make no snapshots.
-    paused: Mutex<BTreeMap<(u32, u32), Tablet>>,
+    paused: Mutex<BTreeMap<PartitionId, Tablet>>,
 }
 
 impl Fetch {
@@ -37,7 +38,7 @@ impl Fetch {
     /// The leader does not send it, or it cannot be stored.
     pub async fn snapshot(
         &self,
-        place: (u32, u32),
+        place: PartitionId,
         leader: &Tablet,
         receiver: &str,
         dir: &Path,
@@ -62,7 +63,7 @@ impl Fetch {
 
     async fn sent(
         &self,
-        place: (u32, u32),
+        place: PartitionId,
         leader: &Tablet,
         receiver: &str,
         last: &str,
@@ -95,7 +96,7 @@ impl Fetch {
         let mut silent = Vec::new();
         for (place, leader) in paused {
             if let Err(error) = leader.resume_snapshots(place).await {
-                silent.push(format!("{}_{}: {error}", place.0, place.1));
+                silent.push(format!("{place}: {error}"));
             }
         }
         silent

@@ -15,9 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::messages::{CheckFile, Done, SendData, code};
-
-/// Table and partition.
-type Place = (u32, u32);
+use crate::PartitionId;
 
 /// The reason why a part of a snapshot file is rejected.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +51,7 @@ impl TransferError {
 /// The snapshots that are received.
 #[derive(Default)]
 pub struct Files {
-    expected: Mutex<HashMap<Place, Arc<Mutex<Incoming>>>>,
+    expected: Mutex<HashMap<PartitionId, Arc<Mutex<Incoming>>>>,
     /// Something has arrived.
     pub(super) arrived: watch::Sender<()>,
 }
@@ -73,7 +71,7 @@ impl Files {
     ///
     /// # Errors
     /// It cannot be created.
-    pub(super) fn expect(&self, place: Place, dir: &Path) -> io::Result<()> {
+    pub(super) fn expect(&self, place: PartitionId, dir: &Path) -> io::Result<()> {
         fs::create_dir_all(dir.join("snapshot"))?;
         fs::create_dir_all(dir.join("binlog"))?;
         // What comes after the snapshot is not sent as a file.
@@ -84,26 +82,26 @@ impl Files {
         Ok(())
     }
 
-    pub(super) fn forget(&self, place: Place) {
+    pub(super) fn forget(&self, place: PartitionId) {
         self.expected.lock().remove(&place);
     }
 
     /// Whether the last file of the snapshot is there.
-    pub(super) fn has(&self, place: Place, name: &str) -> bool {
+    pub(super) fn has(&self, place: PartitionId, name: &str) -> bool {
         self.incoming(place).is_some_and(|incoming| incoming.lock().whole.contains(name))
     }
 
     /// Why files of a partition cannot be written; `None`: they can.
-    pub(super) fn failure(&self, place: Place) -> Option<String> {
+    pub(super) fn failure(&self, place: PartitionId) -> Option<String> {
         self.incoming(place)?.lock().failure.clone()
     }
 
-    fn incoming(&self, place: Place) -> Option<Arc<Mutex<Incoming>>> {
+    fn incoming(&self, place: PartitionId) -> Option<Arc<Mutex<Incoming>>> {
         self.expected.lock().get(&place).cloned()
     }
 
     pub(super) fn data(&self, request: &SendData, bytes: &Bytes) -> Done {
-        let answer = match self.incoming((request.tid, request.pid)) {
+        let answer = match self.incoming(PartitionId::new(request.tid, request.pid)) {
             None => Err(TransferError::UnexpectedPartition),
             Some(incoming) => incoming.lock().write(request, bytes),
         };
@@ -111,7 +109,7 @@ impl Files {
     }
 
     pub(super) fn check(&self, request: &CheckFile) -> Done {
-        let answer = match self.incoming((request.tid, request.pid)) {
+        let answer = match self.incoming(PartitionId::new(request.tid, request.pid)) {
             None => Err(TransferError::UnexpectedPartition),
             Some(incoming) => incoming.lock().check(request),
         };
@@ -181,17 +179,17 @@ impl Incoming {
 mod tests {
     use super::*;
 
-    const PLACE: Place = (7, 1);
+    const PLACE: PartitionId = PartitionId::new(7, 1);
 
     fn data(file_name: &str, block_id: u64, bytes: &'static str) -> (SendData, Bytes) {
-        let (tid, pid) = PLACE;
+        let PartitionId { tid, pid } = PLACE;
         let (file_name, block_size) = (file_name.to_owned(), bytes.len() as u32);
         let dir_name = String::new();
         (SendData { tid, pid, file_name, block_id, block_size, dir_name }, bytes.into())
     }
 
     fn check(file: &str, size: u64) -> CheckFile {
-        let (tid, pid) = PLACE;
+        let PartitionId { tid, pid } = PLACE;
         CheckFile { tid, pid, file: file.into(), size, dir_name: String::new() }
     }
 

@@ -28,7 +28,8 @@ use super::messages::{
     APPEND_ENTRIES, AppendEntries, Appended, CHECK_FILE, CheckFile, SEND_DATA, SendData, code,
 };
 use super::server::{self, Failure, Service};
-use super::turns::{Place, Turn, Turns};
+use super::turns::{Turn, Turns};
+use crate::PartitionId;
 use crate::entry::Entry;
 
 /// The most entries and keys in one request. Usually it has 32 entries, and each has a key for every index.
@@ -141,7 +142,7 @@ struct Receiver<S> {
     sink: Arc<S>,
     turns: Arc<Turns>,
     /// The highest term that was heard, for the partitions that are or were followed.
-    terms: Mutex<HashMap<Place, u64>>,
+    terms: Mutex<HashMap<PartitionId, u64>>,
 }
 
 /// The partition of a request. The entries are decoded when its turn has come.
@@ -155,7 +156,7 @@ struct Address {
 
 /// A call whose turn may have to come.
 enum Begun {
-    Entries(Place, Option<Turn>),
+    Entries(PartitionId, Option<Turn>),
     File(Arc<Fetch>),
 }
 
@@ -174,7 +175,8 @@ impl<S: Sink> Service for Receiver<S> {
             (_, APPEND_ENTRIES) => {
                 let address = Address::decode(request.clone());
                 address.map_err(|e| Failure::bad_request(&e)).map(|Address { tid, pid }| {
-                    Begun::Entries((tid, pid), self.turns.enter((tid, pid)))
+                    let partition = PartitionId { tid, pid };
+                    Begun::Entries(partition, self.turns.enter(partition))
                 })
             }
             (Some(fetch), SEND_DATA | CHECK_FILE) => Ok(Begun::File(fetch)),
@@ -188,7 +190,7 @@ impl<S: Sink> Service for Receiver<S> {
             let answer = match self.append(place, turn, request).await? {
                 Ok(last) => Appended { log_offset: Some(last), code: code::OK, msg: "ok".into() },
                 Err(error) => {
-                    self.sink.refused(place.0, place.1, &error);
+                    self.sink.refused(place.tid, place.pid, &error);
                     Appended { log_offset: None, code: error.code(), msg: error.to_string() }
                 }
             };
@@ -223,7 +225,7 @@ impl<S: Sink> Receiver<S> {
     /// Stores what is new. Returns the last log index that is stored then.
     async fn append(
         &self,
-        place @ (tid, pid): Place,
+        place @ PartitionId { tid, pid }: PartitionId,
         turn: Option<Turn>,
         request: Bytes,
     ) -> Result<Result<u64, AppendError<S::Error>>, Failure> {
@@ -269,7 +271,7 @@ impl<S: Sink> Receiver<S> {
     }
 
     /// Remembers the term, unless a later one is known.
-    fn heard(&self, place: Place, term: u64) -> Result<(), u64> {
+    fn heard(&self, place: PartitionId, term: u64) -> Result<(), u64> {
         let mut terms = self.terms.lock();
         let known = terms.entry(place).or_default();
         if term < *known {

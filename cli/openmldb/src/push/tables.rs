@@ -1,5 +1,6 @@
 //! The messages in which a nameserver describes tables, and what they mean.
 
+use crate::schema::SchemaVersion;
 use crate::schema::{Column, Index, Kind, Ttl, TtlKind};
 use crate::survey::Table;
 
@@ -192,8 +193,12 @@ impl TableInfo {
     pub fn table(&self) -> Table {
         let columns = self.columns.iter().chain(&self.added_columns).map(ColumnInfo::column);
         let versions = self.versions.iter();
-        let versions = versions
-            .filter_map(|v| Some((u8::try_from(v.id).ok()?, usize::try_from(v.columns).ok()?)));
+        let versions = versions.filter_map(|v| {
+            Some(SchemaVersion {
+                id: u8::try_from(v.id).ok()?,
+                columns: usize::try_from(v.columns).ok()?,
+            })
+        });
         let mut table = Table {
             db: self.db.clone(),
             name: self.name.clone(),

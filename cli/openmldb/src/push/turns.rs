@@ -11,15 +11,14 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// Table and partition.
-pub(super) type Place = (u32, u32);
+use crate::PartitionId;
 
 /// The most calls of one partition. A leader makes one after the other, but gives up those that take long.
 const MOST: usize = 4;
 
 /// Who is next, for each partition.
 #[derive(Default)]
-pub(super) struct Turns(Mutex<HashMap<Place, Line>>);
+pub(super) struct Turns(Mutex<HashMap<PartitionId, Line>>);
 
 #[derive(Default)]
 struct Line {
@@ -30,7 +29,7 @@ struct Line {
 
 impl Turns {
     /// A place behind the calls that are there; `None`: they are too many. To be kept until the call has ended.
-    pub(super) fn enter(self: &Arc<Self>, place: Place) -> Option<Turn> {
+    pub(super) fn enter(self: &Arc<Self>, place: PartitionId) -> Option<Turn> {
         let mut lines = self.0.lock();
         let line = lines.entry(place).or_default();
         if line.calls == MOST {
@@ -45,7 +44,7 @@ impl Turns {
 /// One call.
 pub(super) struct Turn {
     turns: Arc<Turns>,
-    place: Place,
+    place: PartitionId,
     before: Option<oneshot::Receiver<Infallible>>,
     _ends: oneshot::Sender<Infallible>,
 }
@@ -90,9 +89,10 @@ mod tests {
     #[tokio::test]
     async fn each_partition_has_a_line_of_its_own() {
         let turns = Arc::new(Turns::default());
-        let mut calls: Vec<Turn> = (0..MOST).map(|_| turns.enter((1, 0)).unwrap()).collect();
-        assert!(turns.enter((1, 0)).is_none(), "the line has no end");
-        assert!(is_next(&mut turns.enter((1, 1)).unwrap()).await);
+        let mut calls: Vec<Turn> =
+            (0..MOST).map(|_| turns.enter(PartitionId::new(1, 0)).unwrap()).collect();
+        assert!(turns.enter(PartitionId::new(1, 0)).is_none(), "the line has no end");
+        assert!(is_next(&mut turns.enter(PartitionId::new(1, 1)).unwrap()).await);
         while !calls.is_empty() {
             for (at, call) in calls.iter_mut().enumerate() {
                 assert_eq!(is_next(call).await, at == 0);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use stela_openmldb::PartitionId;
 use stela_openmldb::push::call;
 use stela_stand_in::{Options, Tablet};
 
@@ -82,7 +83,7 @@ async fn calls_of_one_partition_follow_one_another_and_do_not_hold_up_others() {
     let receiver = Receiver::start().await;
     receiver.sink.follow(5, 0, vec![]);
     receiver.sink.follow(5, 1, vec![]);
-    receiver.sink.held.send_replace(Some((5, 0)));
+    receiver.sink.held.send_replace(Some(PartitionId::new(5, 0)));
     let mut leader = Caller::connect(&receiver).await;
     leader.append(1, &push(5, 0, 1..=32)).await;
     // The leader has lost its patience.
@@ -102,7 +103,7 @@ async fn calls_of_one_partition_follow_one_another_and_do_not_hold_up_others() {
 async fn what_is_being_stored_at_the_end_is_acknowledged() {
     let receiver = Receiver::start().await;
     receiver.sink.follow(5, 0, vec![]);
-    receiver.sink.held.send_replace(Some((5, 0)));
+    receiver.sink.held.send_replace(Some(PartitionId::new(5, 0)));
     let (mut leader, mut silent) =
         (Caller::connect(&receiver).await, Caller::connect(&receiver).await);
     leader.append(1, &push(5, 0, 1..=3)).await;

@@ -1,5 +1,6 @@
 //! Leaders that change, restart, and keep their logs for a receiver.
 
+use stela_openmldb::PartitionId;
 use stela_openmldb::push::call::{self, Error};
 use stela_openmldb::push::messages::code;
 use stela_stand_in::Tablet;
@@ -16,7 +17,7 @@ async fn a_leader_keeps_its_log_until_the_receiver_has_it_or_is_taken_out() {
     receiver.sink.follow(5, 0, vec![]);
     tablet.add_replica(5, 0, &receiver.address).await.unwrap();
     soon(leader.caught_up(5, 0)).await;
-    receiver.sink.held.send_replace(Some((5, 0)));
+    receiver.sink.held.send_replace(Some(PartitionId::new(5, 0)));
     put(&leader, 5, 0, 10);
     assert_eq!(leader.trim(5, 0), 41);
     tablet.del_replica(5, 0, &receiver.address).await.unwrap();

@@ -1,5 +1,6 @@
 //! What nameservers and leaders say about tables.
 
+use stela_openmldb::PartitionId;
 use stela_openmldb::push::call;
 use stela_openmldb::push::nameserver::Nameservers;
 use stela_openmldb::push::tables::{ColumnInfo, IndexInfo, PartitionInfo, ReplicaInfo, TableInfo};
@@ -25,12 +26,12 @@ async fn a_leader_tells_how_long_its_logs_are() {
     leader.create(5, 0, 1);
     leader.put(5, 0, 1, &[(0, "k")], b"row");
     let tablet = call::Tablet::new(leader.address());
-    let logs = tablet.logs(&[(5, 0), (5, 1)]).await.unwrap();
+    let logs = tablet.logs(&[PartitionId::new(5, 0), PartitionId::new(5, 1)]).await.unwrap();
     let log = logs[0].as_ref().unwrap();
     assert_eq!((log.offset, log.followers.len()), (1, 0));
     assert!(matches!(logs[1], Err(call::Error::NoTable)));
     tablet.add_replica(5, 0, "127.0.0.1:1").await.unwrap();
-    let logs = tablet.logs(&[(5, 0)]).await.unwrap();
+    let logs = tablet.logs(&[PartitionId::new(5, 0)]).await.unwrap();
     assert_eq!(logs[0].as_ref().unwrap().followers[0].endpoint, "127.0.0.1:1");
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use prost::Message;
+use stela_openmldb::PartitionId;
 use stela_openmldb::entry::Entry;
 use stela_openmldb::push::frame::{self, Frame};
 use stela_openmldb::push::messages::{
@@ -25,24 +26,24 @@ pub async fn soon<T>(future: impl Future<Output = T>) -> T {
 /// The logs of the partitions that are followed.
 #[derive(Default)]
 pub struct Memory {
-    logs: Mutex<BTreeMap<(u32, u32), Vec<Entry>>>,
+    logs: Mutex<BTreeMap<PartitionId, Vec<Entry>>>,
     /// How often storing still fails.
     pub fails: Mutex<u32>,
     /// Storing waits while its partition is here.
-    pub held: watch::Sender<Option<(u32, u32)>>,
+    pub held: watch::Sender<Option<PartitionId>>,
     /// Partitions whose entries have come, in that order.
-    pub came: watch::Sender<Vec<(u32, u32)>>,
+    pub came: watch::Sender<Vec<PartitionId>>,
     /// Why leaders were refused.
     pub refusals: watch::Sender<Vec<String>>,
 }
 
 impl Memory {
     pub fn follow(&self, tid: u32, pid: u32, has: Vec<Entry>) {
-        self.logs.lock().unwrap().insert((tid, pid), has);
+        self.logs.lock().unwrap().insert(PartitionId { tid, pid }, has);
     }
 
     pub fn log(&self, tid: u32, pid: u32) -> Vec<Entry> {
-        self.logs.lock().unwrap()[&(tid, pid)].clone()
+        self.logs.lock().unwrap()[&PartitionId { tid, pid }].clone()
     }
 }
 
@@ -50,7 +51,7 @@ impl Sink for Memory {
     type Error = &'static str;
 
     async fn last(&self, tid: u32, pid: u32) -> Option<u64> {
-        Some(self.logs.lock().unwrap().get(&(tid, pid))?.len() as u64)
+        Some(self.logs.lock().unwrap().get(&PartitionId { tid, pid })?.len() as u64)
     }
 
     async fn store(
@@ -60,13 +61,14 @@ impl Sink for Memory {
         _: u64,
         entries: Vec<Entry>,
     ) -> Result<(), Self::Error> {
-        self.came.send_modify(|came| came.push((tid, pid)));
-        let _ = self.held.subscribe().wait_for(|held| *held != Some((tid, pid))).await;
+        self.came.send_modify(|came| came.push(PartitionId { tid, pid }));
+        let _ =
+            self.held.subscribe().wait_for(|held| *held != Some(PartitionId { tid, pid })).await;
         let mut fails = self.fails.lock().unwrap();
         let fail = *fails > 0;
         *fails = fails.saturating_sub(1);
         let mut logs = self.logs.lock().unwrap();
-        let log = logs.get_mut(&(tid, pid)).unwrap();
+        let log = logs.get_mut(&PartitionId { tid, pid }).unwrap();
         // The first entry is stored even then, as on a disk that becomes full.
         for entry in entries.into_iter().take(if fail { 1 } else { usize::MAX }) {
             assert_eq!(entry.log_index, log.len() as u64 + 1, "not the next entry");

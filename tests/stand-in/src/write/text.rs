@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use stela_openmldb::survey::Table;
-use stela_openmldb::survey::{Kind, TtlKind};
+use stela_openmldb::survey::{Kind, SchemaVersion, TtlKind};
 
 /// What the copy of a partition says about its table.
 pub(super) fn meta(table: &Table, pid: u32) -> String {
@@ -54,7 +54,7 @@ pub(super) fn meta(table: &Table, pid: u32) -> String {
         );
     }
     text += &format!("db: {}\n", quoted(&table.db));
-    for (id, count) in &table.versions {
+    for SchemaVersion { id, columns: count } in &table.versions {
         text += &format!("schema_versions {{\n  id: {id}\n  field_count: {count}\n}}\n");
     }
     for pid in 0..table.partitions {

@@ -64,7 +64,7 @@ pub(super) struct Plan {
     /// What was recognized and is worth saying.
     pub(super) notes: Vec<String>,
     /// The line from which there are no more rows, but totals and remarks, and the number of totals.
-    pub(super) totals: Option<(u64, u64)>,
+    pub(super) totals: Option<Totals>,
     input: Input,
     text: Text,
     format: Format,
@@ -85,6 +85,14 @@ enum Format {
     },
     Document(Place),
     Parquet,
+}
+
+/// The lines at the end of a file that hold totals and remarks instead of rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Totals {
+    pub(super) first_line: u64,
+    /// The number of records among these lines that are totals.
+    pub(super) records: u64,
 }
 
 /// What a format has, before its times are known.
@@ -162,7 +170,7 @@ impl Plan {
             Text::Other(encoding) => Some(encoding),
             _ => None,
         };
-        let end = self.totals.map(|(line, _)| line);
+        let end = self.totals.map(|totals| totals.first_line);
         Ok(Rows { source: self.rows()?, mapping: self.mapping, end, encoding })
     }
 

@@ -7,7 +7,7 @@ use chardetng::EncodingDetector;
 use super::super::input::Text;
 use super::super::record::{Field, Kind, Record};
 use super::super::time::{self, Reading};
-use super::{Flags, Plan};
+use super::{Flags, Plan, Totals};
 use stela_terminal::print;
 
 /// The most records below the rows that count as totals and remarks.
@@ -140,7 +140,7 @@ impl Plan {
             && count <= MOST
             && count < rows
         {
-            self.totals = Some((line, totals));
+            self.totals = Some(Totals { first_line: line, records: totals });
             self.notes.push(format!("from line {line} on there are totals and no rows: {text}"));
         }
         if let Some(doubt) = self.mapping.doubt() {

@@ -41,7 +41,7 @@ fn rows(text: impl AsRef<[u8]>, flags: &Flags) -> Vec<String> {
     let mut plan = plan(text, flags).unwrap();
     let (mut source, mut record, mut rows) = (plan.rows().unwrap(), Record::default(), vec![]);
     while let Some((line, found)) = source.next(&mut record).unwrap() {
-        if plan.totals.is_none_or(|(end, _)| line < end) {
+        if plan.totals.is_none_or(|totals| line < totals.first_line) {
             rows.push(format!(
                 "{line} {}",
                 found.map_or_else(|e| e.to_string(), |()| record.texts().join("|"))
@@ -219,7 +219,10 @@ fn rows_without_their_own_time_are_no_totals() {
     };
     assert_eq!(totals("1,2024-02-27,2024-02-28\n2,2024-02-28,\n"), None);
     assert_eq!(totals("1,2024-02-27,2024-02-28\n2,,\n"), None, "it has a key, and is a bad row");
-    assert_eq!(totals("1,2024-02-27,2024-02-28\nTotal,,\nSource: us\n"), Some((3, 1)));
+    assert_eq!(
+        totals("1,2024-02-27,2024-02-28\nTotal,,\nSource: us\n"),
+        Some(Totals { first_line: 3, records: 1 })
+    );
 }
 
 #[test]

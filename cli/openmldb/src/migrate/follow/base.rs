@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::PartitionId;
 use crate::push::call::Error;
 use crate::push::tables::{PartitionInfo, TableInfo};
 use anyhow::{Context as _, Result};
@@ -122,8 +123,12 @@ async fn fetch_one(
         follow.marks.set_fetched_in(info.tid, pid, term).await?;
         let fetched = match partition.leader().map(|leader| follow.from.tablet(leader)) {
             Some(leader) => {
-                let fetch =
-                    follow.store.fetch.snapshot((info.tid, pid), &leader, follow.listen, &part);
+                let fetch = follow.store.fetch.snapshot(
+                    PartitionId::new(info.tid, pid),
+                    &leader,
+                    follow.listen,
+                    &part,
+                );
                 let mut fetch = std::pin::pin!(fetch);
                 loop {
                     if let Ok(fetched) = tokio::time::timeout(PROGRESS_INTERVAL, &mut fetch).await {

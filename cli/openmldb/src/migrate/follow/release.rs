@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
+use crate::PartitionId;
 use crate::push::call::Error;
 use crate::push::nameserver::Nameservers;
 use crate::push::tables::TableInfo;
@@ -41,7 +42,9 @@ pub(crate) fn run(args: &ReleaseArgs) -> Result<ExitCode> {
 async fn resume(from: &Nameservers, tables: &[TableInfo], listen: &str) {
     for table in tables {
         for partition in &table.partitions {
-            let (Some(leader), place) = (partition.leader(), (table.tid, partition.pid)) else {
+            let (Some(leader), place) =
+                (partition.leader(), PartitionId::new(table.tid, partition.pid))
+            else {
                 continue;
             };
             let tablet = from.tablet(leader);

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use crate::PartitionId;
 use crate::push::call::Error;
 use crate::push::messages::LOADING;
 use crate::push::nameserver::{Nameservers, NoLeaderError};
@@ -242,11 +243,11 @@ impl Follow<'_> {
                 seen.report = None;
             }
         }
-        let mut led: BTreeMap<&str, Vec<(u32, u32)>> = BTreeMap::new();
+        let mut led: BTreeMap<&str, Vec<PartitionId>> = BTreeMap::new();
         for info in infos.iter().filter(|info| !self.left_out.contains(&info.tid)) {
             for partition in &info.partitions {
                 if let Some(leader) = partition.leader() {
-                    led.entry(leader).or_default().push((info.tid, partition.pid));
+                    led.entry(leader).or_default().push(PartitionId::new(info.tid, partition.pid));
                 }
             }
         }
@@ -254,9 +255,9 @@ impl Follow<'_> {
         stream::iter(asked).buffer_unordered(AT_ONCE).for_each(async |()| ()).await;
     }
 
-    async fn ask_one(&self, leader: &str, places: &[(u32, u32)]) {
+    async fn ask_one(&self, leader: &str, places: &[PartitionId]) {
         let tablet = self.from.tablet(leader);
-        let with_part = |(tid, pid): (u32, u32)| {
+        let with_part = |PartitionId { tid, pid }: PartitionId| {
             let target = self.store.target(tid)?;
             let at = target.parts.iter().position(|part| part.pid == pid)?;
             let reach = target.parts[at].seen.lock().progress.reach();
@@ -266,15 +267,17 @@ impl Follow<'_> {
         // The offset is read last: if the tablet restarts in between, it is 0, and counts as unknown below.
         let Ok(snapshots) = tablet.manifests(places).await else { return };
         let Ok(statuses) = tablet.statuses().await else { return };
-        let statuses: BTreeMap<_, _> =
-            statuses.into_iter().map(|status| ((status.tid, status.pid), status)).collect();
+        let statuses: BTreeMap<_, _> = statuses
+            .into_iter()
+            .map(|status| (PartitionId::new(status.tid, status.pid), status))
+            .collect();
         let logs = tablet.logs(places).await.unwrap_or_default();
-        for (((&(tid, pid), log), snapshot), part) in
+        for (((&PartitionId { tid, pid }, log), snapshot), part) in
             places.iter().zip(logs).zip(snapshots).zip(parts)
         {
             // Another round finds the new leader.
             let (Some((target, at, reach)), Ok(log)) = (part, log) else { continue };
-            let (part, status) = (&target.parts[at], statuses.get(&(tid, pid)));
+            let (part, status) = (&target.parts[at], statuses.get(&PartitionId { tid, pid }));
             let current = status.filter(|status| status.offset == log.offset);
             let report = Report {
                 offset: log.offset,
