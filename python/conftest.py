@@ -1,6 +1,6 @@
-"""A cluster for all tests: that of ``stela demo --keep``.
+"""The cluster that all tests share, started with ``stela demo --keep``.
 
-Those in ``released`` never change, so what they use here stays as it is.
+The tests in ``released`` never change, so the fixtures and helpers that they use must remain compatible.
 """
 
 import contextlib
@@ -23,19 +23,19 @@ STELA = os.environ.get("STELA", str(Path(__file__).parents[1] / "target" / "debu
 
 
 class Cluster(NamedTuple):
-    """Nameservers as ``host:port``, and the process ids of the tablets by their endpoints."""
+    """The nameserver addresses (``host:port``), and the process ID of each tablet by endpoint."""
 
     nameservers: str
     tablets: dict[str, int]
 
 
 def http(cluster: Cluster, method: str, path: str, body: object = None) -> dict[str, Any]:
-    """Send a request, and return the answer, also if it is an error."""
+    """Send an HTTP request and return the JSON response, even if its status is an error."""
     data = None if body is None else json.dumps(body).encode()
     request = urllib.request.Request(f"http://{cluster.nameservers.split(',')[0]}{path}", data, method=method)
     try:
-        with urllib.request.urlopen(request) as answer:
-            return json.load(answer)
+        with urllib.request.urlopen(request) as response:
+            return json.load(response)
     except urllib.error.HTTPError as error:
         return json.load(error)
 
@@ -44,11 +44,11 @@ def http(cluster: Cluster, method: str, path: str, body: object = None) -> dict[
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Start a cluster, and stop it after the last test."""
     home = tmp_path_factory.mktemp("stela") / "demo"
-    said = subprocess.run([STELA, "demo", "--keep", "--dir", home], capture_output=True, text=True, check=True).stdout
-    nameservers = re.findall(r"--zk_cluster=(\S+)", said)[0]
-    pids = [int(pid) for pid in re.findall(r"kill ([\d ]+) &&", said)[0].split()]
+    output = subprocess.run([STELA, "demo", "--keep", "--dir", home], capture_output=True, text=True, check=True).stdout
+    nameservers = re.findall(r"--zk_cluster=(\S+)", output)[0]
+    pids = [int(pid) for pid in re.findall(r"kill ([\d ]+) &&", output)[0].split()]
     ip = nameservers.split(":")[0]
-    yield Cluster(nameservers, {f"{ip}:{9527 + at}": pid for at, pid in enumerate(pids[3:])})
+    yield Cluster(nameservers, {f"{ip}:{9527 + index}": pid for index, pid in enumerate(pids[3:])})
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):  # a test has killed it
             os.kill(pid, signal.SIGTERM)

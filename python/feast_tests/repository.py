@@ -28,14 +28,24 @@ class Repository(NamedTuple):
 
     def store(self, *, versions: bool = False, **settings: Any) -> FeatureStore:
         """Write ``feature_store.yaml``, and open it."""
-        own = {"type": "stela.feast.StelaOnlineStore", "nameservers": self.nameservers, "partitions": 2, "timeout": 120}
+        defaults = {
+            "type": "stela.feast.StelaOnlineStore",
+            "nameservers": self.nameservers,
+            "partitions": 2,
+            "timeout": 120,
+        }
         registry = {"path": "registry.db", "enable_online_feature_view_versioning": versions}
-        config = {"project": self.project, "provider": "local", "registry": registry, "online_store": own | settings}
+        config = {
+            "project": self.project,
+            "provider": "local",
+            "registry": registry,
+            "online_store": defaults | settings,
+        }
         (self.path / "feature_store.yaml").write_text(yaml.dump(config))
         return FeatureStore(str(self.path))
 
     def view(self, name: str = "stats", features: dict[str, Any] | None = None, **more: Any) -> FeatureView:
-        """A view of ``source.parquet``, which also takes what is pushed."""
+        """Define a view of ``source.parquet`` that also accepts pushed events."""
         path = str(self.path / "source.parquet")
         file = FileSource(name="file", path=path, timestamp_field="at", created_timestamp_column="created")
         more = {"entities": [DRIVER], "source": PushSource(name="pushed", batch_source=file)} | more
@@ -43,13 +53,13 @@ class Repository(NamedTuple):
         return FeatureView(name=name, schema=[Field(name=name, dtype=kind) for name, kind in types.items()], **more)
 
     def applied(self, **settings: Any) -> FeatureStore:
-        """A store with the view ``stats``."""
+        """Open the store and apply the view ``stats``."""
         store = self.store(**settings)
         store.apply([DRIVER, self.view()])
         return store
 
     def tables(self) -> list[str]:
-        """What Stela has."""
+        """List the tables of the project in Stela."""
         return sorted(stela.connect(self.nameservers).tables(db=f"feast_{self.project}"))
 
 
@@ -65,12 +75,12 @@ def served(store: FeatureStore, view: str = "stats", feature: str = "trips", dri
     return store.get_online_features([f"{view}:{feature}"], [{"driver_id": driver}]).to_dict()[feature][0]
 
 
-def trips(store: FeatureStore, view: str = "stats", **which: Any) -> list[int]:
-    return [one.features["trips"] for one in history(store, view, [{"driver_id": 1}], **which)[0]]
+def trips(store: FeatureStore, view: str = "stats", **arguments: Any) -> list[int]:
+    return [one.features["trips"] for one in history(store, view, [{"driver_id": 1}], **arguments)[0]]
 
 
-def until(holds: Callable[[], object]) -> None:
+def until(predicate: Callable[[], object]) -> None:
     deadline = time.monotonic() + 180
-    while not holds():
+    while not predicate():
         assert time.monotonic() < deadline
         time.sleep(0.05)

@@ -1,4 +1,4 @@
-"""Settings, logins, and the processes of the feature server."""
+"""Settings, authentication, and the processes of the feature server."""
 
 import contextlib
 import os
@@ -19,7 +19,7 @@ from feast.repo_config import FeastConfigError
 import stela
 from feast_tests.repository import DRIVER, HOUR, NOW, Repository, event, served, trips, until, write
 
-# It reads before it forks, so the workers inherit a connection that they cannot use.
+# The server reads before it forks, so the workers inherit a connection that they cannot use.
 SERVER = """
 import sys, feast
 store = feast.FeatureStore(sys.argv[1])
@@ -34,9 +34,9 @@ def test_forked_workers_of_the_feature_server(repository: Repository) -> None:
     session.trust_env = False  # no proxy
 
     def post(path: str, **body: Any) -> Any:
-        answer = session.post(f"http://{host}:6566/{path}", json=body, headers={"Connection": "close"}, timeout=180)
-        assert answer.ok, answer.text
-        return answer
+        response = session.post(f"http://{host}:6566/{path}", json=body, headers={"Connection": "close"}, timeout=180)
+        assert response.ok, response.text
+        return response
 
     def listens() -> bool:
         assert server.poll() is None
@@ -52,8 +52,8 @@ def test_forked_workers_of_the_feature_server(repository: Repository) -> None:
         for number in range(4):
             at = [(NOW + number * HOUR).isoformat()]
             post("push", push_source_name="pushed", df={"driver_id": [1], "trips": [number], "at": at, "created": at})
-            answer = post("get-online-features", features=["stats:trips"], entities={"driver_id": [1, 2]})
-            found = answer.json()["results"][1]
+            response = post("get-online-features", features=["stats:trips"], entities={"driver_id": [1, 2]})
+            found = response.json()["results"][1]
             assert (found["values"], found["statuses"]) == ([number, None], ["PRESENT", "NOT_FOUND"])
     finally:
         with contextlib.suppress(ProcessLookupError):
@@ -62,7 +62,7 @@ def test_forked_workers_of_the_feature_server(repository: Repository) -> None:
     assert trips(store) == [3, 2, 1, 0]
 
 
-def test_a_store_in_use_can_be_sent_to_a_job(repository: Repository) -> None:
+def test_a_connected_store_can_be_pickled(repository: Repository) -> None:
     store = repository.applied()
     write(store, event(1))
     config, online = pickle.loads(pickle.dumps((store.config, store.provider.online_store)))
@@ -70,8 +70,8 @@ def test_a_store_in_use_can_be_sent_to_a_job(repository: Repository) -> None:
     assert repository.tables() == []
 
 
-def test_logins_and_tls(closed: tuple[Repository, str], monkeypatch: pytest.MonkeyPatch) -> None:
-    repository, token = closed
+def test_authentication_and_tls(secure_repository: tuple[Repository, str], monkeypatch: pytest.MonkeyPatch) -> None:
+    repository, token = secure_repository
     monkeypatch.setenv("OWNER", "owner's password")
     owner = repository.applied(tls_ca="ca.pem", user="owner", password="${OWNER}")
     write(owner, event(1))
@@ -81,7 +81,7 @@ def test_logins_and_tls(closed: tuple[Repository, str], monkeypatch: pytest.Monk
     assert token not in repr(reader)
     assert (served(reader), trips(reader)) == (1, [1])
     with pytest.raises(stela.Error, match="writer"):
-        until(lambda: write(reader, event(2)))  # the tablet may not know yet that the cluster is closed
+        until(lambda: write(reader, event(2)))  # the tablet may not know yet that authentication is on
     with pytest.raises(stela.Error, match="password"):
         served(repository.store(tls_ca="ca.pem", user="owner", password="wrong"))
     owner.teardown()
@@ -91,21 +91,21 @@ def test_logins_and_tls(closed: tuple[Repository, str], monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize(
-    ("settings", "named"),
+    ("settings", "message"),
     [
-        ({"password": "secret"}, "give both user and password"),
-        ({"tls_cert": "me.pem"}, "give both tls_cert and tls_key"),
+        ({"password": "secret"}, "set both user and password"),
+        ({"tls_cert": "me.pem"}, "set both tls_cert and tls_key"),
         ({"keep_event": 3}, "keep_event"),
         ({"keep_minutes": -1}, "keep_minutes"),
     ],
 )
-def test_wrong_settings(repository: Repository, settings: dict[str, Any], named: str) -> None:
-    with pytest.raises((FeastConfigError, ValueError), match=named) as raised:
+def test_invalid_settings(repository: Repository, settings: dict[str, Any], message: str) -> None:
+    with pytest.raises((FeastConfigError, ValueError), match=message) as raised:
         repository.applied(**settings)
     assert "secret" not in str(raised.value)
 
 
-def test_the_manual(
+def test_the_example_in_the_manual(
     repository: Repository, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     blocks = dict(re.findall(r"```(\w+)\n(.*?)```", (Path(__file__).parents[2] / "docs/feast.md").read_text(), re.S))

@@ -1,4 +1,4 @@
-"""What is served, and what the history has."""
+"""The events that Feast serves and that the history returns."""
 
 import asyncio
 from datetime import datetime, timedelta, timezone
@@ -23,7 +23,7 @@ def test_late_and_repeated_materialization(repository: Repository) -> None:
     assert trips(store) == [2, 1]
     write(store, event(3, NOW - HOUR, created=NOW + HOUR))
     store.materialize(NOW - 2 * HOUR, NOW)
-    assert trips(store) == [3, 1], "a correction is not taken back"
+    assert trips(store) == [3, 1], "a correction must not be reverted"
 
 
 def test_events_of_one_millisecond(repository: Repository) -> None:
@@ -35,7 +35,7 @@ def test_events_of_one_millisecond(repository: Repository) -> None:
     assert history(store, "stats", [{"driver_id": 1}]) == [[Event(at, None, {"trips": 5})]]
 
 
-def test_times_that_stela_does_not_take(repository: Repository) -> None:
+def test_event_times_outside_the_range_of_row_times(repository: Repository) -> None:
     store = repository.applied()
     for day in ((1969, 7, 20), (1970, 1, 1), (1970, 2, 1), (9999, 12, 31)):
         at = datetime(*day, tzinfo=timezone.utc)
@@ -45,7 +45,7 @@ def test_times_that_stela_does_not_take(repository: Repository) -> None:
         write(store, event(1), event(2, None))
 
 
-def test_many_entities_in_their_order(repository: Repository) -> None:
+def test_many_entities_are_read_in_request_order(repository: Repository) -> None:
     config, view, online, progress = repository.applied().config, repository.view(), StelaOnlineStore(), []
     keys = [EntityKey(join_keys=["driver_id"], entity_values=[Value(int64_val=n)]) for n in range(5002)]
     at = NOW.astimezone(timezone(timedelta(hours=9))) + MICROSECOND
@@ -98,21 +98,21 @@ def test_history_with_two_entities_and_with_none(repository: Repository) -> None
     assert history(store, "all", [{}]) == [[Event(NOW, NOW, {"trips": 8})]]
 
 
-def test_wrong_questions_about_the_history(repository: Repository) -> None:
+def test_invalid_history_arguments(repository: Repository) -> None:
     store = repository.applied()
-    for wrong, cure in (
+    for invalid, message in (
         ({"features": ["trip"]}, "no feature trip: it has trips"),
-        ({"features": "trips"}, "features is a list"),
+        ({"features": "trips"}, "features must be a list"),
         ({"entity_rows": [{"driver": 1}]}, "needs the join key driver_id"),
-        ({"entity_rows": {"driver_id": 1}}, "entity_rows is a list"),
+        ({"entity_rows": {"driver_id": 1}}, "entity_rows must be a list"),
         ({"limit": 0}, "at least 1"),
         ({"start": NOW, "end": NOW - HOUR}, "swap them"),
     ):
-        with pytest.raises((TypeError, ValueError), match=cure):
-            history(store, "stats", **{"entity_rows": [{"driver_id": 1}]} | wrong)
+        with pytest.raises((TypeError, ValueError), match=message):
+            history(store, "stats", **{"entity_rows": [{"driver_id": 1}]} | invalid)
 
 
-def test_the_stored_format_stays(repository: Repository) -> None:
+def test_the_storage_format_is_stable(repository: Repository) -> None:
     store, at = repository.applied(), datetime(2026, 1, 1, tzinfo=timezone.utc)
     write(store, event(7, at, created=pandas.NaT))
     table = stela.connect(repository.nameservers).table("view_stats", db=f"feast_{repository.project}")

@@ -1,4 +1,4 @@
-"""Views that come, change and go."""
+"""Creating, changing and deleting views."""
 
 import asyncio
 
@@ -27,7 +27,7 @@ def test_a_feature_is_added(repository: Repository) -> None:
     assert [one.features for one in events] == [{"trips": 2, "rating": 4.5}, {"trips": 1, "rating": None}]
 
 
-def test_what_is_kept(repository: Repository) -> None:
+def test_retention(repository: Repository) -> None:
     cases = {
         "stats": ({}, [1, 2, 3]),
         "all": ({"stela.keep_events": "0", "team": "rides"}, [1, 2, 3, 4]),
@@ -45,14 +45,14 @@ def test_what_is_kept(repository: Repository) -> None:
 
 
 @pytest.mark.parametrize("tags", [{"stela.keep_events": "-1"}, {"stela.keep_minutes": "1h"}, {"stela.keep": "1"}])
-def test_a_wrong_tag_changes_nothing(repository: Repository, tags: dict[str, str]) -> None:
+def test_an_invalid_tag_changes_nothing(repository: Repository, tags: dict[str, str]) -> None:
     store = repository.applied()
-    with pytest.raises(ValueError, match=f"view wrong: the tag {next(iter(tags))}=.* takes a number"):
+    with pytest.raises(ValueError, match=f"view wrong: the tag {next(iter(tags))}=.* must be a non-negative"):
         store.apply([repository.view("right"), repository.view("wrong", tags=tags)])
     assert repository.tables() == ["view_stats"]
 
 
-def test_names_that_stela_does_not_take(repository: Repository) -> None:
+def test_special_and_long_names_are_escaped(repository: Repository) -> None:
     names = ["a b", "a%20b", "a/b", "a.b", "é" * 200 + "1", "é" * 200 + "2"]
     store = repository._replace(project="ü" * 200).store(partitions=1)
     store.apply([DRIVER, *map(repository.view, names)])
@@ -81,7 +81,7 @@ def test_precomputed_vectors(repository: Repository) -> None:
     assert store.get_online_features(store.get_feature_service("model"), [{"driver_id": 1}]).to_dict()["trips"] == [7]
 
 
-def test_others_drop_a_view_and_apply_it_again(repository: Repository) -> None:
+def test_stores_reopen_a_view_that_another_store_recreated(repository: Repository) -> None:
     # Stores with different settings do not share their open tables.
     owner, blocking, awaiting, writing, early = (repository.applied(timeout=120 + n) for n in range(5))
     write(owner, event(1))
@@ -96,7 +96,7 @@ def test_others_drop_a_view_and_apply_it_again(repository: Repository) -> None:
     assert found.to_dict()["trips"] == [2]
 
 
-def test_teardown_leaves_what_belongs_to_others(repository: Repository) -> None:
+def test_teardown_keeps_unrelated_tables(repository: Repository) -> None:
     (repository.path / "other").mkdir()
     other = Repository(repository.path / "other", "other", repository.nameservers).applied()
     store, client = repository.applied(), stela.connect(repository.nameservers)

@@ -1,4 +1,4 @@
-"""Client of Stela, a replicated key-value store for time series.
+"""Client for Stela, a replicated key-value store for time series.
 
 >>> import stela
 >>> client = stela.connect("127.0.0.1:6527")
@@ -6,9 +6,9 @@
 >>> notes.put({"author": "ada", "text": "hello"})
 >>> notes.get("ada")
 
-Times are ``datetime`` objects with a time zone, or integers in ms since 1970 (for a ``bigint`` time column, in its
-unit). Requests are repeated until they have a definite answer, at most for ``timeout`` seconds; a write is never
-applied twice. For ``asyncio``, see ``stela.aio``.
+Times are timezone-aware ``datetime`` objects, or integers in ms since 1970 (for a ``bigint`` time column, in the unit
+of that column). Requests are retried for up to ``timeout`` seconds, and a write is never applied twice. For
+``asyncio``, see ``stela.aio``.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import date, datetime
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from . import _frames, _questions
+from . import _aggregates, _frames
+from ._aggregates import Aggregates, Columns
 from ._execution import BlockingExecution
-from ._questions import Aggregates, Columns
 from ._stela import Error, NotStoredError, RowError, UnknownOutcomeError, __version__
 from ._stela import connect as _connect
 
@@ -48,26 +48,26 @@ __all__ = [
 ]
 
 Value: TypeAlias = bool | int | float | str | bytes | datetime | date | None
-#: A mapping by the names of the columns, a dataclass, or a sequence with a value for each column.
+#: A mapping from column names to values, a dataclass, or a sequence with a value for each column.
 Row: TypeAlias = Any
-#: The value of an index's column. A tuple, if the index has several columns.
+#: The value of an index's key column, or a tuple of values if the index has several.
 Key: TypeAlias = Value | tuple[Value, ...]
 Time: TypeAlias = datetime | int
 
 
 class _IndexTuple(NamedTuple):
     columns: str | Sequence[str]
-    #: The column with the time of a row. ``None``: the time is given with the row, in its field ``time``.
+    #: The time column. If it is ``None``, each row carries its time in the field ``time``.
     time: str | None = None
-    #: The default is the names of the columns, joined by ``_``.
+    #: The name of the index. It defaults to the names of the key columns, joined by ``_``.
     name: str | None = None
 
 
 class Index(_IndexTuple):
-    """An index of a new table: it finds rows by the values of its columns."""
+    """The definition of an index, which finds rows by the values of its key columns."""
 
-    #: The unit of a ``bigint`` time column: ``s``, ``ms``, ``us`` or ``ns``. Datetimes, buckets and the ttl convert by
-    #: it. It is not an element of the tuple, which programs may unpack into three values.
+    #: The unit of a ``bigint`` time column: ``s``, ``ms``, ``us`` or ``ns``. Datetimes, buckets and the TTL are
+    #: converted to it. The unit is not an element of the tuple, because applications may unpack that into three values.
     time_unit: str | None = None
 
     def __new__(
@@ -87,7 +87,7 @@ class Index(_IndexTuple):
 
 
 class NewRow(NamedTuple):
-    """A row that was stored since a watch began, and the token to go on behind it."""
+    """A row reported by a watch, with the token that resumes the watch after this row."""
 
     row: dict[str, Any]
     token: str
@@ -105,28 +105,31 @@ def connect(
     tls_cert: str | None = None,
     tls_key: str | None = None,
 ) -> Client:
-    """Connect to the cluster of these nameservers (``host:port``). One that answers is enough.
+    """Connect to a cluster through its nameservers (``host:port``). One reachable nameserver is enough.
 
-    For a cluster with users, give ``user`` and ``password``, or a ``token``. With ``tls_ca``, the file with the
-    certificates of its authorities or ``system``, the connection is encrypted.
+    If the cluster requires authentication, pass ``user`` and ``password``, or a ``token``. ``tls_ca`` enables TLS: it
+    is the path of the CA certificates, or ``system`` for those of the operating system. ``tls_cert`` and ``tls_key``
+    are the paths of a client certificate and its key.
     """
-    login = [user, password, token, tls_ca, tls_cert, tls_key]
-    return Client(_connect(_list(nameservers), cluster, timeout, login, True))
+    credentials = [user, password, token, tls_ca, tls_cert, tls_key]
+    return Client(_connect(_split_addresses(nameservers), cluster, timeout, credentials, True))
 
 
-def _list(nameservers: str | Sequence[str]) -> list[str]:
-    return [one.strip() for one in nameservers.split(",")] if isinstance(nameservers, str) else list(nameservers)
+def _split_addresses(nameservers: str | Sequence[str]) -> list[str]:
+    return (
+        [address.strip() for address in nameservers.split(",")] if isinstance(nameservers, str) else list(nameservers)
+    )
 
 
-def _definition(
+def _table_definition(
     columns: Mapping[str, str], indexes: Index | str | Iterable[Index | str | Sequence[str]]
 ) -> tuple[list[tuple[str, str, bool]], list[tuple[str, list[str], str | None, str | None]]]:
-    """Check the columns and indexes of a new table. A type that ends with ``!`` is one that may not be null."""
+    """Convert the columns and indexes of a new table for the extension module. A trailing ``!`` means NOT NULL."""
     fields = [(name, kind.rstrip("!"), kind.endswith("!")) for name, kind in columns.items()]
-    return fields, [_index(index) for index in ([indexes] if isinstance(indexes, Index | str) else indexes)]
+    return fields, [_index_definition(index) for index in ([indexes] if isinstance(indexes, Index | str) else indexes)]
 
 
-def _which(
+def _selection(
     key: Key,
     index: str | None,
     start: Time | None = None,
@@ -138,28 +141,28 @@ def _which(
     return {"key": key, "index": index, "start": start, "end": end, "after": after, "until": until, "condition": where}
 
 
-def _index(index: Index | str | Sequence[str]) -> tuple[str, list[str], str | None, str | None]:
-    """The name of an index, its columns, and the column and unit of the time."""
-    named = index if isinstance(index, Index) else Index(index)
-    keys = [named.columns] if isinstance(named.columns, str) else list(named.columns)
-    return named.name or "_".join(keys), keys, named.time, named.time_unit
+def _index_definition(index: Index | str | Sequence[str]) -> tuple[str, list[str], str | None, str | None]:
+    """Return the name, key columns, time column and time unit of an index."""
+    definition = index if isinstance(index, Index) else Index(index)
+    keys = [definition.columns] if isinstance(definition.columns, str) else list(definition.columns)
+    return definition.name or "_".join(keys), keys, definition.time, definition.time_unit
 
 
-def _report_omitted(rows: int) -> int:
+def _warn_about_omitted_rows(rows: int) -> int:
     if rows:
         warnings.warn(f"the new index omits {rows} rows whose time is null or before 1970", stacklevel=4)
     return rows
 
 
 class Client(BlockingExecution):
-    """A connection to a cluster. It can be used by several threads."""
+    """A connection to a cluster. It is thread-safe."""
 
     def __init__(self, connection: _Connection) -> None:
         """Use :func:`connect`."""
         self._connection = connection
 
     def __enter__(self) -> Client:
-        """Use the client in a ``with`` block, at whose end it is closed."""
+        """Return the client, which is closed at the end of the ``with`` block."""
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -167,7 +170,7 @@ class Client(BlockingExecution):
         self.close()
 
     def close(self) -> None:
-        """End the use of this client and of its tables. Requests that are under way are answered."""
+        """Close the client and its tables. Requests in flight still complete."""
         self._connection.close()
 
     @property
@@ -198,14 +201,16 @@ class Client(BlockingExecution):
         exist_ok: bool = False,
         **options: str | int | None,
     ) -> Table:
-        """Create a table, and open it.
+        """Create a table and open it.
 
-        ``columns`` has the type of each column: ``bool``, ``smallint``, ``int``, ``bigint``, ``float``, ``double``,
-        ``string``, ``date`` or ``timestamp``; with ``!`` behind it, it may not be null. Without columns, a row has a
-        ``key`` and a ``value`` of any bytes. ``indexes`` is an index, the name of a column, or a list of them. Rows
-        expire after ``ttl_minutes``; a key keeps its newest ``ttl_rows``. With ``replace="time"``, a row takes the
-        place of an earlier one with the same time and the same key in the first index. With ``exist_ok``, a table that
-        exists is opened if it has these columns and indexes.
+        ``columns`` maps each column name to its type: ``bool``, ``smallint``, ``int``, ``bigint``, ``float``,
+        ``double``, ``string``, ``date`` or ``timestamp``. A trailing ``!`` means NOT NULL. A table without columns has
+        rows with a ``key`` and a ``value`` of arbitrary bytes. ``indexes`` is an :class:`Index`, a column name, or a
+        list of these.
+
+        Rows expire after ``ttl_minutes``, and each key keeps only its newest ``ttl_rows`` rows; 0 means no limit. With
+        ``replace="time"``, a row replaces an earlier one that has the same time and the same key in the first index.
+        With ``exist_ok``, an existing table is opened if it has these columns and indexes.
 
         Any other keyword argument sets the table option of that name, and ``None`` keeps its default. The durability
         options, with their defaults first, are:
@@ -218,11 +223,21 @@ class Client(BlockingExecution):
         * ``read``: ``"permit"`` serves reads under a lease. ``"confirm"`` confirms leadership for each batch of reads,
           for machines with unreliable clocks.
         """
-        fields, found = _definition(columns or {}, indexes)
+        fields, index_definitions = _table_definition(columns or {}, indexes)
         ttl = (ttl_minutes, ttl_rows)
         table_options = {option: str(value) for option, value in options.items() if value is not None}
         created = self._connection.create_table(
-            db, name, fields, found, ttl, partitions, replicas, replace, exist_ok, table_options, self._blocking
+            db,
+            name,
+            fields,
+            index_definitions,
+            ttl,
+            partitions,
+            replicas,
+            replace,
+            exist_ok,
+            table_options,
+            self._blocking,
         )
         return self._then(created, lambda _: self.table(name, db=db))
 
@@ -231,7 +246,7 @@ class Client(BlockingExecution):
         return self._connection.drop_table(db, name, self._blocking)
 
     def tables(self, *, db: str = "") -> list[str]:
-        """The names of the tables of a database."""
+        """List the names of the tables in a database."""
         return self._connection.tables(db, self._blocking)
 
     def create_db(self, name: str) -> None:
@@ -243,12 +258,12 @@ class Client(BlockingExecution):
         return self._connection.drop_db(name, self._blocking)
 
     def databases(self) -> list[str]:
-        """The names of all databases."""
+        """List the names of all databases."""
         return self._connection.databases(self._blocking)
 
 
 class Table(BlockingExecution):
-    """An open table. It stays usable while its partitions move, and when columns are added."""
+    """An open table. It remains valid when partitions move or columns are added."""
 
     def __init__(self, table: _Table) -> None:
         """Use :meth:`Client.table`."""
@@ -261,7 +276,7 @@ class Table(BlockingExecution):
 
     @property
     def fields(self) -> dict[str, str]:
-        """The types of the fields that a row has when it is read."""
+        """The name and type of each field of the rows that reads return."""
         return dict(self._table.fields)
 
     def put(self, row: Row, *, if_absent: bool = False, once: str | None = None) -> int:
@@ -269,26 +284,27 @@ class Table(BlockingExecution):
         return self._table.put([row], if_absent, once, self._blocking)
 
     def put_all(self, rows: Any, *, if_absent: bool = False, once: str | None = None) -> int:
-        """Store rows: an iterable of them, a pandas DataFrame, or anything with Arrow columns. Returns their number.
+        """Store rows from an iterable, a pandas DataFrame or any Arrow-compatible table, and return their number.
 
-        ``if_absent`` skips rows that exist with the same key, time and content. ``once`` identifies the request: if it
-        is repeated with the same rows in the same order, by any process, nothing is stored twice.
+        ``if_absent`` skips rows that already exist with the same key, time and content. ``once`` is an idempotency key:
+        if any process retries the call with the same rows in the same order, no row is stored twice.
 
-        Raises :class:`NotStoredError` if nothing was stored (:class:`RowError` if a row does not fit), and
-        :class:`UnknownOutcomeError` if some rows may be stored.
+        Raises :class:`NotStoredError` if nothing was stored (:class:`RowError` if a row is invalid), and
+        :class:`UnknownOutcomeError` if some rows may have been stored.
         """
         if not _frames.is_frame(rows):
             return self._table.put(rows, if_absent, once, self._blocking)
         stored = 0
         for names, columns, request_id in _frames.batches(rows, self.fields, once):
-            with _frames.behind(stored):
+            with _frames.after_stored_rows(stored):
                 stored += self._table.put_columns(names, columns, if_absent, request_id, self._blocking)
         return stored
 
     def put_if_newest(self, expected: Row | None, row: Row) -> bool:
-        """Store a row if ``expected`` is still the newest of its key, or if the key has none and it is ``None``.
+        """Compare and set: store ``row`` only if ``expected`` is still the newest row of its key.
 
-        Returns whether it was stored. So of several programs that have read the same row, only one replaces it.
+        Pass ``None`` as ``expected`` for a key without rows. Returns whether the row was stored. If several clients
+        have read the same row, only one of them succeeds.
         """
         return self._table.put_if_newest(expected, row, self._blocking)
 
@@ -301,11 +317,14 @@ class Table(BlockingExecution):
         until: Time | None = None,
         index: str | None = None,
     ) -> dict[str, Any] | None:
-        """Read the newest row of a key: the one ``at`` a time, or the newest that is older than ``end``."""
-        return self._table.get(_which(key, index, end=end, until=until), at, self._blocking)
+        """Read the newest row of a key, or ``None`` if there is none.
+
+        ``at`` requires an exact time. ``end`` (exclusive) or ``until`` (inclusive) sets an upper bound on the time.
+        """
+        return self._table.get(_selection(key, index, end=end, until=until), at, self._blocking)
 
     def get_all(self, keys: Iterable[Key]) -> list[dict[str, Any] | None]:
-        """Read the newest row of each of these keys, in their order."""
+        """Read the newest row of each key, in the order of ``keys``."""
         return self._table.get_all(keys, self._blocking)
 
     def scan(
@@ -321,13 +340,13 @@ class Table(BlockingExecution):
         after: Time | None = None,
         until: Time | None = None,
     ) -> list[dict[str, Any]]:
-        """Read the rows of a key, newest first: those from ``start`` on that are older than ``end``.
+        """Read the rows of a key, newest first, from ``start`` (inclusive) to ``end`` (exclusive).
 
-        Instead of ``start``, ``after`` excludes its own time; instead of ``end``, ``until`` includes it. ``where`` is
-        a condition, such as ``celsius > 20 and room in ('hall', 'attic')``; ``limit`` counts the rows that meet it.
+        ``after`` is an exclusive alternative to ``start``, and ``until`` an inclusive alternative to ``end``. ``where``
+        is a filter, such as ``celsius > 20 and room in ('hall', 'attic')``. ``limit`` applies after the filter.
         """
-        which = _which(key, index, start, end, after, until, where=where)
-        return self._table.scan(which, limit, oldest_first, False, self._blocking)
+        selection = _selection(key, index, start, end, after, until, where=where)
+        return self._table.scan(selection, limit, oldest_first, False, self._blocking)
 
     def scan_all(
         self,
@@ -340,9 +359,9 @@ class Table(BlockingExecution):
         oldest_first: bool = False,
         index: str | None = None,
     ) -> list[list[dict[str, Any]]]:
-        """Read the rows of each of these keys, in their order: see :meth:`scan`. ``limit`` is that of each key."""
-        whiches = [_which(key, index, start, end, where=where) for key in keys]
-        return self._table.scan_all(whiches, limit, oldest_first, self._blocking)
+        """Read the rows of each key, in the order of ``keys``: see :meth:`scan`. ``limit`` applies per key."""
+        selections = [_selection(key, index, start, end, where=where) for key in keys]
+        return self._table.scan_all(selections, limit, oldest_first, self._blocking)
 
     def stream(
         self,
@@ -355,13 +374,13 @@ class Table(BlockingExecution):
         oldest_first: bool = False,
         index: str | None = None,
     ) -> Iterator[dict[str, Any]]:
-        """Read the rows of a key as they are taken, for more than fit into memory: see :meth:`scan`."""
-        return self._iterate(self._table.stream(_which(key, index, start, end, where=where), limit, oldest_first))
+        """Iterate over the rows of a key without loading them all into memory: see :meth:`scan`."""
+        return self._iterate(self._table.stream(_selection(key, index, start, end, where=where), limit, oldest_first))
 
     def aggregate(
         self,
         /,
-        key: Key = _questions.ALL,
+        key: Key = _aggregates.ALL_KEYS,
         *,
         keys: Iterable[Key] | None = None,
         start: Time | None = None,
@@ -375,20 +394,23 @@ class Table(BlockingExecution):
         index: str | None = None,
         **functions: bool | Columns,
     ) -> Aggregates:
-        """Ask about the rows of a key, of several ``keys``, or of the whole table: one answer for each bucket of time.
+        """Run an aggregate query over one key, several ``keys`` or the whole table.
 
-        The functions are ``count``, ``sum``, ``avg``, ``min``, ``max``, ``first``, ``last``, ``distinct``, ``median``,
-        and percentiles such as ``p95`` or ``p99_9``. Each takes the name of a column, or several: ``avg="celsius"``
-        gives the field ``avg_celsius``. ``count=True`` counts rows.
+        The functions are keyword arguments: ``count``, ``sum``, ``avg``, ``min``, ``max``, ``first``, ``last``,
+        ``distinct``, ``median``, and percentiles such as ``p95`` or ``p99_9``. Each takes one or more column names:
+        ``avg="celsius"`` produces the field ``avg_celsius``. ``count=True`` counts rows.
 
-        ``every`` is the length of a bucket, such as ``15m``, ``1h``, ``1d`` or ``1mo``, in a ``zone`` such as
-        ``Europe/Lisbon``. ``fill`` adds buckets without rows. With ``window="24h"``, each answer is about that time
-        before the end of its bucket. With ``by``, each value of a column has answers of its own. ``where`` is a
-        condition as in :meth:`scan`. The result is a list with ``to_pandas()``.
+        ``every`` groups rows into time buckets, such as ``15m``, ``1h``, ``1d`` or ``1mo``, in a time ``zone`` such as
+        ``Europe/Lisbon``. ``fill`` includes empty buckets. With ``window="24h"``, each result covers the 24 hours
+        before the end of its bucket. ``by`` groups by columns, and ``where`` is a filter as in :meth:`scan`.
+
+        The result is a list with one row per group and bucket, and has ``to_pandas()`` and ``to_arrow()``.
         """
-        words = _questions.words(where=where, every=every, window=window, zone=zone, fill=fill, by=by, **functions)
-        which = _which("", index, start, end)
-        result = self._table.aggregate(which, _questions.keys_of(key, keys), words, self._blocking)
+        parameters = _aggregates.query_parameters(
+            where=where, every=every, window=window, zone=zone, fill=fill, by=by, **functions
+        )
+        selection = _selection("", index, start, end)
+        result = self._table.aggregate(selection, _aggregates.selected_keys(key, keys), parameters, self._blocking)
         return self._then(result, lambda rows_and_fields: Aggregates(*rows_and_fields))
 
     def count(
@@ -403,7 +425,7 @@ class Table(BlockingExecution):
         until: Time | None = None,
     ) -> int:
         """Count the rows of a key: see :meth:`scan`."""
-        return self._table.count(_which(key, index, start, end, after, until, where=where), self._blocking)
+        return self._table.count(_selection(key, index, start, end, after, until, where=where), self._blocking)
 
     def delete(
         self,
@@ -415,39 +437,42 @@ class Table(BlockingExecution):
         after: Time | None = None,
         until: Time | None = None,
     ) -> None:
-        """Delete rows of a key from all indexes: all of them, or those of a range as in :meth:`scan`."""
-        return self._table.delete(_which(key, index, start, end, after, until), self._blocking)
+        """Delete the rows of a key from all indexes, optionally only in a time range as in :meth:`scan`."""
+        return self._table.delete(_selection(key, index, start, end, after, until), self._blocking)
 
     def add_column(self, name: str, kind: str) -> None:
-        """Add a column, which is null in the rows that are there. The types are those of a new table."""
+        """Add a column, which is null in existing rows. ``kind`` is a type as in :meth:`Client.create_table`."""
         return self._table.add_column(name, kind, self._blocking)
 
     def add_index(self, index: Index | str | Sequence[str]) -> int:
-        """Add an index, and wait until it is filled. Returns how many rows it omits for lack of a time, and warns."""
-        return self._then(self._table.add_index(*_index(index), self._blocking), _report_omitted)
+        """Add an index and wait until it is backfilled.
+
+        Returns the number of rows that the index omits because they have no valid time, and warns if there are any.
+        """
+        return self._then(self._table.add_index(*_index_definition(index), self._blocking), _warn_about_omitted_rows)
 
     def drop_index(self, name: str) -> None:
-        """Delete an index. The rows stay in the others."""
+        """Drop an index. Its rows remain in the other indexes."""
         return self._table.drop_index(name, self._blocking)
 
     def set_ttl(self, *, minutes: int = 0, rows: int = 0, index: str | None = None) -> None:
-        """Say when rows expire: after so many minutes, or when so many rows of their key are newer. 0 is no limit."""
+        """Expire rows that are older than ``minutes``, or beyond the newest ``rows`` of their key. 0 means no limit."""
         return self._table.set_ttl((minutes, rows), index, self._blocking)
 
     def rows(self, *, where: str | None = None) -> Iterator[dict[str, Any]]:
-        """Read every row of the table, or those that meet a condition, in no particular order."""
+        """Iterate over all rows, or those that match the filter ``where``, in no particular order."""
         return self._iterate(self._table.rows(False, where, False))
 
     def newest(self, *, where: str | None = None) -> Iterator[dict[str, Any]]:
-        """Read the newest row of every key, in no particular order. With ``where``, only if that row meets it."""
+        """Iterate over the newest row of each key, in no particular order. ``where`` filters these newest rows."""
         return self._iterate(self._table.rows(True, where, False))
 
     def watch(self, *keys: Key, after: str | None = None, index: str | None = None, where: str | None = None) -> Watch:
         """Watch for new rows of these keys, or of the whole table.
 
-        Rows that are stored once this returns are reported, each of them once. Those of a partition that has no leader
-        come later. ``after`` is the token of an earlier watch of the same keys, to go on behind it. ``where`` is a
-        condition as in :meth:`scan`.
+        Every row that is stored after this call returns is reported exactly once. Rows are delayed while their
+        partition has no leader. To resume an earlier watch of the same keys, pass its token as ``after``. ``where`` is
+        a filter as in :meth:`scan`.
         """
         started = self._table.watch(list(keys), index, after, where, self._blocking)
         return self._then(started, lambda rows_and_token: self._wrap_watch(*rows_and_token))
@@ -469,11 +494,11 @@ class Table(BlockingExecution):
         """Read the rows of a key, or of the whole table, as an Arrow table."""
         if key is None:
             if (start, end, index, after, until) != (None, None, None, None, None):
-                raise ValueError("start, end and index need a key")
+                raise ValueError("start, end, after, until and index need a key: pass one, or omit them")
             rows = self._table.rows(False, where, True)
-            return _frames.table(self._table, (rows.take() for _ in iter(lambda: rows.wait(True), False)))
-        which = _which(key, index, start, end, after, until, where=where)
-        return _frames.table(self._table, [self._table.scan(which, None, False, True, True)])
+            return _frames.to_arrow(self._table, (rows.take() for _ in iter(lambda: rows.wait(True), False)))
+        selection = _selection(key, index, start, end, after, until, where=where)
+        return _frames.to_arrow(self._table, [self._table.scan(selection, None, False, True, True)])
 
     def to_pandas(
         self,
@@ -487,7 +512,7 @@ class Table(BlockingExecution):
         until: Time | None = None,
     ) -> pandas.DataFrame:
         """Read the rows of a key, or of the whole table, as a pandas DataFrame."""
-        return _frames.frame(
+        return _frames.to_pandas(
             self.to_arrow(key, start=start, end=end, where=where, index=index, after=after, until=until)
         )
 

@@ -1,4 +1,4 @@
-"""``python -m stela demo``: the program ``stela``, if the wheel has it or it is in ``PATH``."""
+"""``python -m stela demo``: runs the ``stela`` binary from the wheel, or else from ``PATH``."""
 
 import os
 import shutil
@@ -7,12 +7,12 @@ from pathlib import Path
 
 
 def main() -> None:
-    """Run the program in place of this one."""
-    own = Path(__file__).parent / "bin" / "stela"
-    program = str(own) if own.exists() else shutil.which("stela")
-    if program is None:
-        sys.exit("this wheel was built without the program: build it with python/build, or put stela into PATH")
-    os.execv(program, ["stela", *sys.argv[1:]])
+    """Replace this process with the binary."""
+    bundled = Path(__file__).parent / "bin" / "stela"
+    binary = str(bundled) if bundled.exists() else shutil.which("stela")
+    if binary is None:
+        sys.exit("this wheel was built without the stela binary: build it with python/build, or add stela to PATH")
+    os.execv(binary, ["stela", *sys.argv[1:]])
 
 
 if __name__ == "__main__":

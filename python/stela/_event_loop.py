@@ -21,8 +21,8 @@ class _Waiters:
         self.futures: dict[int, asyncio.Future[None]] = {}
 
     def wake(self) -> None:
-        for number in self.completions.take():
-            future = self.futures.get(number)
+        for request_id in self.completions.take():
+            future = self.futures.get(request_id)
             if future is not None and not future.done():
                 future.set_result(None)
 
@@ -30,22 +30,22 @@ class _Waiters:
 # Each loop maps to a key of `_waiters`. Neither mapping keeps a loop alive, so the socket closes with its loop.
 _keys: WeakKeyDictionary[asyncio.AbstractEventLoop, int] = WeakKeyDictionary()
 _waiters: WeakValueDictionary[int, _Waiters] = WeakValueDictionary()
-_numbers = itertools.count()
+_request_ids = itertools.count()
 
 
 async def wait(request: Request) -> Any:
     """Start a request, and return its result. Cancelling the coroutine cancels the request."""
-    loop, number = asyncio.get_running_loop(), next(_numbers)
-    key = _keys.setdefault(loop, number)
+    loop, request_id = asyncio.get_running_loop(), next(_request_ids)
+    key = _keys.setdefault(loop, request_id)
     waiters = _waiters.get(key)
     if waiters is None:
         waiters = _waiters[key] = _Waiters()
         loop.add_reader(waiters.completions.fileno(), waiters.wake)
-    finished = waiters.futures[number] = loop.create_future()
+    finished = waiters.futures[request_id] = loop.create_future()
     try:
-        request.start(waiters.completions, number)
+        request.start(waiters.completions, request_id)
         await finished
         return request.result()
     finally:
-        del waiters.futures[number]
+        del waiters.futures[request_id]
         request.cancel()

@@ -1,4 +1,4 @@
-"""Tables of other libraries: pandas, Polars, and whatever has Arrow columns."""
+"""Conversion between rows and data frames: pandas, Polars, and any other Arrow-compatible table."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ if TYPE_CHECKING:
     import pandas
     import pyarrow
 
-    from ._questions import Aggregates
+    from ._aggregates import Aggregates
     from ._stela import Table as _Table
 
 
-#: How many rows are converted at a time. It never changes, since requests with an id have as many.
+#: The rows per batch. This must never change: a retry with the same idempotency key must produce the same batches.
 ROWS = 20_000
-#: The values of a column, and their unit if they are points in time that must be converted to the unit of the table.
+#: The values of a column, and their time unit if they are timestamps that must be converted to the table's unit.
 Values: TypeAlias = tuple[list[Any], str | None]
 
 
 def is_frame(rows: Any) -> bool:
-    """Whether it is a table with columns."""
+    """Return whether ``rows`` is a data frame rather than an iterable of rows."""
     return any(hasattr(rows, name) for name in ("__arrow_c_stream__", "__dataframe__", "to_arrow"))
 
 
-def _arrow() -> Any:
+def _import_pyarrow() -> Any:
     try:
         import pyarrow
     except ImportError as e:
-        raise ImportError("tables with columns need pyarrow: pip install pyarrow pandas") from e
+        raise ImportError("DataFrames and Arrow tables require pyarrow: pip install pyarrow pandas") from e
     return pyarrow
 
 
@@ -44,25 +44,25 @@ class Batch(NamedTuple):
     request_id: str | None
 
 
-def batches(rows: Any, kinds: dict[str, str], request_id: str | None) -> Iterator[Batch]:
-    """Convert a table to lists, some rows at a time. Times without a zone are taken as UTC.
+def batches(rows: Any, field_types: dict[str, str], request_id: str | None) -> Iterator[Batch]:
+    """Split a data frame into batches of column lists. Naive timestamps are interpreted as UTC.
 
-    ``kinds`` has the types of the fields of the table that they are stored in.
+    ``field_types`` describes the destination table. Each batch gets its own ID, derived from ``request_id``.
     """
-    pa = _arrow()
+    pa = _import_pyarrow()
     if type(rows).__module__.startswith("pandas"):
-        rows = _with_times(rows, kinds)
-        found = pa.Table.from_pandas(rows, preserve_index=_named_index(rows))
+        rows = _normalize_times(rows, field_types)
+        table = pa.Table.from_pandas(rows, preserve_index=_has_named_index(rows))
     else:
-        found = pa.table(rows)
-    for number, batch in enumerate(found.combine_chunks().to_batches(max_chunksize=ROWS)):
-        columns = zip(found.column_names, batch.columns, strict=True)
-        values = [_list(pa, column, kinds.get(name)) for name, column in columns]
-        yield Batch(found.column_names, values, None if request_id is None else f"{number} {request_id}")
+        table = pa.table(rows)
+    for number, batch in enumerate(table.combine_chunks().to_batches(max_chunksize=ROWS)):
+        columns = zip(table.column_names, batch.columns, strict=True)
+        values = [_column_values(pa, column, field_types.get(name)) for name, column in columns]
+        yield Batch(table.column_names, values, None if request_id is None else f"{number} {request_id}")
 
 
-def _with_times(frame: pandas.DataFrame, kinds: dict[str, str]) -> pandas.DataFrame:
-    """Give periods the time of their start, and times in an index without a name that of the column they are for."""
+def _normalize_times(frame: pandas.DataFrame, field_types: dict[str, str]) -> pandas.DataFrame:
+    """Replace periods with their start times, and name an unnamed time index after the table's timestamp column."""
     import pandas as pd
 
     frame = frame.copy(deep=False)
@@ -72,26 +72,26 @@ def _with_times(frame: pandas.DataFrame, kinds: dict[str, str]) -> pandas.DataFr
     if isinstance(frame.index, pd.PeriodIndex):
         frame.index = frame.index.to_timestamp()
     if frame.index.name is None and isinstance(frame.index, pd.DatetimeIndex):
-        times = [name for name, kind in kinds.items() if kind == "timestamp"]
+        times = [name for name, kind in field_types.items() if kind == "timestamp"]
         if any(name in frame.columns for name in times):
-            # The rows have their times. The index says nothing about another column.
+            # The frame already has a time column, so its index must not be assigned to another one.
             return frame
         if len(times) > 1:
             names = " or ".join(times)
-            raise ValueError(f"the index has times: name it {names}, for example with rename_axis({times[0]!r})")
+            raise ValueError(f"ambiguous time index: name it {names}, for example with rename_axis({times[0]!r})")
         if times:
             return frame.rename_axis(times[0])
     return frame
 
 
-def _named_index(frame: Any) -> bool:
-    """Whether the index has names: then it is a column like the others."""
+def _has_named_index(frame: Any) -> bool:
+    """Return whether the frame's index is named, in which case it is stored like any other column."""
     return all(name is not None for name in frame.index.names)
 
 
-def _list(pa: Any, column: Any, kind: str | None) -> Values:
-    if kind in _INTEGERS and pa.types.is_floating(column.type):
-        # Pandas makes floats of integers if one is missing. Others are refused later, with their row.
+def _column_values(pa: Any, column: Any, kind: str | None) -> Values:
+    if kind in _INTEGER_TYPES and pa.types.is_floating(column.type):
+        # Pandas stores integers as floats if any is null. Fractions are rejected later, with their row number.
         with suppress(pa.ArrowInvalid):
             column = column.cast(pa.int64())
     if pa.types.is_dictionary(column.type):
@@ -106,14 +106,17 @@ def _list(pa: Any, column: Any, kind: str | None) -> Values:
 
 
 @contextmanager
-def behind(stored: int) -> Iterator[None]:
-    """Rows were stored before: an error must not say that nothing was, and counts its row from the first one."""
+def after_stored_rows(stored: int) -> Iterator[None]:
+    """Adjust the error of a batch for the ``stored`` rows of earlier batches.
+
+    The error must not claim that nothing was stored, and its row number must count from the start of the frame.
+    """
     try:
         yield
     except (NotStoredError, UnknownOutcomeError, TypeError, ValueError) as e:
         if not stored:
             raise
-        text = re.sub(r"^row (\d+):", lambda found: f"row {int(found[1]) + stored}:", str(e))
+        text = re.sub(r"^row (\d+):", lambda match: f"row {int(match[1]) + stored}:", str(e))
         text += f" (the first {stored} rows are stored)"
         if isinstance(e, (TypeError, ValueError)):
             raise (TypeError if isinstance(e, TypeError) else ValueError)(text) from e
@@ -122,23 +125,23 @@ def behind(stored: int) -> Iterator[None]:
         raise error from e
 
 
-_INTEGERS = ("smallint", "int", "bigint")
+_INTEGER_TYPES = ("smallint", "int", "bigint")
 
 
-def frame(found: pyarrow.Table) -> pandas.DataFrame:
-    """Convert to pandas. Integers of which some are missing stay integers: floats would lose digits."""
+def to_pandas(table: pyarrow.Table) -> pandas.DataFrame:
+    """Convert an Arrow table to pandas. Integer columns with nulls stay integers, because floats would lose digits."""
     import pandas as pd
 
-    pa = _arrow()
+    pa = _import_pyarrow()
     types = {pa.int16(): pd.Int16Dtype(), pa.int32(): pd.Int32Dtype(), pa.int64(): pd.Int64Dtype()}
-    made: pandas.DataFrame = found.to_pandas()
-    for name, column in zip(found.column_names, found.columns, strict=True):
+    frame: pandas.DataFrame = table.to_pandas()
+    for name, column in zip(table.column_names, table.columns, strict=True):
         if column.null_count and column.type in types:
-            made[name] = column.to_pandas(types_mapper=types.get)
-    return made
+            frame[name] = column.to_pandas(types_mapper=types.get)
+    return frame
 
 
-_TYPES = {
+_ARROW_TYPES = {
     "bool": "bool_",
     "smallint": "int16",
     "int": "int32",
@@ -150,19 +153,19 @@ _TYPES = {
 }
 
 
-def table(of: _Table | Aggregates, parts: Iterable[dict[str, list[Any]]]) -> pyarrow.Table:
-    """Build an Arrow table of lists. A column that is added meanwhile is null in the earlier ones."""
-    pa = _arrow()
+def to_arrow(source: _Table | Aggregates, chunks: Iterable[dict[str, list[Any]]]) -> pyarrow.Table:
+    """Build an Arrow table from chunks of column lists. A column added during the read is null in earlier chunks."""
+    pa = _import_pyarrow()
 
     def column(name: str, values: list[Any]) -> Any:
-        kind = dict(of.fields)[name]
+        kind = dict(source.fields)[name]
         if kind == "timestamp":
             return pa.array(values, pa.timestamp("ms", tz="UTC"))
         if kind == "date":
             return pa.array(values).cast(pa.date32())
-        return pa.array(values, getattr(pa, _TYPES[kind])())
+        return pa.array(values, getattr(pa, _ARROW_TYPES[kind])())
 
-    tables = [pa.table({name: column(name, values) for name, values in part.items()}) for part in parts]
+    tables = [pa.table({name: column(name, values) for name, values in chunk.items()}) for chunk in chunks]
     # Without rows, the columns still have their types.
-    empty = pa.table({name: column(name, []) for name in dict(of.fields)})
+    empty = pa.table({name: column(name, []) for name in dict(source.fields)})
     return pa.concat_tables([empty, *tables], promote_options="default")

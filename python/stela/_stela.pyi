@@ -1,4 +1,4 @@
-"""The part that is written in Rust. Each method either blocks, or returns an awaitable."""
+"""The Rust extension module. Methods with a ``blocking`` argument either block or return an awaitable."""
 
 from typing import Any
 
@@ -7,25 +7,25 @@ __version__: str
 class Error(Exception):
     """A request failed."""
 
-    #: The number of the reason.
+    #: The numeric error code.
     code: int
 
 class NotStoredError(Error):
-    """A write failed, and nothing of it was stored."""
+    """A write failed, and none of its rows were stored."""
 
 class RowError(NotStoredError):
-    """A row does not fit the table."""
+    """A row is invalid for the table's schema."""
 
-    #: Its place among the rows of the call, from 1.
+    #: The position of the row in the call, starting at 1.
     number: int
-    #: Its values by the names of the columns.
+    #: The values of the row by column name.
     row: dict[str, Any] | None
 
 class UnknownOutcomeError(Error):
-    """A write failed, and some of it may have been stored."""
+    """A write failed, but some or all of its rows may have been stored."""
 
 def connect(
-    nameservers: list[str], cluster: str | None, timeout: float, login: list[str | None], blocking: bool
+    nameservers: list[str], cluster: str | None, timeout: float, credentials: list[str | None], blocking: bool
 ) -> Any: ...
 
 class Connection:

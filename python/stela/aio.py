@@ -1,4 +1,4 @@
-"""The client for ``asyncio``: most methods of :mod:`stela`, to be awaited.
+"""The ``asyncio`` client. It offers most methods of :mod:`stela` as coroutines.
 
 >>> client = await stela.aio.connect("127.0.0.1:6527")
 >>> readings = await client.table("readings")
@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from . import Client as _BlockingClient
-from . import NewRow, _frames, _list, _WatchBuffer
+from . import NewRow, _frames, _split_addresses, _WatchBuffer
 from . import Table as _BlockingTable
 from ._execution import AsyncExecution, async_iterator_method, async_method
 from ._stela import connect as _connect
@@ -38,9 +38,9 @@ async def connect(
     tls_cert: str | None = None,
     tls_key: str | None = None,
 ) -> Client:
-    """Connect to the cluster of these nameservers: see :func:`stela.connect`."""
-    login = [user, password, token, tls_ca, tls_cert, tls_key]
-    return Client(await _connect(_list(nameservers), cluster, timeout, login, False))
+    """Connect to a cluster through its nameservers: see :func:`stela.connect`."""
+    credentials = [user, password, token, tls_ca, tls_cert, tls_key]
+    return Client(await _connect(_split_addresses(nameservers), cluster, timeout, credentials, False))
 
 
 class Watch(_WatchBuffer, AsyncIterator[NewRow]):
@@ -93,7 +93,7 @@ class Table(AsyncExecution):
             return await self._table.put(rows, if_absent, once, False)
         stored = 0
         for names, columns, request_id in _frames.batches(rows, self.fields, once):
-            with _frames.behind(stored):
+            with _frames.after_stored_rows(stored):
                 stored += await self._table.put_columns(names, columns, if_absent, request_id, False)
         return stored
 
@@ -102,7 +102,7 @@ class Table(AsyncExecution):
         rows, batches = self._table.rows(False, where, True), []
         while await rows.wait(False):
             batches.append(rows.take())
-        return _frames.table(self._table, batches)
+        return _frames.to_arrow(self._table, batches)
 
 
 class Client(AsyncExecution):

@@ -1,4 +1,4 @@
-"""The asyncio client at the edges of an event loop's and the interpreter's life."""
+"""The asyncio client when an event loop closes or the interpreter exits."""
 
 import asyncio
 import gc
@@ -13,13 +13,13 @@ from conftest import Cluster
 import stela
 import stela.aio
 
-PROGRAM = """
+SCRIPT = """
 import asyncio, atexit, sys
 
 async def query():
     import stela.aio
     client = await stela.aio.connect(sys.argv[1])
-    # These requests, which fail, are still in flight when the program ends.
+    # These requests, which fail, are still in flight when the script ends.
     for _ in range(50):
         asyncio.ensure_future(client.table("missing")).add_done_callback(lambda task: task.exception())
     await client.tables()
@@ -30,8 +30,8 @@ asyncio.new_event_loop().run_until_complete(query())
 """
 
 
-def test_a_program_exits_cleanly_with_requests_in_flight(cluster: Cluster) -> None:
-    command = [sys.executable, "-c", PROGRAM, cluster.nameservers]
+def test_the_interpreter_exits_cleanly_with_requests_in_flight(cluster: Cluster) -> None:
+    command = [sys.executable, "-c", SCRIPT, cluster.nameservers]
     for _ in range(10):
         done = subprocess.run(command, cwd=Path(stela.__file__).parents[1], capture_output=True, text=True, timeout=60)
         assert (done.returncode, done.stdout) == (0, "finished\n"), done.stderr

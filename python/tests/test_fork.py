@@ -1,4 +1,4 @@
-"""A program that forks, as servers for web pages and ``multiprocessing`` do."""
+"""Applications that fork, as web servers and ``multiprocessing`` do."""
 
 import asyncio
 import multiprocessing
@@ -11,24 +11,24 @@ import stela
 import stela.aio
 
 
-def connects(nameservers: str) -> None:
+def connect_blocking(nameservers: str) -> None:
     stela.connect(nameservers).tables()
 
 
-def awaits(nameservers: str) -> None:
+def connect_async(nameservers: str) -> None:
     async def tables() -> None:
         await (await stela.aio.connect(nameservers)).tables()
 
     asyncio.run(tables())
 
 
-def forks_again(nameservers: str) -> None:
-    connects(nameservers)
-    assert in_a_fork(connects, nameservers) == 0
+def connect_and_fork_again(nameservers: str) -> None:
+    connect_blocking(nameservers)
+    assert run_in_fork(connect_blocking, nameservers) == 0
 
 
-def in_a_fork(work: Callable[[str], None], nameservers: str) -> int | None:
-    """Return the status of a process that does this; None: it hangs."""
+def run_in_fork(work: Callable[[str], None], nameservers: str) -> int | None:
+    """Run ``work`` in a forked process and return its exit code, or ``None`` if it hangs."""
     process = multiprocessing.get_context("fork").Process(target=work, args=(nameservers,))
     process.start()
     process.join(60)
@@ -37,16 +37,16 @@ def in_a_fork(work: Callable[[str], None], nameservers: str) -> int | None:
     return status
 
 
-@pytest.mark.parametrize("work", [connects, awaits, forks_again])
-def test_each_process_connects_for_itself(cluster: Cluster, client: stela.Client, work: Callable[[str], None]) -> None:
+@pytest.mark.parametrize("work", [connect_blocking, connect_async, connect_and_fork_again])
+def test_a_forked_process_can_connect(cluster: Cluster, client: stela.Client, work: Callable[[str], None]) -> None:
     client.tables()
-    assert in_a_fork(work, cluster.nameservers) == 0
+    assert run_in_fork(work, cluster.nameservers) == 0
     client.tables()
 
 
-def test_a_connection_belongs_to_its_process(cluster: Cluster, client: stela.Client) -> None:
-    def uses_it(_: str) -> None:
+def test_an_inherited_connection_is_rejected(cluster: Cluster, client: stela.Client) -> None:
+    def use_inherited_client(_: str) -> None:
         with pytest.raises(RuntimeError, match="connect after the fork"):
             client.tables()
 
-    assert in_a_fork(uses_it, cluster.nameservers) == 0
+    assert run_in_fork(use_inherited_client, cluster.nameservers) == 0

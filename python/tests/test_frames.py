@@ -1,4 +1,4 @@
-"""Frames of pandas go in and come out unchanged."""
+"""Pandas DataFrames round-trip unchanged."""
 
 import time
 
@@ -15,7 +15,7 @@ def counts(client: stela.Client) -> stela.Table:
     return client.create_table(f"counts_{time.time_ns()}", columns, stela.Index("meter", time="at"))
 
 
-def test_integers_keep_their_digits_where_some_are_missing(counts: stela.Table) -> None:
+def test_integer_columns_with_nulls_keep_their_precision(counts: stela.Table) -> None:
     counts.put_all([{"meter": "a", "at": 1_796_000_000_000 + n, "count": 2**53 + n or None} for n in range(3)])
     counts.put({"meter": "a", "at": 1_796_000_000_009})
     frame = counts.to_pandas("a")
@@ -25,7 +25,7 @@ def test_integers_keep_their_digits_where_some_are_missing(counts: stela.Table) 
     assert counts.to_pandas("a").equals(frame)
 
 
-def test_whole_floats_are_integers_and_others_are_refused(counts: stela.Table) -> None:
+def test_integer_columns_accept_only_integral_floats(counts: stela.Table) -> None:
     frame = pd.DataFrame({"meter": "b", "count": [5.0, None]}, index=pd.date_range("2026-02-28", periods=2, name="at"))
     assert counts.put_all(frame) == 2
     assert [row["count"] for row in counts.scan("b")] == [None, 5]

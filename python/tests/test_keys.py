@@ -1,4 +1,4 @@
-"""Keys of several columns, whose texts may have the characters that join them."""
+"""Composite keys whose values contain separator and escape characters."""
 
 import time
 
@@ -7,7 +7,7 @@ from conftest import Cluster, http
 import stela
 
 
-def test_rows_of_other_columns_are_not_those_of_a_key(client: stela.Client) -> None:
+def test_composite_keys_with_separators_do_not_collide(client: stela.Client) -> None:
     columns = {"site": "string", "sensor": "string", "at": "timestamp"}
     indexes = [stela.Index(("site", "sensor"), time="at"), stela.Index("site", time="at")]
     table = client.create_table(f"keys_{time.time_ns()}", columns, indexes)
@@ -23,7 +23,7 @@ def test_rows_of_other_columns_are_not_those_of_a_key(client: stela.Client) -> N
     assert {row["site"] for row in table.rows()} == {"a", None, "\\"}
 
 
-def test_pages_go_on_among_rows_of_the_time_0(client: stela.Client, cluster: Cluster) -> None:
+def test_pagination_continues_among_rows_at_time_zero(client: stela.Client, cluster: Cluster) -> None:
     name = f"zero_{time.time_ns()}"
     table = client.create_table(name, {"s": "string", "at": "bigint", "v": "int"}, [stela.Index("s", time="at")])
     table.put_all([{"s": "a", "at": at, "v": v} for v, at in enumerate([0, 0, 0, 0, 0, 1, 1, 7])])
@@ -33,9 +33,9 @@ def test_pages_go_on_among_rows_of_the_time_0(client: stela.Client, cluster: Clu
         ("&to=0", range(4, -1, -1)),
     ]:
         found, page = [], ""
-        while answer := http(cluster, "GET", f"/tables/{name}/rows?s=a&limit=2{query}{page}"):
-            found += [row["v"] for row in answer["rows"]]
-            if "next" not in answer:
+        while response := http(cluster, "GET", f"/tables/{name}/rows?s=a&limit=2{query}{page}"):
+            found += [row["v"] for row in response["rows"]]
+            if "next" not in response:
                 break
-            page = f"&page={answer['next']}"
+            page = f"&page={response['next']}"
         assert found == list(expected), query

@@ -1,4 +1,4 @@
-"""The first row of the README, as it is written there."""
+"""Runs the quick-start examples of the README verbatim."""
 
 import re
 import subprocess
@@ -11,19 +11,19 @@ README = (Path(__file__).parents[2] / "README.md").read_text()
 
 
 def blocks(language: str, cluster: Cluster) -> list[str]:
-    """The examples in a language, for this cluster."""
+    """Return the code blocks of a language, with the address of the test cluster substituted."""
     found = re.findall(rf"```{language}\n(.*?)```", README, re.DOTALL)
     return [block.replace("127.0.0.1:6527", cluster.nameservers.split(",")[0]) for block in found]
 
 
-def test_the_python_program(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
-    (program,) = blocks("python", cluster)
-    exec(program, {})
+def test_the_python_example(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+    (example,) = blocks("python", cluster)
+    exec(example, {})
     assert capsys.readouterr().out.startswith("{'sensor': 'roof', 'at': datetime.datetime(")
 
 
-def test_the_commands_for_curl(cluster: Cluster) -> None:
+def test_the_curl_example(cluster: Cluster) -> None:
     (commands,) = [block for block in blocks("sh", cluster) if "curl" in block]
-    said = subprocess.run(["bash", "-ec", commands], capture_output=True, text=True, check=True).stdout.splitlines()
-    assert said[:2] == ['{"code":0,"msg":"ok"}', '{"code":0,"msg":"ok","stored":1}']
-    assert said[2].startswith('{"code":0,"msg":"ok","rows":[{"key":"roof","value":"21.5","time":')
+    output = subprocess.run(["bash", "-ec", commands], capture_output=True, text=True, check=True).stdout.splitlines()
+    assert output[:2] == ['{"code":0,"msg":"ok"}', '{"code":0,"msg":"ok","stored":1}']
+    assert output[2].startswith('{"code":0,"msg":"ok","rows":[{"key":"roof","value":"21.5","time":')

@@ -1,4 +1,4 @@
-"""Masks the login in ``repr`` of Feast's configuration, which prints the raw ``online_store`` section."""
+"""Masks credentials in ``repr`` of Feast's configuration, which prints the raw ``online_store`` section."""
 
 from collections.abc import Iterable
 from typing import Any

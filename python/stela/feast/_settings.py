@@ -1,4 +1,4 @@
-"""What can be set in ``feature_store.yaml``, and in the tags of a view."""
+"""The settings in ``feature_store.yaml`` and in the tags of a view."""
 
 import math
 from datetime import timedelta
@@ -8,37 +8,42 @@ from feast import FeatureView
 from feast.repo_config import FeastConfigBaseModel
 from pydantic import ConfigDict, Field, PositiveFloat, PositiveInt, ValidationError
 
-TAG = "stela."
+TAG_PREFIX = "stela."
 Limit = Annotated[int, Field(ge=0, lt=2**32)]
 
 
 class Retention(FeastConfigBaseModel):
-    """Which events are kept. 0 is no limit."""
+    """Limits on the events that are kept. 0 means no limit."""
 
-    #: How many of its newest events an entity keeps.
+    #: The number of events kept per entity. Older events are dropped first.
     keep_events: Limit = 100
-    #: The age at which an event expires, also the newest one. ``ttl``: that of the view.
+    #: The age at which an event expires, even if it is the newest. ``ttl`` uses the TTL of the view.
     keep_minutes: Limit | Literal["ttl"] = 0
 
     def limits(self, view: FeatureView) -> tuple[int, int]:
-        """The minutes and the events that a view keeps. Its tags come first."""
-        tags = {name.removeprefix(TAG): value for name, value in view.tags.items() if name.startswith(TAG)}
+        """Return the maximum age in minutes and the maximum number of events. The view's tags override the settings."""
+        tags = {
+            name.removeprefix(TAG_PREFIX): value for name, value in view.tags.items() if name.startswith(TAG_PREFIX)
+        }
         try:
-            own = Retention.model_validate({"keep_events": self.keep_events, "keep_minutes": self.keep_minutes} | tags)
+            retention = Retention.model_validate(
+                {"keep_events": self.keep_events, "keep_minutes": self.keep_minutes} | tags
+            )
         except ValidationError as error:
             name = str(error.errors()[0]["loc"][0])
             raise ValueError(
-                f"view {view.name}: the tag {TAG}{name}={tags[name]!r} is not valid: "
-                f"{TAG}keep_events takes a number from 0 on, and {TAG}keep_minutes such a number or 'ttl'"
+                f"view {view.name}: the tag {TAG_PREFIX}{name}={tags[name]!r} is not valid: "
+                f"{TAG_PREFIX}keep_events must be a non-negative integer, "
+                f"and {TAG_PREFIX}keep_minutes a non-negative integer or 'ttl'"
             ) from None
-        if own.keep_minutes != "ttl":
-            return own.keep_minutes, own.keep_events
+        if retention.keep_minutes != "ttl":
+            return retention.keep_minutes, retention.keep_events
         ttl = getattr(view, "ttl", None) or timedelta()  # on-demand views have none
-        return math.ceil(ttl / timedelta(minutes=1)), own.keep_events
+        return math.ceil(ttl / timedelta(minutes=1)), retention.keep_events
 
 
 class Settings(Retention):
-    """The arguments of :func:`stela.connect`, and those of new tables."""
+    """The arguments for :func:`stela.connect` and for creating tables."""
 
     model_config = ConfigDict(frozen=True)
 
@@ -46,7 +51,7 @@ class Settings(Retention):
     cluster: str | None = None
     timeout: PositiveFloat = 20
     user: str | None = None
-    # No SecretStr: Feast writes the settings out for its remote jobs, which would get asterisks.
+    # SecretStr is unsuitable: Feast serializes the settings for its remote jobs, which would receive asterisks.
     password: str | None = Field(default=None, repr=False)
     token: str | None = Field(default=None, repr=False)
     tls_ca: str | None = None
@@ -55,8 +60,8 @@ class Settings(Retention):
     partitions: PositiveInt | None = None
     replicas: PositiveInt | None = None
 
-    def check_login(self) -> None:
-        """Refuse half a login. This is no validator, since Feast would print the password with its error."""
+    def check_credentials(self) -> None:
+        """Reject incomplete credentials. In a pydantic validator, Feast would print the password with the error."""
         for one, other in (("user", "password"), ("tls_cert", "tls_key")):
             if (getattr(self, one) is None) != (getattr(self, other) is None):
-                raise ValueError(f"online_store: give both {one} and {other}, or neither")
+                raise ValueError(f"online_store: set both {one} and {other}, or neither")

@@ -1,4 +1,4 @@
-"""What a new user tries on the first day, in Python and over HTTP."""
+"""Common tasks and mistakes of new users, in Python and over HTTP."""
 
 import subprocess
 import time
@@ -15,7 +15,7 @@ NOW = datetime(2026, 12, 1, 12, tzinfo=timezone.utc)
 
 @pytest.fixture
 def visits(client: stela.Client) -> stela.Table:
-    """An empty table whose columns have names of parameters."""
+    """An empty table with columns that are named like HTTP parameters."""
     columns = {"user": "string", "at": "timestamp", "page": "string", "from": "double", "id": "bigint"}
     return client.create_table(f"visits_{time.time_ns()}", columns, stela.Index("user", time="at"))
 
@@ -23,22 +23,22 @@ def visits(client: stela.Client) -> stela.Table:
 def test_a_range_in_seconds_deletes_nothing(cluster: Cluster, visits: stela.Table) -> None:
     visits.put_all([{"user": "ada", "at": NOW - timedelta(days=day)} for day in range(3)])
     last_hour = int(time.time()) - 3600
-    for wrong in (last_hour, last_hour * 1_000_000):
-        for ask in (visits.delete, visits.count, visits.scan):
+    for invalid in (last_hour, last_hour * 1_000_000):
+        for request in (visits.delete, visits.count, visits.scan):
             with pytest.raises(stela.Error, match="seconds"):
-                ask("ada", after=wrong)
-        said = http(cluster, "DELETE", f"/tables/{visits.name}/rows?key=ada&/from={wrong}")
-        assert "seconds" in said["msg"]
+                request("ada", after=invalid)
+        output = http(cluster, "DELETE", f"/tables/{visits.name}/rows?key=ada&/from={invalid}")
+        assert "seconds" in output["msg"]
     assert visits.count("ada", until=datetime.max.replace(tzinfo=timezone.utc)) == 3
 
 
-def test_the_row_that_is_refused_is_named(cluster: Cluster, visits: stela.Table) -> None:
+def test_an_error_names_the_rejected_row(cluster: Cluster, visits: stela.Table) -> None:
     rows = [{"user": "ada", "at": 1_796_000_000_000 + n, "from": 1.0} for n in range(9)]
     rows[6]["from"] = "x"
     with pytest.raises(stela.NotStoredError, match="row 7: column from"):
         visits.put_all(rows)
-    said = http(cluster, "POST", f"/tables/{visits.name}/rows", rows)
-    assert said["msg"].startswith("row 7: column from") and said["stored"] == 0
+    output = http(cluster, "POST", f"/tables/{visits.name}/rows", rows)
+    assert output["msg"].startswith("row 7: column from") and output["stored"] == 0
     rows[6]["from"] = {1}
     with pytest.raises(TypeError, match="row 7: column from"):
         visits.put_all(rows)
@@ -46,7 +46,7 @@ def test_the_row_that_is_refused_is_named(cluster: Cluster, visits: stela.Table)
         visits.put({**rows[0], "from": "x"})
 
 
-def test_the_row_of_a_long_frame_is_named(visits: stela.Table) -> None:
+def test_row_numbers_in_errors_count_across_batches(visits: stela.Table) -> None:
     number = 25_000
     users = ["ada"] * number + ["a" * 70_000]
     times = pa.array([1_796_000_000_000 + n for n in range(len(users))], pa.timestamp("ms", tz="UTC"))
@@ -64,7 +64,7 @@ def test_a_parameter_and_a_column_may_have_the_same_name(cluster: Cluster, visit
     assert "write /page=" in http(cluster, "GET", f"{rows}?user=ada&page=x")["msg"]
 
 
-def test_numbers_that_json_does_not_have_can_be_sent_back(cluster: Cluster, visits: stela.Table) -> None:
+def test_non_finite_floats_and_large_integers_round_trip_through_json(cluster: Cluster, visits: stela.Table) -> None:
     rows = f"/tables/{visits.name}/rows"
     for number in (float("nan"), float("inf"), -float("inf")):
         visits.put({"user": "ada", "at": NOW, "from": number, "id": 2**60 + 1})
@@ -87,7 +87,7 @@ def test_a_table_is_opened_if_it_exists(client: stela.Client, visits: stela.Tabl
         client.create_table(name, {"user": "string"}, "user")
 
 
-def test_a_corrected_row_takes_the_place_of_the_first(cluster: Cluster, client: stela.Client) -> None:
+def test_a_row_replaces_one_with_the_same_key_and_time(cluster: Cluster, client: stela.Client) -> None:
     await_newest_level(cluster)
     name = f"corrected_{time.time_ns()}"
     columns = {"sensor": "string", "city": "string", "at": "timestamp", "celsius": "double"}
@@ -109,14 +109,14 @@ def test_a_corrected_row_takes_the_place_of_the_first(cluster: Cluster, client: 
     assert http(cluster, "GET", f"/tables/{name}_2/count?key=a")["count"] == 1
 
 
-def test_a_table_of_that_name_in_another_database_is_another_one(client: stela.Client, visits: stela.Table) -> None:
+def test_table_names_are_scoped_by_database(client: stela.Client, visits: stela.Table) -> None:
     db = f"db_{time.time_ns()}"
     client.create_db(db)
     for _ in range(2):
         assert client.create_table(visits.name, {"k": "string"}, "k", db=db, exist_ok=True).fields["k"] == "string"
 
 
-def test_a_table_that_was_created_again_can_be_used_at_once(cluster: Cluster, client: stela.Client) -> None:
+def test_a_recreated_table_is_usable_immediately(cluster: Cluster, client: stela.Client) -> None:
     name = f"again_{time.time_ns()}"
     for _ in range(3):
         client.create_table(name, {"k": "string"}, "k")
@@ -126,7 +126,7 @@ def test_a_table_that_was_created_again_can_be_used_at_once(cluster: Cluster, cl
 
 
 def await_newest_level(cluster: Cluster) -> None:
-    """Wait until the servers have agreed that all of them are of this version."""
+    """Wait until the cluster has activated the format level that these tests require."""
     command = [STELA, "cluster", "level", "--nameservers", cluster.nameservers]
     until = time.monotonic() + 60
     while "level 3 is in force" not in subprocess.run(command, capture_output=True, text=True, check=False).stdout:
@@ -148,12 +148,12 @@ def test_a_client_can_be_closed(cluster: Cluster, visits: stela.Table) -> None:
     with stela.connect(cluster.nameservers) as client:
         table = client.table(visits.name)
         assert table.count("ada") == 0
-    for ask in (client.tables, lambda: table.count("ada")):
+    for request in (client.tables, lambda: table.count("ada")):
         with pytest.raises(RuntimeError, match="is closed"):
-            ask()
+            request()
 
 
-def test_ranges_end_before_their_end(cluster: Cluster, visits: stela.Table) -> None:
+def test_the_end_of_a_range_is_exclusive(cluster: Cluster, visits: stela.Table) -> None:
     visits.put_all([{"user": "ada", "at": NOW + timedelta(hours=hour), "id": hour} for hour in range(5)])
     start, end = NOW + timedelta(hours=1), NOW + timedelta(hours=3)
     assert [row["id"] for row in visits.scan("ada", start=start, end=end)] == [2, 1]
@@ -177,17 +177,17 @@ def test_ranges_end_before_their_end(cluster: Cluster, visits: stela.Table) -> N
     assert [row["id"] for row in visits.scan("ada")] == [4, 3, 0]
 
 
-def test_questions_are_answered_where_the_rows_are(cluster: Cluster, visits: stela.Table) -> None:
+def test_aggregate_queries(cluster: Cluster, visits: stela.Table) -> None:
     visits.put_all(
         [{"user": user, "at": NOW + timedelta(hours=hour), "id": hour} for user in "ab" for hour in range(5)]
     )
-    [whole] = visits.aggregate("a", start=NOW, count=True, avg="id", last=["id", "at"])
-    assert (whole["count"], whole["avg_id"], whole["last_id"]) == (5, 2.0, 4)
-    assert whole["last_at"] == NOW + timedelta(hours=4) and whole["time"] == NOW
+    [total] = visits.aggregate("a", start=NOW, count=True, avg="id", last=["id", "at"])
+    assert (total["count"], total["avg_id"], total["last_id"]) == (5, 2.0, 4)
+    assert total["last_at"] == NOW + timedelta(hours=4) and total["time"] == NOW
     hours = visits.aggregate("a", every="1h", max="id", end=NOW + timedelta(hours=3), where="id in (0, 2, 3)")
     assert [row["max_id"] for row in hours] == [0, 2]
     assert visits.aggregate(every="1y", sum="id", count="id")[0].items() >= {"sum_id": 20, "count_id": 10}.items()
-    # A null is a key like others, and not the whole table.
+    # None selects the null key, not the whole table.
     assert visits.aggregate(None, count=True)[0]["count"] == 0
     with pytest.raises(stela.Error, match="avg needs a column of numbers, and user is a Varchar"):
         visits.aggregate("a", avg="user")
@@ -195,29 +195,29 @@ def test_questions_are_answered_where_the_rows_are(cluster: Cluster, visits: ste
         visits.aggregate("a", every="1h")
 
 
-def test_pages_over_http_go_through_several_keys(cluster: Cluster, visits: stela.Table) -> None:
+def test_http_pagination_spans_several_keys(cluster: Cluster, visits: stela.Table) -> None:
     rows = [{"user": user, "at": NOW, "id": at} for user in ("ada", "bob", "eve") for at in range(3)]
     visits.put_all(rows)
     path, page, seen = f"/tables/{visits.name}/rows?/key=ada&/key=eve&/limit=2", "", []
     while page is not None:
-        answer = http(cluster, "GET", path + page)
-        seen += [(row["user"], row["id"]) for row in answer["rows"]]
-        page = f"&/page={answer['next']}" if "next" in answer else None
+        response = http(cluster, "GET", path + page)
+        seen += [(row["user"], row["id"]) for row in response["rows"]]
+        page = f"&/page={response['next']}" if "next" in response else None
     assert seen == [(user, at) for user in ("ada", "eve") for at in (2, 1, 0)]
 
 
-def test_a_page_begins_behind_the_last_one_whatever_arrives(cluster: Cluster, visits: stela.Table) -> None:
+def test_pagination_is_stable_under_concurrent_writes(cluster: Cluster, visits: stela.Table) -> None:
     times = [NOW - timedelta(seconds=second) for second in range(4)]
     visits.put_all([{"user": "ada", "at": at, "id": second} for second, at in enumerate(times)])
     path = f"/tables/{visits.name}/rows?user=ada&/limit=2"
     first = http(cluster, "GET", path)
-    # It has the time of the last row of the page.
+    # The new row has the same time as the last row of the first page.
     visits.put({"user": "ada", "at": times[1], "id": 9})
     second = http(cluster, "GET", f"{path}&/page={first['next']}")
     assert [[row["id"] for row in page["rows"]] for page in (first, second)] == [[0, 1], [2, 3]]
 
 
-def test_bounds_at_the_first_moment_of_all(client: stela.Client) -> None:
+def test_range_bounds_at_time_zero(client: stela.Client) -> None:
     table = client.create_table(f"early_{time.time_ns()}", replicas=1)
     table.put_all([{"key": "k", "value": b"v", "time": at} for at in (0, 1, 2)])
     all_ranges: list[tuple[dict[str, int], int]] = [
@@ -237,7 +237,7 @@ def test_bounds_at_the_first_moment_of_all(client: stela.Client) -> None:
     assert [row["time"].timestamp() for row in table.scan("k")] == [0]
 
 
-def test_a_row_that_does_not_fit_is_an_error_of_its_own(visits: stela.Table) -> None:
+def test_an_invalid_row_raises_row_error(visits: stela.Table) -> None:
     rows = [{"user": "ada", "at": NOW, "id": 1}, {"user": "ada", "at": NOW, "id": "x"}]
     with pytest.raises(stela.RowError, match="row 2: column id") as caught:
         visits.put_all(rows)
@@ -247,12 +247,12 @@ def test_a_row_that_does_not_fit_is_an_error_of_its_own(visits: stela.Table) -> 
     assert caught.value.number == 1
 
 
-def test_a_program_changes_its_table(cluster: Cluster, client: stela.Client, visits: stela.Table) -> None:
+def test_columns_indexes_and_ttl_can_be_changed(cluster: Cluster, client: stela.Client, visits: stela.Table) -> None:
     other = client.table(visits.name)
     visits.put({"user": "ada", "at": NOW, "page": "home"})
     visits.add_column("unit", "string")
     later = NOW + timedelta(hours=1)
-    # A table that was opened before takes it, and reads it.
+    # A handle that was opened before the column was added can write and read it.
     other.put({"user": "ada", "at": later, "page": "home", "unit": "C"})
     assert [row["unit"] for row in other.scan("ada")] == ["C", None]
     assert other.fields["unit"] == "string"
