@@ -14,7 +14,7 @@ final class Check {
         }
     }
 
-    /** The call must throw exactly this class, with the text in its message. */
+    /** Asserts that the call throws exactly this class, with a message that contains the text. */
     static <E extends RuntimeException> E fails(Class<E> type, String text, Runnable call) {
         try {
             call.run();
@@ -31,11 +31,11 @@ final class Check {
         fails(IllegalArgumentException.class, text, call);
     }
 
-    static void eventually(String what, Callable<Boolean> holds) throws Exception {
-        long began = System.nanoTime();
-        while (!holds.call()) {
-            if (System.nanoTime() - began > DEADLINE.toNanos()) {
-                throw new AssertionError("timed out waiting until " + what);
+    static void eventually(String description, Callable<Boolean> condition) throws Exception {
+        long start = System.nanoTime();
+        while (!condition.call()) {
+            if (System.nanoTime() - start > DEADLINE.toNanos()) {
+                throw new AssertionError("timed out waiting until " + description);
             }
             Thread.sleep(50);
         }

@@ -12,7 +12,7 @@ import java.util.stream.Collectors;
 import java.util.stream.Stream;
 import stela.Client;
 
-/** A nameserver and tablets as processes, on a random loopback address. */
+/** A nameserver and tablets that run as child processes on a random loopback address. */
 final class Cluster {
     private static final String STELA = System.getProperty("stela");
 
@@ -36,7 +36,7 @@ final class Cluster {
         return cluster;
     }
 
-    /** Ends the processes that this program has started. */
+    /** Kills the child processes of this JVM. */
     static void killAll() {
         List<ProcessHandle> children = ProcessHandle.current().children().toList();
         children.forEach(ProcessHandle::destroyForcibly);
@@ -53,7 +53,7 @@ final class Cluster {
         awaitTablets();
     }
 
-    /** Starts those that do not run. */
+    /** Starts the tablets that are not running. */
     void startTablets() throws IOException {
         for (String tablet : tablets) {
             if (!processes.containsKey(tablet)) {
@@ -95,7 +95,7 @@ final class Cluster {
         return Client.builder(nameserver).timeout(Check.DEADLINE).connect();
     }
 
-    /** What a command of ns_client prints. */
+    /** Runs an ns_client command and returns its output. */
     String command(String line) throws Exception {
         return run("", List.of(STELA, "--role=ns_client", "--zk_cluster=" + nameserver, "--interactive=false",
                 "--cmd=" + line)).text;

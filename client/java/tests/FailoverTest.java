@@ -13,12 +13,12 @@ import stela.Client;
 import stela.NotStoredException;
 import stela.Table;
 
-/** Servers fail under load. Every put must succeed, and every row must be there once. */
+/** Injects server failures under load. Every put must succeed, and every row must be stored exactly once. */
 final class FailoverTest {
     private static final int WRITERS = 8;
-    private static final int BATCH = 5;
-    private static final int MAX_ROWS_OF_A_WRITER = 30_000;
-    private static final int PUTS_OF_A_PHASE = 100;
+    private static final int BATCH_ROWS = 5;
+    private static final int MAX_ROWS_PER_WRITER = 30_000;
+    private static final int PUTS_PER_PHASE = 100;
 
     private interface Fault {
         void inject() throws Exception;
@@ -30,22 +30,22 @@ final class FailoverTest {
         this.cluster = cluster;
     }
 
-    public void killOfTheLeader() throws Exception {
+    public void survivesKillingTheLeader() throws Exception {
         String leader = createAndFindLeader("leader");
         underLoad("leader", cluster.nameserver, () -> cluster.kill(leader));
     }
 
-    public void killOfTheServerInUse() throws Exception {
+    public void survivesKillingTheConnectedServer() throws Exception {
         String server = otherThan(createAndFindLeader("server"));
         underLoad("server", server, () -> cluster.kill(server));
     }
 
-    public void killOfTheServerInUseThatAlsoLeads() throws Exception {
+    public void survivesKillingTheConnectedLeader() throws Exception {
         String leader = createAndFindLeader("both");
         underLoad("both", leader, () -> cluster.kill(leader));
     }
 
-    public void pauseOfTheServerInUse() throws Exception {
+    public void survivesPausingTheConnectedServer() throws Exception {
         String server = otherThan(createAndFindLeader("pause"));
         underLoad("pause", server, () -> cluster.signal(server, "STOP"), () -> cluster.signal(server, "CONT"));
     }
@@ -57,7 +57,7 @@ final class FailoverTest {
     private String createAndFindLeader(String name) throws Exception {
         cluster.startTablets();
         Client client = cluster.client();
-        Check.eventually("three tablets take the table", () -> {
+        Check.eventually("the table is created on three tablets", () -> {
             try {
                 client.createTable(Reading.table(name).partitions(1).replicas(3).existOk());
                 return true;
@@ -93,10 +93,10 @@ final class FailoverTest {
             List<Reading> stored = table.all().list();
             Set<Reading> distinct = new HashSet<>(stored);
             long lost = acknowledged.stream().filter(row -> !distinct.contains(row)).count();
-            String verdict = stored.size() + " rows, " + lost + " lost, "
-                    + (stored.size() - distinct.size()) + " doubled";
-            System.out.println("   " + verdict);
-            Check.equal(acknowledged.size() + " rows, 0 lost, 0 doubled", verdict);
+            String summary = stored.size() + " rows, " + lost + " lost, "
+                    + (stored.size() - distinct.size()) + " duplicated";
+            System.out.println("   " + summary);
+            Check.equal(acknowledged.size() + " rows, 0 lost, 0 duplicated", summary);
         } finally {
             stop.set(true);
             threads.shutdown();
@@ -105,24 +105,24 @@ final class FailoverTest {
 
     private static List<Reading> write(Table<Reading> table, String key, AtomicInteger puts, AtomicBoolean stop) {
         int rows = 0;
-        for (; rows < MAX_ROWS_OF_A_WRITER && !stop.get(); rows += BATCH) {
-            table.putAll(Reading.range(key, rows, rows + BATCH));
+        for (; rows < MAX_ROWS_PER_WRITER && !stop.get(); rows += BATCH_ROWS) {
+            table.putAll(Reading.range(key, rows, rows + BATCH_ROWS));
             puts.incrementAndGet();
         }
         return Reading.range(key, 0, rows);
     }
 
     private void awaitPuts(AtomicInteger puts, List<Future<List<Reading>>> writers) throws Exception {
-        int goal = puts.get() + PUTS_OF_A_PHASE;
-        long began = System.nanoTime();
+        int goal = puts.get() + PUTS_PER_PHASE;
+        long start = System.nanoTime();
         Check.eventually("more puts are acknowledged", () -> {
-            // On a crowded machine, the tablet that was killed may have been the only one in sync.
-            if (System.nanoTime() - began > Check.DEADLINE.toNanos() / 4) {
+            // On an overloaded machine, the killed tablet may have been the only in-sync replica.
+            if (System.nanoTime() - start > Check.DEADLINE.toNanos() / 4) {
                 cluster.startTablets();
             }
             for (var writer : writers) {
                 if (writer.isDone()) {
-                    writer.get(); // Throws what has ended it.
+                    writer.get(); // Rethrows the exception that ended the writer.
                 }
             }
             return puts.get() >= goal;

@@ -12,7 +12,7 @@ final class Main {
     public static void main(String[] args) throws Exception {
         Runtime.getRuntime().addShutdownHook(new Thread(Cluster::killAll));
         CompletableFuture.delayedExecutor(15, TimeUnit.MINUTES).execute(() -> {
-            System.out.println("FAILED: a test does not end");
+            System.out.println("FAILED: a test timed out");
             System.exit(1);
         });
         Cluster cluster = Cluster.open();
@@ -28,10 +28,10 @@ final class Main {
                 if (!Modifier.isPublic(test.getModifiers()) || !name.contains(args[0])) {
                     continue;
                 }
-                long began = System.nanoTime();
+                long start = System.nanoTime();
                 try {
                     test.invoke(suite);
-                    System.out.printf("ok %s (%.1f s)%n", name, (System.nanoTime() - began) / 1e9);
+                    System.out.printf("ok %s (%.1f s)%n", name, (System.nanoTime() - start) / 1e9);
                     passed++;
                 } catch (InvocationTargetException e) {
                     System.out.println("FAILED " + name);

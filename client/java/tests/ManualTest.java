@@ -3,7 +3,7 @@ import java.nio.file.Path;
 import java.util.List;
 import java.util.regex.Pattern;
 
-/** The example of the README, as it is written there. */
+/** Runs the Java example of the README verbatim. */
 final class ManualTest {
     private final Cluster cluster;
 
@@ -11,13 +11,13 @@ final class ManualTest {
         this.cluster = cluster;
     }
 
-    public void theFirstRow() throws Exception {
+    public void theReadmeExampleRuns() throws Exception {
         String readme = Files.readString(Path.of(System.getProperty("root"), "README.md"));
-        String program = Pattern.compile("(?s)```java\n(.*?)```").matcher(readme).results()
+        String source = Pattern.compile("(?s)```java\n(.*?)```").matcher(readme).results()
                 .findFirst().orElseThrow().group(1);
-        Check.equal(true, program.lines().count() <= 15);
-        Check.equal(true, program.contains("127.0.0.1:6527"));
-        Files.writeString(cluster.dir.resolve("First.java"), program.replace("127.0.0.1:6527", cluster.nameserver));
+        Check.equal(true, source.lines().count() <= 15);
+        Check.equal(true, source.contains("127.0.0.1:6527"));
+        Files.writeString(cluster.dir.resolve("First.java"), source.replace("127.0.0.1:6527", cluster.nameserver));
         String jars = System.getProperty("work") + "/lib/*";
         var output = cluster.run("", List.of("java", "-XX:TieredStopAtLevel=1", "-cp", jars, "First.java"));
         if (output.status() != 0 || !output.text().matches("(?s).*Reading\\[sensor=roof, at=\\S+Z, celsius=21.5]\n")) {

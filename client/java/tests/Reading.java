@@ -3,7 +3,7 @@ import java.util.List;
 import java.util.stream.IntStream;
 import stela.NewTable;
 
-/** The row of most tests. */
+/** The row type that most tests use. */
 record Reading(String sensor, Instant at, long n) {
     static Instant minute(long n) {
         return Instant.parse("2026-01-05T00:00:00Z").plusSeconds(60 * n);

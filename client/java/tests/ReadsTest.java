@@ -8,7 +8,7 @@ import stela.Page;
 import stela.StelaException;
 import stela.Table;
 
-/** Selections: ranges, pages, conditions, aggregates and deletions. */
+/** Selections: ranges, pagination, filters, aggregates and deletes. */
 final class ReadsTest {
     private final Client client;
     private final Table<Reading> table;
@@ -32,7 +32,7 @@ final class ReadsTest {
         Check.fails(StelaException.class, "seconds", () -> rows.start(1_766_200_000).list());
     }
 
-    public void allKeysSomeAndNone() {
+    public void selectsAllSomeOrNoKeys() {
         List<Reading> newest = List.of(Reading.of("it's $1?", 2), Reading.of("a", 2099));
         Check.equal(newest, table.keys(List.of("it's $1?", "none", "a")).newest().list());
         Check.equal(Set.copyOf(newest), Set.copyOf(table.all().newest().list()));
@@ -42,7 +42,7 @@ final class ReadsTest {
         Check.equal(0L, table.keys(List.of()).count());
     }
 
-    public void conditionsTakeValues() {
+    public void filtersBindValues() {
         var rows = table.key("a").where("n >= ?", 10).where("at < ?", Reading.minute(13));
         Check.equal(Reading.range("a", 10, 13), rows.oldestFirst().list());
         Check.equal(3L, rows.count());
@@ -52,7 +52,7 @@ final class ReadsTest {
         Check.fails(StelaException.class, "no column 'm'", () -> rows.where("m = 1").list());
     }
 
-    public void functions() {
+    public void aggregateFunctions() {
         record All(long count, long count_n, long sum_n, double avg_n, long min_n, Instant max_at, long first_n,
                 long last_n, long distinct_sensor, double median_n, double p62_5_n) {}
         var all = new Aggregates().count().count("n").sum("n").avg("n").min("n").max("at").first("n").last("n")
@@ -68,7 +68,7 @@ final class ReadsTest {
         Check.invalid("does not fit Long", () -> rows.aggregate(all, Rounded.class));
     }
 
-    public void buckets() {
+    public void timeBuckets() {
         record Bucket(String sensor, Instant time, long count) {}
         var counts = new Aggregates().count().by("sensor");
         Check.equal(List.of(new Bucket("a", Reading.minute(-60), 1380), new Bucket("a", Reading.minute(1380), 720)),
@@ -78,14 +78,14 @@ final class ReadsTest {
         Check.equal(List.of(1L, 2L, 2L, 1L, 0L), moving.stream().map(Bucket::count).toList());
     }
 
-    public void noMoreIsDeletedThanWasSelected() {
-        var own = client.createTable(Reading.table("deletions"));
-        own.putAll(Reading.range("a", 0, 4));
-        var rows = own.key("a");
+    public void deleteRemovesOnlySelectedRows() {
+        var deletions = client.createTable(Reading.table("deletions"));
+        deletions.putAll(Reading.range("a", 0, 4));
+        var rows = deletions.key("a");
         Check.invalid("no condition", () -> rows.where("n = 1").delete());
         Check.invalid("leave out", () -> rows.limit(1).delete());
         Check.invalid("leave out", () -> rows.newest().delete());
-        Check.invalid("one key", () -> own.all().delete());
+        Check.invalid("one key", () -> deletions.all().delete());
         rows.start(Reading.minute(1)).end(Reading.minute(3)).delete();
         Check.equal(List.of(Reading.of("a", 3), Reading.of("a", 0)), rows.list());
         rows.deleteAsync().join();

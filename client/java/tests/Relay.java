@@ -14,10 +14,10 @@ import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.atomic.AtomicInteger;
 
-/** Passes requests on to the nameserver, with planned faults. */
+/** An HTTP proxy in front of the nameserver that injects planned faults. */
 final class Relay implements AutoCloseable {
-    /** With the first three, the request is applied. */
-    enum Fault { LOSE_ANSWER, STALL_IN_ANSWER, BAD_GATEWAY, BUSY, DISK_FULL, SEND_TWICE, NONE }
+    /** The faults to inject. The request is applied in all cases except BUSY and DISK_FULL. */
+    enum Fault { LOSE_RESPONSE, STALL_IN_RESPONSE, BAD_GATEWAY, BUSY, DISK_FULL, SEND_TWICE, NONE }
 
     final String address;
     private final Queue<Fault> faults = new ConcurrentLinkedQueue<>();
@@ -26,7 +26,7 @@ final class Relay implements AutoCloseable {
     private final ExecutorService threads = Executors.newCachedThreadPool();
     final AtomicInteger reads = new AtomicInteger();
     final AtomicInteger probes = new AtomicInteger();
-    /** A count is held until this many readiness probes have arrived. */
+    /** Count requests are delayed until this many readiness probes have arrived. */
     volatile int probesBeforeRead;
     private final String target;
 
@@ -39,7 +39,7 @@ final class Relay implements AutoCloseable {
         address = cluster.host + ":" + server.getAddress().getPort();
     }
 
-    /** The faults of the next writes. */
+    /** Queues one fault for each of the next writes. */
     void plan(Fault... next) {
         faults.addAll(List.of(next));
     }
@@ -62,19 +62,19 @@ final class Relay implements AutoCloseable {
         // No connection outlives the relay.
         exchange.getResponseHeaders().set("Connection", "close");
         switch (fault) {
-            case LOSE_ANSWER -> exchange.close();
-            case STALL_IN_ANSWER -> {
+            case LOSE_RESPONSE -> exchange.close();
+            case STALL_IN_RESPONSE -> {
                 exchange.sendResponseHeaders(200, 100);
                 exchange.getResponseBody().flush();
             }
-            case BAD_GATEWAY -> answer(exchange, 502, "<h1>Bad Gateway</h1>");
-            case BUSY -> answer(exchange, 503, "{\"code\":174,\"msg\":\"busy\",\"stored\":0}");
-            case DISK_FULL -> answer(exchange, 507, "{\"code\":175,\"msg\":\"disk is full\",\"stored\":0}");
+            case BAD_GATEWAY -> respond(exchange, 502, "<h1>Bad Gateway</h1>");
+            case BUSY -> respond(exchange, 503, "{\"code\":174,\"msg\":\"busy\",\"stored\":0}");
+            case DISK_FULL -> respond(exchange, 507, "{\"code\":175,\"msg\":\"disk is full\",\"stored\":0}");
             case SEND_TWICE -> {
                 HttpResponse<String> second = forward(exchange, body);
-                answer(exchange, second.statusCode(), second.body());
+                respond(exchange, second.statusCode(), second.body());
             }
-            case NONE -> answer(exchange, real.statusCode(), real.body());
+            case NONE -> respond(exchange, real.statusCode(), real.body());
         }
     }
 
@@ -88,7 +88,7 @@ final class Relay implements AutoCloseable {
         return http.sendAsync(request.build(), HttpResponse.BodyHandlers.ofString()).join();
     }
 
-    private static void answer(HttpExchange exchange, int status, String text) throws IOException {
+    private static void respond(HttpExchange exchange, int status, String text) throws IOException {
         byte[] bytes = text.getBytes(StandardCharsets.UTF_8);
         exchange.sendResponseHeaders(status, bytes.length);
         exchange.getResponseBody().write(bytes);

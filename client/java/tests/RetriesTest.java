@@ -10,7 +10,7 @@ import stela.StelaException;
 import stela.Table;
 import stela.UnknownOutcomeException;
 
-/** What is repeated when answers get lost, and what errors say about it. */
+/** Retries after lost responses, and the outcomes that errors report. */
 final class RetriesTest {
     private final Cluster cluster;
     private final Table<Reading> direct;
@@ -20,37 +20,37 @@ final class RetriesTest {
         direct = cluster.client().createTable(Reading.table("retries"));
     }
 
-    private static Table<Reading> at(String servers, Duration timeout) {
+    private static Table<Reading> openTable(String servers, Duration timeout) {
         return Client.builder(servers).timeout(timeout).attemptTimeout(Duration.ofMillis(500)).connect()
                 .table("retries", Reading.class);
     }
 
-    public void aPutIsStoredOnceWhateverBecomesOfItsAnswers() throws IOException {
+    public void aPutIsStoredOnceDespiteLostResponses() throws IOException {
         try (Relay one = new Relay(cluster); Relay other = new Relay(cluster)) {
-            one.plan(Relay.Fault.LOSE_ANSWER, Relay.Fault.BAD_GATEWAY);
-            other.plan(Relay.Fault.STALL_IN_ANSWER, Relay.Fault.BUSY);
-            at(one.address + "," + other.address, Check.DEADLINE).put(Reading.of("once", 1));
+            one.plan(Relay.Fault.LOSE_RESPONSE, Relay.Fault.BAD_GATEWAY);
+            other.plan(Relay.Fault.STALL_IN_RESPONSE, Relay.Fault.BUSY);
+            openTable(one.address + "," + other.address, Check.DEADLINE).put(Reading.of("once", 1));
             Check.equal(1L, direct.key("once").count());
         }
     }
 
-    public void aRefusalAfterALostAnswerLeavesTheOutcomeUnknown() throws IOException {
+    public void aRejectionAfterALostResponseLeavesTheOutcomeUnknown() throws IOException {
         try (Relay relay = new Relay(cluster)) {
-            var table = at(relay.address, Check.DEADLINE);
+            var table = openTable(relay.address, Check.DEADLINE);
             List<Reading> rows = Reading.range("unknown", 0, 3);
             relay.plan(Relay.Fault.BUSY, Relay.Fault.DISK_FULL);
             Check.equal(175, Check.fails(NotStoredException.class, "full", () -> table.putAll(rows)).code());
-            relay.plan(Relay.Fault.LOSE_ANSWER, Relay.Fault.DISK_FULL);
+            relay.plan(Relay.Fault.LOSE_RESPONSE, Relay.Fault.DISK_FULL);
             var unknown = Check.fails(UnknownOutcomeException.class, "full", () -> table.putAll(rows));
-            at(cluster.tablets.get(0), Check.DEADLINE).putAll(rows, unknown.id().orElseThrow());
+            openTable(cluster.tablets.get(0), Check.DEADLINE).putAll(rows, unknown.id().orElseThrow());
             Check.equal(3L, direct.key("unknown").count());
         }
     }
 
     public void conditionalWritesAreRetriedOnlyAfterARejection() throws IOException {
         try (Relay relay = new Relay(cluster)) {
-            var table = at(relay.address, Check.DEADLINE);
-            relay.plan(Relay.Fault.BUSY, Relay.Fault.LOSE_ANSWER);
+            var table = openTable(relay.address, Check.DEADLINE);
+            relay.plan(Relay.Fault.BUSY, Relay.Fault.LOSE_RESPONSE);
             Check.fails(UnknownOutcomeException.class, "", () -> table.putIfNewest(null, Reading.of("swap", 1)));
             Check.equal(1L, direct.key("swap").count());
             relay.plan(Relay.Fault.BAD_GATEWAY);
@@ -101,14 +101,14 @@ final class RetriesTest {
         relay.close();
         Check.equal(1004, Check.fails(NotStoredException.class, "", () -> table.put(Reading.of("none", 1))).code());
         Check.fails(StelaException.class, "correct the list", () -> Client.connect(relay.address));
-        Check.equal(0L, at(relay.address + "," + cluster.nameserver, Check.DEADLINE).key("none").count());
+        Check.equal(0L, openTable(relay.address + "," + cluster.nameserver, Check.DEADLINE).key("none").count());
     }
 
-    /** The timeout is as short as this machine allows. */
+    /** Opens the table with the shortest timeout that suffices on this machine. */
     private static Table<Reading> withShortTimeout(String server) {
         for (Duration timeout = Duration.ofMillis(400); ; timeout = timeout.multipliedBy(2)) {
             try {
-                return at(server, timeout);
+                return openTable(server, timeout);
             } catch (StelaException e) {
                 if (timeout.compareTo(Check.DEADLINE) > 0) {
                     throw e;

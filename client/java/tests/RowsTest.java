@@ -32,7 +32,7 @@ final class RowsTest {
         return client.createTable(table.partitions(1).replicas(1));
     }
 
-    public void everyValueComesBackAndComparesEqual() {
+    public void valuesOfEveryTypeRoundTrip() {
         record All(int id, Boolean b, Short s, Integer i, Long l, Float f, Double d, String t,
                 LocalDate day, Instant at) {}
         var table = create(NewTable.of("types", All.class).index("id", null));
@@ -58,28 +58,28 @@ final class RowsTest {
         Check.invalid("declare it as Long", () -> client.table("types", Primitive.class).get(1));
     }
 
-    public void keysThatLookAlikeStayApart() {
+    public void similarKeysDoNotCollide() {
         record Pair(String a, String b, Instant at) {}
         var table = create(NewTable.of("pairs", Pair.class)
                 .index("ab", List.of("a", "b"), "at").index("ba", List.of("b", "a"), "at").index("a", "at"));
-        List<String> texts = Arrays.asList(null, "null", "-", "", "|", "\\", "é &=+%#?/");
-        List<Pair> rows = texts.stream().flatMap(a -> texts.stream().map(b -> new Pair(a, b, AT))).toList();
+        List<String> strings = Arrays.asList(null, "null", "-", "", "|", "\\", "é &=+%#?/");
+        List<Pair> rows = strings.stream().flatMap(a -> strings.stream().map(b -> new Pair(a, b, AT))).toList();
         table.putAll(rows);
         for (Pair row : rows) {
             Check.equal(List.of(row), table.key(Key.of(row.a, row.b)).list());
         }
         Check.equal(rows, table.keys(rows.stream().map(row -> Key.of(row.b, row.a)).toList()).index("ba").list());
-        for (String a : texts) {
-            Check.equal(Collections.nCopies(texts.size(), a), table.key(a).index("a").stream().map(Pair::a).toList());
+        for (String a : strings) {
+            Check.equal(Collections.nCopies(strings.size(), a), table.key(a).index("a").stream().map(Pair::a).toList());
         }
         Check.invalid("Key.of(a, b)", () -> table.get("x|y"));
         Check.invalid("takes String, not Integer", () -> table.get(Key.of("x", 7)));
         Check.invalid("surrogate", () -> table.get(Key.of("x", "\ud800")));
         Check.invalid("has ab, ba, a", () -> table.key("x").index("b").list());
-        Check.invalid("is null", () -> table.keys(texts).index("a").list());
+        Check.invalid("is null", () -> table.keys(strings).index("a").list());
     }
 
-    public void keysHaveAnyTypeOfAnIndex() {
+    public void compositeKeysMixColumnTypes() {
         record Mixed(boolean b, long l, LocalDate day, Instant at) {}
         var table = create(NewTable.of("mixed", Mixed.class).index("all", List.of("b", "l", "day", "at"), null));
         Mixed row = new Mixed(true, -7, LocalDate.of(2026, 2, 3), AT);
@@ -132,7 +132,7 @@ final class RowsTest {
         Check.equal(List.of(), client.databases());
     }
 
-    public void mistakesAreNamed() {
+    public void errorsDescribeInvalidArguments() {
         var table = create(Reading.table("mistakes"));
         List<Reading> rows = List.of(Reading.of("a", 1), new Reading("a", null, 2));
         Check.fails(NotStoredException.class, "row 2", () -> table.putAll(rows));
@@ -155,7 +155,7 @@ final class RowsTest {
         }
     }
 
-    public void oneOfManyReplacesARow() {
+    public void onlyOneConcurrentCompareAndSetSucceeds() {
         var table = create(Reading.table("race"));
         Reading first = Reading.of("a", 0);
         Check.equal(true, table.putIfNewest(null, first));

@@ -17,23 +17,24 @@ import stela.ClientBuilder;
 import stela.NotStoredException;
 import stela.StelaException;
 
-/** A cluster that requires logins and TLS. */
+/** A cluster that requires authentication and TLS. */
 final class SecurityTest {
     private static final String PASSWORD = "correct: hörse battery";
 
-    public void loginsAndTls() throws Exception {
+    public void authenticationAndTls() throws Exception {
         Cluster cluster = new Cluster();
         cluster.stela("", "cert authority");
         cluster.stela("", "cert server node --host " + cluster.host);
         cluster.stela("", "cert user ann");
         cluster.startAll(1, "--tls_cert=node.pem", "--tls_key=node-key.pem", "--tls_ca=ca.pem");
-        String at = " --tls_ca ca.pem --nameservers " + cluster.nameserver;
-        cluster.stela(PASSWORD + "\n", "user add root --role admin" + at);
-        cluster.stela("", "user add ann --role shop=reader --no-password" + at);
-        cluster.stela(PASSWORD + "\n", "user add bob --role shop=operator" + at);
-        String token = cluster.stela("", "user token ann test" + at).lines()
+        String connection = " --tls_ca ca.pem --nameservers " + cluster.nameserver;
+        cluster.stela(PASSWORD + "\n", "user add root --role admin" + connection);
+        cluster.stela("", "user add ann --role shop=reader --no-password" + connection);
+        cluster.stela(PASSWORD + "\n", "user add bob --role shop=operator" + connection);
+        String token = cluster.stela("", "user token ann test" + connection).lines()
                 .filter(line -> line.matches("\\S+")).findFirst().orElseThrow();
-        Check.eventually("the cluster is closed", () -> cluster.tryStela("", "access on --tls" + at).status() == 0);
+        Check.eventually("authentication is on",
+                () -> cluster.tryStela("", "access on --tls" + connection).status() == 0);
 
         Path ca = cluster.dir.resolve("ca.pem");
         Supplier<ClientBuilder> tls = () -> Client.builder(cluster.nameserver).timeout(Check.DEADLINE).tlsCa(ca);

@@ -4,104 +4,108 @@ import java.math.BigDecimal;
 import java.util.Objects;
 
 /**
- * What {@link Selection#aggregate} computes: {@code new Aggregates().every("1h").avg("celsius")}. The answer has fields
- * such as {@code avg_celsius}. Each method returns a changed copy.
+ * The functions and grouping of an aggregate query, for {@link Selection#aggregate}. For example, {@code new
+ * Aggregates().every("1h").avg("celsius")} returns rows with the field {@code avg_celsius}. Instances are immutable:
+ * each method returns a modified copy.
  */
 public final class Aggregates {
-    final Query functions;
-    final Query grouping;
+    final QueryString functions;
+    final QueryString grouping;
 
-    /** No function yet. */
+    /** Creates a query without functions. */
     public Aggregates() {
-        this(Query.EMPTY, Query.EMPTY);
+        this(QueryString.EMPTY, QueryString.EMPTY);
     }
 
-    private Aggregates(Query functions, Query grouping) {
+    private Aggregates(QueryString functions, QueryString grouping) {
         this.functions = functions;
         this.grouping = grouping;
     }
 
-    /** The number of rows, in the field {@code count}. */
+    /** Counts rows, in the field {@code count}. */
     public Aggregates count() {
         return function("count", "true");
     }
 
-    /** The number of values that are not null. */
+    /** Counts the non-null values of a column. */
     public Aggregates count(String column) {
         return function("count", column);
     }
 
-    /** The sum, which is exact for integers. */
+    /** Sums a column. The result is exact for integers. */
     public Aggregates sum(String column) {
         return function("sum", column);
     }
 
-    /** The average. */
+    /** Averages a column. */
     public Aggregates avg(String column) {
         return function("avg", column);
     }
 
-    /** The least value. */
+    /** Finds the minimum of a column. */
     public Aggregates min(String column) {
         return function("min", column);
     }
 
-    /** The greatest value. */
+    /** Finds the maximum of a column. */
     public Aggregates max(String column) {
         return function("max", column);
     }
 
-    /** The value of the oldest row. */
+    /** Takes the value of a column in the oldest row. */
     public Aggregates first(String column) {
         return function("first", column);
     }
 
-    /** The value of the newest row. */
+    /** Takes the value of a column in the newest row. */
     public Aggregates last(String column) {
         return function("last", column);
     }
 
-    /** The number of different values; an estimate above 2,000. */
+    /** Counts the distinct values of a column. Counts above 2,000 are estimates. */
     public Aggregates distinct(String column) {
         return function("distinct", column);
     }
 
-    /** The median. */
+    /** Computes the median of a column. */
     public Aggregates median(String column) {
         return function("median", column);
     }
 
-    /** A percentile. That for 99.9 is in the field {@code p99_9_COLUMN}. */
+    /** Computes a percentile of a column. For 99.9, the result is in the field {@code p99_9_COLUMN}. */
     public Aggregates percentile(double percent, String column) {
         if (!(percent >= 0 && percent <= 100)) {
-            throw new IllegalArgumentException("a percentile is between 0 and 100, not " + percent);
+            throw new IllegalArgumentException("a percentile must be between 0 and 100, not " + percent);
         }
         return function("p" + BigDecimal.valueOf(percent).stripTrailingZeros().toPlainString(), column);
     }
 
-    /** The length of a bucket, such as {@code 15m} or {@code 1mo}. The field {@code time} has its beginning. */
+    /**
+     * Groups rows into time buckets, such as {@code 15m} or {@code 1mo}. The field {@code time} holds the start of each
+     * bucket.
+     */
     public Aggregates every(String length) {
-        return grouped("every", length);
+        return withGrouping("every", length);
     }
 
-    /** Each answer is about this much time before the end of its bucket. */
+    /** Makes each result cover a sliding window of this length, which ends where its bucket ends. */
     public Aggregates window(String length) {
-        return grouped("window", length);
+        return withGrouping("window", length);
     }
 
-    /** The calendar of the buckets, such as {@code Europe/Lisbon}; the default is UTC. */
+    /** Sets the time zone of the buckets, such as {@code Europe/Lisbon}. The default is UTC. */
     public Aggregates zone(String name) {
-        return grouped("zone", name);
+        return withGrouping("zone", name);
     }
 
-    /** Buckets without rows have an answer, too. */
+    /** Includes empty buckets in the result. */
     public Aggregates fill() {
-        return grouped("fill", "true");
+        return withGrouping("fill", "true");
     }
 
-    /** Each value of this column has answers of its own. */
+    /** Groups rows by a column. */
     public Aggregates by(String column) {
-        return grouped("by", column);
+        return withGrouping("by", column);
     }
 
     /** Adds any aggregate function that the server supports. Its result is in the field {@code NAME_COLUMN}. */
@@ -110,7 +114,7 @@ public final class Aggregates {
         return new Aggregates(functions.with(name, Objects.requireNonNull(column, "column")), grouping);
     }
 
-    private Aggregates grouped(String name, String value) {
+    private Aggregates withGrouping(String name, String value) {
         return new Aggregates(functions, grouping.with(name, Objects.requireNonNull(value, name)));
     }
 }

@@ -5,27 +5,27 @@ import com.fasterxml.jackson.databind.node.JsonNodeFactory;
 import java.util.ArrayList;
 import java.util.List;
 
-/** A connection to a cluster. All threads of a program can share one. */
+/** A connection to a cluster. It is thread-safe, so one client can serve a whole application. */
 public final class Client implements AutoCloseable {
-    final Servers servers;
-    final Background background;
+    final FailoverTransport servers;
+    final AsyncExecutor asyncExecutor;
 
-    Client(Servers servers, Background background) {
+    Client(FailoverTransport servers, AsyncExecutor asyncExecutor) {
         this.servers = servers;
-        this.background = background;
+        this.asyncExecutor = asyncExecutor;
     }
 
-    /** Connects to nameservers or tablets: {@code host:port,host:port}. One that answers is enough. */
+    /** Connects to nameservers or tablets: {@code host:port,host:port}. One reachable server is enough. */
     public static Client connect(String servers) {
         return builder(servers).connect();
     }
 
-    /** The same as {@link #connect}, with a login, TLS or other timeouts. */
+    /** Returns a builder for a client with credentials, TLS or custom timeouts. See {@link #connect}. */
     public static ClientBuilder builder(String servers) {
         return new ClientBuilder(servers);
     }
 
-    /** The databases that this user may read. */
+    /** Lists the databases that this user may read. */
     public List<String> databases() {
         List<String> names = new ArrayList<>();
         servers.call(Request.read("/dbs")).path("dbs").forEach(name -> names.add(name.asText()));
@@ -39,7 +39,7 @@ public final class Client implements AutoCloseable {
 
     /** Drops a database that has no tables. */
     public void dropDatabase(String name) {
-        servers.call(Request.atMostOnce("DELETE", "/dbs/" + segment(name), null));
+        servers.call(Request.atMostOnce("DELETE", "/dbs/" + pathSegment(name), null));
     }
 
     /** Creates a table and opens it. */
@@ -48,7 +48,7 @@ public final class Client implements AutoCloseable {
         return open(table.database, table.name, table.rows);
     }
 
-    /** Opens a table that is in no database. */
+    /** Opens a table that does not belong to a database. */
     public <R extends Record> Table<R> table(String name, Class<R> rowClass) {
         return table("", name, rowClass);
     }
@@ -58,7 +58,7 @@ public final class Client implements AutoCloseable {
         return open(database, name, new RowType<>(rowClass));
     }
 
-    /** Drops a table that is in no database. */
+    /** Drops a table that does not belong to a database. */
     public void dropTable(String name) {
         dropTable("", name);
     }
@@ -68,10 +68,10 @@ public final class Client implements AutoCloseable {
         servers.call(Request.atMostOnce("DELETE", tablePath(database, name), null));
     }
 
-    /** Waits for the asynchronous calls that were started, and ends the use of the client and its tables. */
+    /** Waits for pending asynchronous calls, then closes the client and its tables. */
     @Override
     public void close() {
-        background.close();
+        asyncExecutor.close();
         servers.close();
     }
 
@@ -81,29 +81,29 @@ public final class Client implements AutoCloseable {
         return new Table<>(this, database, schema, rows);
     }
 
-    /** Asks for the list of tables, since a server describes a single one from a cache that may be a second old. */
+    /** Fetches a schema from the table list, because the single-table route may be stale by up to a second. */
     Schema schema(String database, String name) {
         for (JsonNode table : servers.call(Request.read(tablesPath(database))).path("tables")) {
             if (table.path("name").asText().equals(name) && table.path("db").asText().equals(database)) {
                 return Schema.parse(table);
             }
         }
-        String place = database.isEmpty() ? "outside of databases" : "in database " + database;
-        throw new StelaException(StelaException.TABLE_NOT_FOUND, "there is no table '" + name + "' " + place, null);
+        String scope = database.isEmpty() ? "outside of databases" : "in database " + database;
+        throw new StelaException(StelaException.TABLE_NOT_FOUND, "table '" + name + "' not found " + scope, null);
     }
 
     static String tablePath(String database, String name) {
-        return tablesPath(database) + "/" + segment(name);
+        return tablesPath(database) + "/" + pathSegment(name);
     }
 
     private static String tablesPath(String database) {
-        return database.isEmpty() ? "/tables" : "/dbs/" + segment(database) + "/tables";
+        return database.isEmpty() ? "/tables" : "/dbs/" + pathSegment(database) + "/tables";
     }
 
-    private static String segment(String name) {
+    private static String pathSegment(String name) {
         if (name.isEmpty()) {
-            throw new IllegalArgumentException("a name may not be empty");
+            throw new IllegalArgumentException("a database or table name must not be empty");
         }
-        return Query.encode(name);
+        return QueryString.encode(name);
     }
 }

@@ -19,7 +19,7 @@ import java.util.Objects;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.TrustManagerFactory;
 
-/** The settings of a client: see {@link Client#builder}. */
+/** Configures and connects a client: see {@link Client#builder}. */
 public final class ClientBuilder {
     private final String servers;
     private Duration timeout = Duration.ofSeconds(30);
@@ -31,67 +31,71 @@ public final class ClientBuilder {
         this.servers = Objects.requireNonNull(servers, "servers");
     }
 
-    /** How long a request is repeated; the default is 30 s. */
+    /** Sets how long a request is retried. The default is 30 s. */
     public ClientBuilder timeout(Duration limit) {
-        timeout = checked(limit);
+        timeout = checkTimeout(limit);
         return this;
     }
 
-    /** How long a read or a put waits before it tries the next server; the default is 3 s. It doubles each time. */
+    /**
+     * Sets how long a read or a put waits for a server before it tries the next one. The default is 3 s, and the limit
+     * doubles after each attempt that times out.
+     */
     public ClientBuilder attemptTimeout(Duration limit) {
-        attemptTimeout = checked(limit);
+        attemptTimeout = checkTimeout(limit);
         return this;
     }
 
-    /** Logs in with a password. */
+    /** Authenticates with a user name and password. */
     public ClientBuilder login(String user, String password) {
-        String both = Objects.requireNonNull(user, "user") + ":" + Objects.requireNonNull(password, "password");
-        authorization = "Basic " + Base64.getEncoder().encodeToString(both.getBytes(StandardCharsets.UTF_8));
+        String credentials = Objects.requireNonNull(user, "user") + ":" + Objects.requireNonNull(password, "password");
+        authorization = "Basic " + Base64.getEncoder().encodeToString(credentials.getBytes(StandardCharsets.UTF_8));
         return this;
     }
 
-    /** Logs in with a token. White space around it is ignored. */
+    /** Authenticates with a token. Surrounding whitespace is ignored. */
     public ClientBuilder token(String token) {
-        // The error of the JDK would show the token.
+        // Validate here, because the JDK's error for an invalid header would reveal the token.
         if (!token.strip().matches("[!-~]+")) {
-            throw new IllegalArgumentException("a token is the one word that 'stela user token' prints");
+            throw new IllegalArgumentException("invalid token: use the single word that 'stela user token' prints");
         }
         authorization = "Bearer " + token.strip();
         return this;
     }
 
-    /** Uses TLS, and trusts only the authorities in this PEM file. */
+    /** Enables TLS and trusts only the CA certificates in this PEM file. */
     public ClientBuilder tlsCa(Path file) {
         try (InputStream pem = Files.newInputStream(file)) {
-            KeyStore authorities = KeyStore.getInstance(KeyStore.getDefaultType());
-            authorities.load(null, null);
-            for (Certificate authority : CertificateFactory.getInstance("X.509").generateCertificates(pem)) {
-                authorities.setCertificateEntry("authority" + authorities.size(), authority);
+            KeyStore trustStore = KeyStore.getInstance(KeyStore.getDefaultType());
+            trustStore.load(null, null);
+            for (Certificate certificate : CertificateFactory.getInstance("X.509").generateCertificates(pem)) {
+                trustStore.setCertificateEntry("authority" + trustStore.size(), certificate);
             }
-            if (authorities.size() == 0) {
-                throw new GeneralSecurityException("it has no certificate");
+            if (trustStore.size() == 0) {
+                throw new GeneralSecurityException("the file contains no certificate");
             }
             TrustManagerFactory trust = TrustManagerFactory.getInstance(TrustManagerFactory.getDefaultAlgorithm());
-            trust.init(authorities);
+            trust.init(trustStore);
             SSLContext context = SSLContext.getInstance("TLS");
             context.init(null, trust.getTrustManagers(), null);
             return tls(context);
         } catch (IOException | GeneralSecurityException e) {
-            throw new IllegalArgumentException("cannot use " + file + " (" + e + "): give the cluster's ca.pem", e);
+            throw new IllegalArgumentException("cannot use " + file + " (" + e + "): pass the cluster's ca.pem", e);
         }
     }
 
-    /** Uses TLS with this context, which may have the certificate of a user. */
+    /** Enables TLS with a custom context, which may contain a client certificate. */
     public ClientBuilder tls(SSLContext context) {
         tls = Objects.requireNonNull(context, "context");
         return this;
     }
 
-    /** Returns the client once a server has answered and accepted the login. */
+    /** Connects, and returns the client once a server has accepted the credentials. */
     public Client connect() {
         List<URI> addresses = Arrays.stream(servers.split(",", -1)).map(this::address).distinct().toList();
-        Servers cluster = new Servers(addresses, new Http(tls, authorization), timeout, attemptTimeout);
-        Client client = new Client(cluster, new Background(timeout));
+        FailoverTransport cluster =
+                new FailoverTransport(addresses, new Http(tls, authorization), timeout, attemptTimeout);
+        Client client = new Client(cluster, new AsyncExecutor(timeout));
         try {
             client.databases();
         } catch (RuntimeException e) {
@@ -101,24 +105,24 @@ public final class ClientBuilder {
         return client;
     }
 
-    private URI address(String given) {
-        String server = given.strip();
-        String cure = "'" + server + "' is not a server: give host:port, or several with commas between them";
+    private URI address(String entry) {
+        String server = entry.strip();
+        String message = "'" + server + "' is not a valid server address: use host:port, separated by commas";
         try {
             URI address = new URI((tls == null ? "http://" : "https://") + server).parseServerAuthority();
             int port = address.getPort();
             if (port < 1 || port > 65_535 || !server.equals(address.getHost() + ":" + port)) {
-                throw new IllegalArgumentException(cure);
+                throw new IllegalArgumentException(message);
             }
             return address;
         } catch (URISyntaxException e) {
-            throw new IllegalArgumentException(cure + " (" + e.getReason() + ")", e);
+            throw new IllegalArgumentException(message + " (" + e.getReason() + ")", e);
         }
     }
 
-    private static Duration checked(Duration limit) {
+    private static Duration checkTimeout(Duration limit) {
         if (limit.isNegative() || limit.isZero() || limit.toDays() > 365) {
-            throw new IllegalArgumentException("a timeout is positive and at most a year, not " + limit);
+            throw new IllegalArgumentException("a timeout must be positive and at most a year, not " + limit);
         }
         return limit;
     }

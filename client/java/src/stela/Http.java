@@ -20,15 +20,16 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.SSLHandshakeException;
+import stela.AttemptFailure.Kind;
 
-/** Sends one attempt to one server, and says what its answer means. */
+/** Sends a single attempt to one server and classifies the response. */
 final class Http {
     private static final ObjectMapper JSON = new ObjectMapper();
     private static final Duration CONNECT_TIMEOUT = Duration.ofSeconds(5);
-    private static final int MAX_BODY = 16 << 20;
-    private static final int MAX_TARGET = 65_000;
-    /** The codes that mean "try again" in the calls of OpenMLDB, whose status is always 200. */
-    private static final Set<Integer> TRANSIENT = Set.of(174, 178, 300, 304, 1004);
+    private static final int MAX_BODY_BYTES = 16 << 20;
+    private static final int MAX_URL_BYTES = 65_000;
+    /** The retryable error codes. The OpenMLDB-compatible routes report them with HTTP status 200. */
+    private static final Set<Integer> RETRYABLE_CODES = Set.of(174, 178, 300, 304, 1004);
 
     private final HttpClient client;
     private final String authorization;
@@ -39,7 +40,7 @@ final class Http {
     });
     private volatile Thread selector;
 
-    /** Both may be null. */
+    /** Creates a transport. A null {@code tls} disables TLS, and a null {@code authorization} sends no credentials. */
     Http(SSLContext tls, String authorization) {
         var builder = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).connectTimeout(CONNECT_TIMEOUT);
         builder.executor(this::execute);
@@ -47,7 +48,7 @@ final class Http {
         this.authorization = authorization;
     }
 
-    /** Notes the JDK's selector thread when it hands over a task, because Java 17 has no other way to reach it. */
+    /** Records the JDK's selector thread when it submits a task, because Java 17 has no other way to reach it. */
     private void execute(Runnable task) {
         if (selector == null && Thread.currentThread().getName().endsWith("-SelectorManager")) {
             selector = Thread.currentThread();
@@ -55,7 +56,7 @@ final class Http {
         workers.execute(task);
     }
 
-    /** Ends the threads and closes the connections. The selector thread does so when it is interrupted. */
+    /** Stops the threads. Interrupting the selector thread also closes the connections. */
     void close() {
         if (selector != null) {
             selector.interrupt();
@@ -63,29 +64,29 @@ final class Http {
         workers.shutdown();
     }
 
-    /** Encodes the body. Sizes are checked here, since a server may hang up on too much before it is heard. */
-    static byte[] body(Request request) {
-        if (request.target().length() > MAX_TARGET) {
-            throw new IllegalArgumentException("keys and conditions exceed 65,000 bytes in a URL: ask in parts");
+    /** Encodes the body. Sizes are checked here, because a server may disconnect before its error can be read. */
+    static byte[] encodeBody(Request request) {
+        if (request.target().length() > MAX_URL_BYTES) {
+            throw new IllegalArgumentException("keys and filters exceed 65,000 bytes in the URL: query in parts");
         }
         try {
             byte[] body = request.body() == null ? new byte[0] : JSON.writeValueAsBytes(request.body());
-            if (body.length > MAX_BODY) {
+            if (body.length > MAX_BODY_BYTES) {
                 throw new NotStoredException(
                         StelaException.TOO_LARGE, "the rows exceed 16 MiB as JSON: send them in parts", null);
             }
             return body;
         } catch (IOException e) {
-            throw new IllegalArgumentException("the request cannot be written as JSON", e);
+            throw new IllegalArgumentException("the request cannot be encoded as JSON", e);
         }
     }
 
     /**
-     * Waits for the response for {@code timeoutNanos}. A read waits longer, until the {@link System#nanoTime} in
-     * {@code deadline}, for as long as its server shows that it is ready.
+     * Sends a request and waits up to {@code timeoutNanos} for the response. A read keeps waiting until {@code
+     * deadline}, a {@link System#nanoTime} value, as long as the server passes its readiness probes.
      */
-    JsonNode send(URI server, Request request, byte[] bytes, long timeoutNanos, long deadline) throws Failure {
-        Body body = new Body(bytes);
+    JsonNode send(URI server, Request request, byte[] bytes, long timeoutNanos, long deadline) throws AttemptFailure {
+        RequestBody body = new RequestBody(bytes);
         var builder = HttpRequest.newBuilder(URI.create(server + request.target()))
                 .method(request.method(), body)
                 .header("Content-Type", "application/json");
@@ -97,17 +98,17 @@ final class Http {
         }
         var response = client.sendAsync(builder.build(), HttpResponse.BodyHandlers.ofByteArray());
         try {
-            // The timeout of HttpRequest would end with the headers of the answer.
-            return answer(server, request.writes()
+            // HttpRequest's own timeout is unsuitable, because it covers only the response headers.
+            return parseResponse(server, request.isWrite()
                     ? response.get(timeoutNanos, TimeUnit.NANOSECONDS)
                     : awaitWhileReady(server, response, timeoutNanos, deadline));
         } catch (ExecutionException e) {
-            throw broken(server, body, e.getCause());
+            throw connectionFailure(server, body, e.getCause());
         } catch (TimeoutException e) {
-            throw unanswered(body, server + " has not answered in time", e);
+            throw noResponse(body, server + " did not respond in time", e);
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
-            throw unanswered(body, "interrupted while waiting for " + server, e);
+            throw noResponse(body, "interrupted while waiting for " + server, e);
         } finally {
             if (!response.isDone()) {
                 response.cancel(true);
@@ -149,46 +150,46 @@ final class Http {
         }
     }
 
-    private static Failure broken(URI server, Body body, Throwable cause) {
-        String text;
+    private static AttemptFailure connectionFailure(URI server, RequestBody body, Throwable cause) {
+        String message;
         if (cause instanceof SSLHandshakeException) {
-            text = "TLS with " + server + " failed (" + cause.getMessage() + "): check tlsCa and the certificates";
+            message = "TLS with " + server + " failed (" + cause.getMessage() + "): check tlsCa and the certificates";
         } else if (cause instanceof ConnectException || cause instanceof HttpConnectTimeoutException) {
-            text = "cannot connect to " + server + ": start it, or correct the list of servers";
+            message = "cannot connect to " + server + ": start it, or correct the list of servers";
         } else {
-            return unanswered(body, "the connection to " + server + " failed: " + cause, cause);
+            return noResponse(body, "the connection to " + server + " failed: " + cause, cause);
         }
         // A server that is slow to accept may only be busy.
-        var kind = cause instanceof HttpConnectTimeoutException ? Failure.Kind.UNAVAILABLE : Failure.Kind.UNREACHABLE;
-        return new Failure(kind, StelaException.NO_ANSWER, text, cause);
+        var kind = cause instanceof HttpConnectTimeoutException ? Kind.UNAVAILABLE : Kind.UNREACHABLE;
+        return new AttemptFailure(kind, StelaException.NO_RESPONSE, message, cause);
     }
 
-    private static Failure unanswered(Body body, String text, Throwable cause) {
-        Failure.Kind kind = body.withdraw() ? Failure.Kind.UNAVAILABLE : Failure.Kind.UNKNOWN;
-        return new Failure(kind, StelaException.NO_ANSWER, text, cause);
+    private static AttemptFailure noResponse(RequestBody body, String message, Throwable cause) {
+        Kind kind = body.withdraw() ? Kind.UNAVAILABLE : Kind.UNKNOWN;
+        return new AttemptFailure(kind, StelaException.NO_RESPONSE, message, cause);
     }
 
-    private static JsonNode answer(URI server, HttpResponse<byte[]> response) throws Failure {
+    private static JsonNode parseResponse(URI server, HttpResponse<byte[]> response) throws AttemptFailure {
         int status = response.statusCode();
-        JsonNode answer = parse(response.body());
-        if (!answer.path("code").isInt() || !answer.has("msg")) {
-            // A proxy that reports an error of the server may have passed the request on.
-            Failure.Kind kind = status >= 300 && status < 500 ? Failure.Kind.REFUSED : Failure.Kind.UNKNOWN;
-            String text = server + " answers with status " + status + ", and not as Stela does: check the address";
-            throw new Failure(kind, StelaException.NO_ANSWER, text, null);
+        JsonNode json = parse(response.body());
+        if (!json.path("code").isInt() || !json.has("msg")) {
+            // A proxy that reports a server error may already have forwarded the request.
+            Kind kind = status >= 300 && status < 500 ? Kind.REJECTED : Kind.UNKNOWN;
+            String message = server + " sent a non-Stela response with status " + status + ": check the address";
+            throw new AttemptFailure(kind, StelaException.NO_RESPONSE, message, null);
         }
-        int code = answer.path(answer.has("reason") ? "reason" : "code").asInt();
+        int code = json.path(json.has("reason") ? "reason" : "code").asInt();
         if (code == 0) {
-            return answer;
+            return json;
         }
-        throw new Failure(kind(status, code, answer.path("stored")), code, answer.get("msg").asText(), null);
+        throw new AttemptFailure(classify(status, code, json.path("stored")), code, json.get("msg").asText(), null);
     }
 
-    private static Failure.Kind kind(int status, int code, JsonNode stored) {
-        if (stored.isNull() || stored.isMissingNode() && (status == 504 || code == StelaException.NO_ANSWER)) {
-            return Failure.Kind.UNKNOWN;
+    private static Kind classify(int status, int code, JsonNode stored) {
+        if (stored.isNull() || stored.isMissingNode() && (status == 504 || code == StelaException.NO_RESPONSE)) {
+            return Kind.UNKNOWN;
         }
-        return status == 503 || TRANSIENT.contains(code) ? Failure.Kind.UNAVAILABLE : Failure.Kind.REFUSED;
+        return status == 503 || RETRYABLE_CODES.contains(code) ? Kind.UNAVAILABLE : Kind.REJECTED;
     }
 
     private static JsonNode parse(byte[] body) {

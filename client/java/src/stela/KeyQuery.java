@@ -9,31 +9,34 @@ import java.util.regex.Pattern;
 import java.util.stream.Collectors;
 
 /**
- * Writes keys into a query. HTTP has two ways, and neither can express every key. The names of the columns are
- * preferred, because the server then knows whether the index has escapes; the other way is the text of the key.
+ * Encodes keys as URL parameters. The HTTP API has two forms, and neither can express every key. One parameter per
+ * column is preferred, because the server then applies the escaping that the index uses. The fallback is the {@code
+ * key} parameter with the encoded key.
  */
 final class KeyQuery {
-    /** Beside aggregates, a server may refuse a column with such a name as ambiguous. */
-    private static final Pattern AGGREGATE_WORD = Pattern.compile(
+    /** The parameters of aggregate queries. A server may reject a column with one of these names as ambiguous. */
+    private static final Pattern AGGREGATE_PARAMETER = Pattern.compile(
             "every|window|zone|by|where|fill|count|sum|avg|min|max|first|last|distinct|median|p[0-9._]+");
 
     private KeyQuery() {}
 
-    static Query of(Schema schema, Schema.Index index, List<?> keys, boolean aggregates) {
+    static QueryString of(Schema schema, Schema.Index index, List<?> keys, boolean aggregates) {
         List<String> columns = index.columns().isEmpty() ? List.of("key") : index.columns();
-        List<List<String>> texts = keys.stream().map(key -> texts(schema, columns, key)).distinct().toList();
-        boolean byColumns = isFoundByColumns(schema, index)
-                && (texts.size() == 1 || columns.size() == 1)
-                && texts.stream().noneMatch(key -> key.contains("null"))
-                && !(aggregates && columns.stream().anyMatch(AGGREGATE_WORD.asMatchPredicate()));
-        Query query = byColumns || index.columns().isEmpty() ? Query.EMPTY : Query.EMPTY.with("index", index.name());
-        for (List<String> key : texts) {
+        List<List<String>> keyStrings = keys.stream().map(key -> keyStrings(schema, columns, key)).distinct().toList();
+        boolean byColumns = isIdentifiedByColumns(schema, index)
+                && (keyStrings.size() == 1 || columns.size() == 1)
+                && keyStrings.stream().noneMatch(key -> key.contains("null"))
+                && !(aggregates && columns.stream().anyMatch(AGGREGATE_PARAMETER.asMatchPredicate()));
+        QueryString query = byColumns || index.columns().isEmpty()
+                ? QueryString.EMPTY
+                : QueryString.EMPTY.with("index", index.name());
+        for (List<String> key : keyStrings) {
             if (byColumns) {
                 for (int i = 0; i < columns.size(); i++) {
                     query = query.withColumn(columns.get(i), Objects.requireNonNullElse(key.get(i), "null"));
                 }
             } else if (columns.size() == 1) {
-                query = query.with("key", single(key.get(0), schema.columns().get(columns.get(0))));
+                query = query.with("key", singleColumnKey(key.get(0), schema.columns().get(columns.get(0))));
             } else {
                 query = query.with("key", key.stream().map(KeyQuery::escape).collect(Collectors.joining("|")));
             }
@@ -41,50 +44,52 @@ final class KeyQuery {
         return query;
     }
 
-    /** A server takes the first index that has the columns, in any order. */
-    private static boolean isFoundByColumns(Schema schema, Schema.Index index) {
+    /**
+     * Returns whether column names identify this index. A server picks the first index with the same set of columns.
+     */
+    private static boolean isIdentifiedByColumns(Schema schema, Schema.Index index) {
         Set<String> columns = Set.copyOf(index.columns());
         return !columns.isEmpty() && schema.indexes().stream()
                 .takeWhile(earlier -> !earlier.equals(index))
                 .noneMatch(earlier -> Set.copyOf(earlier.columns()).equals(columns));
     }
 
-    private static List<String> texts(Schema schema, List<String> columns, Object key) {
-        List<Object> values = key instanceof Key several ? several.values() : Collections.singletonList(key);
+    private static List<String> keyStrings(Schema schema, List<String> columns, Object key) {
+        List<Object> values = key instanceof Key composite ? composite.values() : Collections.singletonList(key);
         if (values.size() != columns.size()) {
             throw new IllegalArgumentException(
-                    "a key has one value for each column of its index: Key.of(" + String.join(", ", columns) + ")");
+                    "a key must have one value per column of its index: Key.of(" + String.join(", ", columns) + ")");
         }
-        List<String> texts = new ArrayList<>();
+        List<String> keyStrings = new ArrayList<>();
         for (String column : columns) {
-            Object value = values.get(texts.size());
-            texts.add(value == null ? null : text(value, column, schema.columns().get(column)));
+            Object value = values.get(keyStrings.size());
+            keyStrings.add(value == null ? null : keyString(value, column, schema.columns().get(column)));
         }
-        return texts;
+        return keyStrings;
     }
 
-    private static String text(Object value, String column, Type type) {
-        Type given = Type.of(value.getClass(), "the key");
-        Type wanted = type == Type.BYTES ? Type.STRING : type;
-        if (!given.fits(wanted) && !(given.isInteger() && wanted.isInteger())) {
+    private static String keyString(Object value, String column, Type type) {
+        Type actual = Type.of(value.getClass(), "the key");
+        Type expected = type == Type.BYTES ? Type.STRING : type;
+        if (!actual.canRepresent(expected) && !(actual.isInteger() && expected.isInteger())) {
             throw new IllegalArgumentException("column %s of the key takes %s, not %s"
-                    .formatted(column, wanted.javaType.getSimpleName(), given.javaType.getSimpleName()));
+                    .formatted(column, expected.javaType.getSimpleName(), actual.javaType.getSimpleName()));
         }
-        return given.encode(value).asText();
+        return actual.encode(value).asText();
     }
 
-    private static String single(String text, Type type) {
-        if (text == null && (type == Type.STRING || type == Type.BYTES)) {
+    private static String singleColumnKey(String keyString, Type type) {
+        if (keyString == null && (type == Type.STRING || type == Type.BYTES)) {
             throw new IllegalArgumentException(
-                    "the key null cannot be expressed in this request: use all().where(\"COLUMN is null\")");
+                    "this request cannot express a null key: use all().where(\"COLUMN is null\")");
         }
-        return text == null ? "-" : text;
+        return keyString == null ? "-" : keyString;
     }
 
-    private static String escape(String text) {
-        if (text == null) {
+    private static String escape(String keyString) {
+        if (keyString == null) {
             return "-";
         }
-        return text.equals("-") ? "\\-" : text.replace("\\", "\\\\").replace("|", "\\|");
+        return keyString.equals("-") ? "\\-" : keyString.replace("\\", "\\\\").replace("|", "\\|");
     }
 }

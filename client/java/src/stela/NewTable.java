@@ -27,7 +27,7 @@ public final class NewTable<R extends Record> {
         json.put("name", name);
     }
 
-    /** A table with a column for each component of the record. Those of primitive types may not be null. */
+    /** Defines a table with one column per record component. Components of primitive types become NOT NULL. */
     public static <R extends Record> NewTable<R> of(String name, Class<R> rowClass) {
         NewTable<R> table = new NewTable<>(name, rowClass);
         for (RowType.Field field : table.rows.fields) {
@@ -43,26 +43,34 @@ public final class NewTable<R extends Record> {
         return table;
     }
 
-    /** A table whose rows have {@code key} and {@code value}, as String or byte[], and may have {@code time}. */
+    /**
+     * Defines a key-value table. The record has {@code key} and {@code value}, as String or byte[], and optionally
+     * {@code time}.
+     */
     public static <R extends Record> NewTable<R> withoutColumns(String name, Class<R> rowClass) {
         NewTable<R> table = new NewTable<>(name, rowClass);
         Schema.withoutColumns(name).check(table.rows);
         return table;
     }
 
-    /** Adds an index that has the name of its only column. */
+    /** Adds a single-column index that is named after its column. */
     public NewTable<R> index(String column, String timeColumn) {
         return index(column, List.of(column), timeColumn);
     }
 
-    /** Adds an index. If the time column is null, the time of a row is its field {@code time}, or the present. */
+    /**
+     * Adds an index. If {@code timeColumn} is null, a row's time is its field {@code time}, or else the current time.
+     */
     public NewTable<R> index(String indexName, List<String> keyColumns, String timeColumn) {
         ArrayNode names = indexes.addObject().put("name", indexName).put("time", timeColumn).putArray("columns");
         keyColumns.forEach(names::add);
         return this;
     }
 
-    /** Declares the unit of the {@code long} time column of the last index. Instants, buckets and the ttl follow it. */
+    /**
+     * Declares the unit of the {@code long} time column of the most recently added index. Instants, buckets and the TTL
+     * are converted to this unit.
+     */
     public NewTable<R> timeUnit(TimeUnit unit) {
         if (indexes.isEmpty()) {
             throw new IllegalArgumentException("a time unit belongs to an index: call index before timeUnit");
@@ -72,51 +80,51 @@ public final class NewTable<R extends Record> {
             case MILLISECONDS -> "ms";
             case MICROSECONDS -> "us";
             case NANOSECONDS -> "ns";
-            default -> throw new IllegalArgumentException("a time unit is seconds or finer, not " + unit);
+            default -> throw new IllegalArgumentException("a time unit must be seconds or finer, not " + unit);
         });
         return this;
     }
 
-    /** Its database; by default it is in none. */
+    /** Creates the table in this database. By default, a table does not belong to a database. */
     public NewTable<R> inDatabase(String databaseName) {
         database = Objects.requireNonNull(databaseName, "database");
         return this;
     }
 
-    /** Rows expire at this age, which must be whole minutes. */
+    /** Expires rows at this age, which must be a whole number of minutes. */
     public NewTable<R> ttl(Duration age) {
         if (age.toMinutes() < 1 || !age.equals(Duration.ofMinutes(age.toMinutes()))) {
-            throw new IllegalArgumentException("a ttl is one or more whole minutes, not " + age);
+            throw new IllegalArgumentException("a TTL must be one or more whole minutes, not " + age);
         }
         json.put("ttl_minutes", age.toMinutes());
         return this;
     }
 
-    /** Only this many of the newest rows of a key stay. */
+    /** Keeps only this many of the newest rows of each key. */
     public NewTable<R> ttlRows(long count) {
         json.put("ttl_rows", count);
         return this;
     }
 
-    /** The default is 8. */
+    /** Sets the number of partitions. The default is 8. */
     public NewTable<R> partitions(int count) {
         json.put("partitions", count);
         return this;
     }
 
-    /** The default is 3, or the number of tablets if there are fewer. */
+    /** Sets the replicas per partition. The default is 3, or the number of tablets if there are fewer. */
     public NewTable<R> replicas(int count) {
         json.put("replicas", count);
         return this;
     }
 
-    /** A row replaces one with the same time and the same key in the first index. */
+    /** Makes a row replace an earlier one that has the same time and the same key in the first index. */
     public NewTable<R> replaceByTime() {
         json.put("replace", "time");
         return this;
     }
 
-    /** The table may exist already, if it has these columns and indexes. */
+    /** Opens an existing table instead of failing, if it has these columns and indexes. */
     public NewTable<R> existOk() {
         json.put("exist_ok", true);
         return this;

@@ -1,6 +1,6 @@
 package stela;
 
-/** The call has changed nothing, and will not do so later. */
+/** A write failed without any effect, and will not take effect later. */
 public final class NotStoredException extends StelaException {
     private static final long serialVersionUID = 1;
 

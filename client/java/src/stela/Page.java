@@ -3,5 +3,5 @@ package stela;
 import java.util.List;
 import java.util.Optional;
 
-/** Some rows, and the token for {@link Selection#page(int, String)} if there may be more. */
+/** One page of rows, with the token for {@link Selection#page(int, String)} if more rows may follow. */
 public record Page<R>(List<R> rows, Optional<String> next) {}

@@ -12,7 +12,7 @@ import java.util.Collections;
 import java.util.List;
 import java.util.Objects;
 
-/** Converts records of one class to JSON and back. */
+/** Converts records of one class to and from JSON. */
 final class RowType<R extends Record> {
     record Field(String column, Type type, boolean required, Method accessor) {}
 
@@ -38,7 +38,7 @@ final class RowType<R extends Record> {
             constructor = rowClass.getDeclaredConstructor(
                     Arrays.stream(components).map(RecordComponent::getType).toArray(Class<?>[]::new));
         } catch (NoSuchMethodException e) {
-            throw failed(e);
+            throw unwrap(e);
         }
         constructor.setAccessible(true);
     }
@@ -48,14 +48,14 @@ final class RowType<R extends Record> {
     }
 
     ObjectNode encode(R row) {
-        Objects.requireNonNull(row, "a row may not be null");
+        Objects.requireNonNull(row, "a row must not be null");
         ObjectNode json = JsonNodeFactory.instance.objectNode();
         try {
             for (Field field : fields) {
                 json.set(field.column, field.type.encode(field.accessor.invoke(row)));
             }
         } catch (ReflectiveOperationException e) {
-            throw failed(e);
+            throw unwrap(e);
         }
         return json;
     }
@@ -67,7 +67,7 @@ final class RowType<R extends Record> {
                 decoded.add(constructor.newInstance(fields.stream().map(field -> value(field, row)).toArray()));
             }
         } catch (ReflectiveOperationException e) {
-            throw failed(e);
+            throw unwrap(e);
         }
         return Collections.unmodifiableList(decoded);
     }
@@ -85,7 +85,7 @@ final class RowType<R extends Record> {
             }
             return null;
         }
-        if (!field.type.holds(value)) {
+        if (!field.type.canDecode(value)) {
             throw mismatch(field, value.isObject()
                     ? "is not text: declare it as byte[]"
                     : "has a value that does not fit " + field.type.javaType.getSimpleName() + ": change its type");
@@ -93,12 +93,12 @@ final class RowType<R extends Record> {
         return field.type.decode(value);
     }
 
-    private IllegalArgumentException mismatch(Field field, String why) {
-        return new IllegalArgumentException(name + "." + field.accessor.getName() + " " + why);
+    private IllegalArgumentException mismatch(Field field, String reason) {
+        return new IllegalArgumentException(name + "." + field.accessor.getName() + " " + reason);
     }
 
-    /** What the record's own code has thrown reaches the caller as it is. */
-    private RuntimeException failed(ReflectiveOperationException e) {
+    /** Unwraps a reflection error, so that exceptions from the record's own code reach the caller unchanged. */
+    private RuntimeException unwrap(ReflectiveOperationException e) {
         return e.getCause() instanceof RuntimeException thrown
                 ? thrown
                 : new IllegalArgumentException(name + " cannot be used as a row", e);

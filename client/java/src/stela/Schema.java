@@ -15,7 +15,7 @@ import java.util.TreeMap;
 record Schema(String table, Map<String, Type> columns, List<Index> indexes) {
     static final String TIME = "time";
 
-    /** The index of a table without columns has none, either. The time column and its declared unit may be null. */
+    /** An index. {@code columns} is empty in a key-value table. The time column and its unit may be null. */
     record Index(String name, List<String> columns, String timeColumn, String timeUnit) {
         boolean hasTimeColumn() {
             return timeColumn != null;
@@ -31,7 +31,7 @@ record Schema(String table, Map<String, Type> columns, List<Index> indexes) {
         Map<String, Type> columns = new LinkedHashMap<>();
         for (String list : List.of("column_desc", "added_column_desc")) {
             for (JsonNode column : table.path(list)) {
-                columns.put(column.path("name").asText(), Type.described(column.path("data_type").asText()));
+                columns.put(column.path("name").asText(), Type.fromServerName(column.path("data_type").asText()));
             }
         }
         if (columns.isEmpty()) {
@@ -47,12 +47,12 @@ record Schema(String table, Map<String, Type> columns, List<Index> indexes) {
         return new Schema(table.path("name").asText(), columns, indexes);
     }
 
-    /** Whether rows have the field {@code time} beside their columns. */
+    /** Returns whether rows have the field {@code time} in addition to their columns. */
     boolean hasTimeField() {
         return !columns.containsKey(TIME) && !indexes.stream().allMatch(Index::hasTimeColumn);
     }
 
-    /** The index with a name; null stands for the first one. */
+    /** Finds an index by name. Null selects the first index. */
     Optional<Index> index(String name) {
         return indexes.stream().filter(index -> name == null || index.name.equals(name)).findFirst();
     }
@@ -73,7 +73,7 @@ record Schema(String table, Map<String, Type> columns, List<Index> indexes) {
         return count.setScale(0, RoundingMode.CEILING).min(BigDecimal.valueOf(Long.MAX_VALUE)).toPlainString();
     }
 
-    /** Refuses records that are not rows of this table. */
+    /** Checks that every component of a record matches a column of this table. */
     void check(RowType<?> rows) {
         for (RowType.Field field : rows.fields) {
             String name = field.column();
@@ -83,7 +83,7 @@ record Schema(String table, Map<String, Type> columns, List<Index> indexes) {
                         "table %s has no column '%s': it has %s; name one of them with @Column"
                         .formatted(table, name, String.join(", ", columns.keySet())));
             }
-            if (!field.type().fits(type)) {
+            if (!field.type().canRepresent(type)) {
                 throw new IllegalArgumentException("column %s of table %s has the type %s: declare it as %s in %s"
                         .formatted(name, table, type.columnType, type.javaType.getSimpleName(), rows.name));
             }

@@ -13,20 +13,20 @@ import java.util.function.Consumer;
 import java.util.stream.Stream;
 import java.util.stream.StreamSupport;
 
-/** Rows of a table to be read, counted, aggregated or deleted. Methods that narrow it return a changed copy. */
+/** A selection of rows to read, count, aggregate or delete. Methods that narrow it return a modified copy. */
 public final class Selection<R extends Record> {
-    private static final int PAGE = 1000;
-    private static final int MAX_PAGE = 10_000;
+    private static final int STREAM_PAGE_ROWS = 1000;
+    private static final int MAX_PAGE_ROWS = 10_000;
     private static final long UNLIMITED = Long.MAX_VALUE;
 
     private final Table<R> table;
-    /** Null stands for all keys. */
+    /** The selected keys, or null for all keys. */
     private final List<?> keys;
     private String index;
     /** Each bound is null, an {@link Instant} or a {@link Long}. */
     private Object start;
     private Object end;
-    private Query conditions = Query.EMPTY;
+    private QueryString filters = QueryString.EMPTY;
     private boolean oldestFirst;
     private boolean newest;
     private long limit = UNLIMITED;
@@ -36,50 +36,50 @@ public final class Selection<R extends Record> {
         this.keys = keys;
     }
 
-    /** The index that has the keys and times; the default is the first. */
+    /** Selects the index that the keys and times refer to. The default is the first index. */
     public Selection<R> index(String name) {
-        return changed(copy -> copy.index = Objects.requireNonNull(name, "index"));
+        return copyWith(copy -> copy.index = Objects.requireNonNull(name, "index"));
     }
 
-    /** Only rows from this time on. */
+    /** Sets the inclusive start of the time range. */
     public Selection<R> start(Instant time) {
-        return changed(copy -> copy.start = inRange(time));
+        return copyWith(copy -> copy.start = checkRange(time));
     }
 
-    /** The same in ms since 1970, or in the unit of a time column of type {@code bigint}. */
+    /** Sets the inclusive start in ms since 1970, or in the unit of a {@code bigint} time column. */
     public Selection<R> start(long time) {
-        return changed(copy -> copy.start = time);
+        return copyWith(copy -> copy.start = time);
     }
 
-    /** Only rows that are older than this time. */
+    /** Sets the exclusive end of the time range. */
     public Selection<R> end(Instant time) {
-        return changed(copy -> copy.end = inRange(time));
+        return copyWith(copy -> copy.end = checkRange(time));
     }
 
-    /** The same in ms since 1970, or in the unit of a time column of type {@code bigint}. */
+    /** Sets the exclusive end in ms since 1970, or in the unit of a {@code bigint} time column. */
     public Selection<R> end(long time) {
-        return changed(copy -> copy.end = time);
+        return copyWith(copy -> copy.end = time);
     }
 
-    /** Only rows that also meet this condition: {@code where("celsius > ? and room = ?", 20, room)}. */
+    /** Adds a filter that rows must match: {@code where("celsius > ? and room = ?", 20, room)}. */
     public Selection<R> where(String condition, Object... values) {
-        return changed(copy -> copy.conditions = conditions.with("where", Condition.bind(condition, values)));
+        return copyWith(copy -> copy.filters = filters.with("where", Condition.bind(condition, values)));
     }
 
-    /** Reverses the order, which is otherwise newest first. */
+    /** Returns the oldest rows first. The default is newest first. */
     public Selection<R> oldestFirst() {
-        return changed(copy -> copy.oldestFirst = true);
+        return copyWith(copy -> copy.oldestFirst = true);
     }
 
-    /** Only the newest row of each key. */
+    /** Selects only the newest row of each key. */
     public Selection<R> newest() {
-        return changed(copy -> copy.newest = true);
+        return copyWith(copy -> copy.newest = true);
     }
 
-    /** At most this many rows in all. */
+    /** Limits the total number of rows across all keys. */
     public Selection<R> limit(long rows) {
-        require(rows >= 0, "a limit may not be negative");
-        return changed(copy -> copy.limit = rows);
+        require(rows >= 0, "a limit must not be negative, but is " + rows);
+        return copyWith(copy -> copy.limit = rows);
     }
 
     /** Reads the first row. */
@@ -94,19 +94,19 @@ public final class Selection<R extends Record> {
 
     /** Reads the rows page by page, as they are consumed. */
     public Stream<R> stream() {
-        return StreamSupport.stream(new Rows(), false);
+        return StreamSupport.stream(new PagedRows(), false);
     }
 
-    /** Reads up to {@code size} rows. The token is null at first, and then {@link Page#next} of the page before. */
+    /** Reads up to {@code size} rows. Pass null for the first page, and then the previous page's {@link Page#next}. */
     public Page<R> page(int size, String token) {
-        require(size >= 1 && size <= MAX_PAGE, "a page has 1 to 10,000 rows");
-        require(limit == UNLIMITED, "pages have a size of their own: leave out limit");
+        require(size >= 1 && size <= MAX_PAGE_ROWS, "the page size must be between 1 and 10,000, not " + size);
+        require(limit == UNLIMITED, "page cannot be combined with limit: leave out limit");
         return fetch(size, token);
     }
 
-    /** Counts the rows at the servers. */
+    /** Counts the rows on the servers, without fetching them. */
     public long count() {
-        requireWholeRange("count");
+        requireNoRowLimit("count");
         if (hasOneKey()) {
             return read("/count", query(false)).path("count").asLong();
         }
@@ -114,78 +114,80 @@ public final class Selection<R extends Record> {
         return aggregate(new Aggregates().count(), Count.class).stream().mapToLong(Count::count).sum();
     }
 
-    /** Computes aggregates at the servers. The record has the wanted fields of the answer. */
-    public <A extends Record> List<A> aggregate(Aggregates aggregates, Class<A> answerClass) {
-        requireWholeRange("aggregate");
-        require(!aggregates.functions.equals(Query.EMPTY), "name a function, such as count() or avg(column)");
-        RowType<A> answers = new RowType<>(answerClass);
+    /** Runs an aggregate query on the servers. The record's components select the fields of the result. */
+    public <A extends Record> List<A> aggregate(Aggregates aggregates, Class<A> resultClass) {
+        requireNoRowLimit("aggregate");
+        require(!aggregates.functions.equals(QueryString.EMPTY), "name a function, such as count() or avg(column)");
+        RowType<A> resultType = new RowType<>(resultClass);
         if (hasNoKey()) {
             return List.of();
         }
-        Query query = query(true).and(aggregates.functions).and(aggregates.grouping);
-        return answers.decodeAll(read("/rows", query).path("rows"));
+        QueryString query = query(true).and(aggregates.functions).and(aggregates.grouping);
+        return resultType.decodeAll(read("/rows", query).path("rows"));
     }
 
     /** Deletes the rows of one key, or a range of them, from all indexes. */
     public void delete() {
-        requireWholeRange("delete");
+        requireNoRowLimit("delete");
         require(hasOneKey(), "delete needs exactly one key");
-        require(conditions.equals(Query.EMPTY), "delete takes no condition: select rows with start and end");
+        require(filters.equals(QueryString.EMPTY), "delete takes no condition: select rows with start and end");
         table.client.servers.call(Request.atMostOnce("DELETE", table.path + "/rows?" + query(false).text(), null));
     }
 
-    /** {@link #first} without waiting. */
+    /** Runs {@link #first} asynchronously. */
     public CompletableFuture<Optional<R>> firstAsync() {
-        return table.client.background.supply(this::first);
+        return table.client.asyncExecutor.supply(this::first);
     }
 
-    /** {@link #list} without waiting. */
+    /** Runs {@link #list} asynchronously. */
     public CompletableFuture<List<R>> listAsync() {
-        return table.client.background.supply(this::list);
+        return table.client.asyncExecutor.supply(this::list);
     }
 
-    /** {@link #page} without waiting. */
+    /** Runs {@link #page} asynchronously. */
     public CompletableFuture<Page<R>> pageAsync(int size, String token) {
-        return table.client.background.supply(() -> page(size, token));
+        return table.client.asyncExecutor.supply(() -> page(size, token));
     }
 
-    /** {@link #count} without waiting. */
+    /** Runs {@link #count} asynchronously. */
     public CompletableFuture<Long> countAsync() {
-        return table.client.background.supply(this::count);
+        return table.client.asyncExecutor.supply(this::count);
     }
 
-    /** {@link #aggregate} without waiting. */
-    public <A extends Record> CompletableFuture<List<A>> aggregateAsync(Aggregates aggregates, Class<A> answerClass) {
-        return table.client.background.supply(() -> aggregate(aggregates, answerClass));
+    /** Runs {@link #aggregate} asynchronously. */
+    public <A extends Record> CompletableFuture<List<A>> aggregateAsync(Aggregates aggregates, Class<A> resultClass) {
+        return table.client.asyncExecutor.supply(() -> aggregate(aggregates, resultClass));
     }
 
-    /** {@link #delete} without waiting. */
+    /** Runs {@link #delete} asynchronously. */
     public CompletableFuture<Void> deleteAsync() {
-        return table.client.background.run(this::delete);
+        return table.client.asyncExecutor.run(this::delete);
     }
 
     private Page<R> fetch(long size, String token) {
         if (hasNoKey()) {
             return new Page<>(List.of(), Optional.empty());
         }
-        Query query = query(false).with("limit", size).with("page", token)
+        QueryString query = query(false).with("limit", size).with("page", token)
                 .with("oldest_first", oldestFirst ? "true" : null)
                 .with("newest", newest ? "true" : null);
-        JsonNode answer = read("/rows", query);
-        List<R> rows = table.rowType.decodeAll(answer.path("rows"));
-        return new Page<>(rows, Optional.ofNullable(answer.path("next").textValue()));
+        JsonNode response = read("/rows", query);
+        List<R> rows = table.rowType.decodeAll(response.path("rows"));
+        return new Page<>(rows, Optional.ofNullable(response.path("next").textValue()));
     }
 
-    private JsonNode read(String call, Query query) {
+    private JsonNode read(String call, QueryString query) {
         return table.client.servers.call(Request.read(table.path + call + "?" + query.text()));
     }
 
-    private Query query(boolean aggregates) {
-        Query query = keys == null ? Query.EMPTY.with("index", index) : table.keyQuery(index, keys, aggregates);
-        return query.with("start", table.bound(index, start)).with("end", table.bound(index, end)).and(conditions);
+    private QueryString query(boolean aggregates) {
+        QueryString query = keys == null
+                ? QueryString.EMPTY.with("index", index)
+                : table.keyQuery(index, keys, aggregates);
+        return query.with("start", table.bound(index, start)).with("end", table.bound(index, end)).and(filters);
     }
 
-    /** Such a selection is never sent: to a server, a request without keys means the whole table. */
+    /** Returns whether the key list is empty. Such a request is never sent, because it would select the whole table. */
     private boolean hasNoKey() {
         return keys != null && keys.isEmpty();
     }
@@ -194,27 +196,27 @@ public final class Selection<R extends Record> {
         return keys != null && keys.size() == 1;
     }
 
-    private void requireWholeRange(String call) {
-        require(limit == UNLIMITED && !newest, call + " is about all rows of a range: leave out limit and newest");
+    private void requireNoRowLimit(String call) {
+        require(limit == UNLIMITED && !newest, call + " applies to all rows in the range: leave out limit and newest");
     }
 
-    private static Instant inRange(Instant time) {
+    private static Instant checkRange(Instant time) {
         Type.millis(time); // throws if the time does not fit
         return time;
     }
 
-    private static void require(boolean holds, String otherwise) {
-        if (!holds) {
-            throw new IllegalArgumentException(otherwise);
+    private static void require(boolean condition, String message) {
+        if (!condition) {
+            throw new IllegalArgumentException(message);
         }
     }
 
-    private Selection<R> changed(Consumer<Selection<R>> change) {
+    private Selection<R> copyWith(Consumer<Selection<R>> change) {
         Selection<R> copy = new Selection<>(table, keys);
         copy.index = index;
         copy.start = start;
         copy.end = end;
-        copy.conditions = conditions;
+        copy.filters = filters;
         copy.oldestFirst = oldestFirst;
         copy.newest = newest;
         copy.limit = limit;
@@ -222,25 +224,25 @@ public final class Selection<R extends Record> {
         return copy;
     }
 
-    private final class Rows extends Spliterators.AbstractSpliterator<R> {
+    private final class PagedRows extends Spliterators.AbstractSpliterator<R> {
         private Iterator<R> rows = Collections.emptyIterator();
         private String token;
-        private long left = limit;
+        private long remaining = limit;
 
-        Rows() {
+        PagedRows() {
             super(Long.MAX_VALUE, ORDERED | NONNULL);
         }
 
         @Override
         public boolean tryAdvance(Consumer<? super R> action) {
             while (!rows.hasNext()) {
-                if (left <= 0) {
+                if (remaining <= 0) {
                     return false;
                 }
-                Page<R> page = fetch(Math.min(left, PAGE), token);
+                Page<R> page = fetch(Math.min(remaining, STREAM_PAGE_ROWS), token);
                 rows = page.rows().iterator();
                 token = page.next().orElse(null);
-                left = token == null ? 0 : left - page.rows().size();
+                remaining = token == null ? 0 : remaining - page.rows().size();
             }
             action.accept(rows.next());
             return true;

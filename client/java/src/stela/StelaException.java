@@ -1,6 +1,6 @@
 package stela;
 
-/** A request failed. Writes fail with one of the two subclasses, which say what is known of them. */
+/** A request failed. Writes throw one of the two subclasses, which indicate whether the write may be applied. */
 public sealed class StelaException extends RuntimeException permits NotStoredException, UnknownOutcomeException {
     private static final long serialVersionUID = 1;
 
@@ -9,7 +9,7 @@ public sealed class StelaException extends RuntimeException permits NotStoredExc
     static final int BUSY = 174;
     static final int TOO_LARGE = 177;
     static final int MALFORMED = 180;
-    static final int NO_ANSWER = 1004;
+    static final int NO_RESPONSE = 1004;
 
     private final int code;
 
@@ -18,7 +18,7 @@ public sealed class StelaException extends RuntimeException permits NotStoredExc
         this.code = code;
     }
 
-    /** The return code, such as 100 if there is no such table, or 1004 if no server answers. */
+    /** Returns the error code, such as 100 if the table does not exist, or 1004 if no server responds. */
     public int code() {
         return code;
     }

@@ -15,11 +15,11 @@ import java.util.regex.Pattern;
 import java.util.stream.Collectors;
 
 /**
- * An open table whose rows are records. All threads can share it. A key is the value of the index's column, or a
- * {@link Key}. Writes fail with {@link NotStoredException} or {@link UnknownOutcomeException}.
+ * An open table whose rows are records. It is thread-safe. A key is the value of the index's key column, or a {@link
+ * Key} if the index has several. Writes fail with {@link NotStoredException} or {@link UnknownOutcomeException}.
  */
 public final class Table<R extends Record> {
-    private static final Pattern ID = Pattern.compile("[!-~]([ -~]{0,998}[!-~])?");
+    private static final Pattern VALID_ID = Pattern.compile("[!-~]([ -~]{0,998}[!-~])?");
 
     final Client client;
     final String path;
@@ -40,38 +40,39 @@ public final class Table<R extends Record> {
         putAll(Collections.singletonList(row));
     }
 
-    /** Stores fewer than 100,000 rows, of at most 16 MiB as JSON. If one does not fit the table, none is stored. */
+    /** Stores fewer than 100,000 rows, of at most 16 MiB as JSON. If any row is invalid, none is stored. */
     public void putAll(Collection<R> rows) {
         putAll(rows, UUID.randomUUID().toString());
     }
 
     /**
-     * Stores rows once, even if this or another process repeats the call with the same rows in the same order. Other
-     * rows with an id that was used are acknowledged and <b>not stored</b>.
+     * Stores rows with {@code id} as the idempotency key: if any process retries the call with the same rows in the
+     * same order, no row is stored twice. Different rows with a used ID are acknowledged but <b>not stored</b>.
      */
     public void putAll(Collection<R> rows, String id) {
-        if (!ID.matcher(id).matches()) {
-            throw new IllegalArgumentException("an id is 1 to 1,000 ASCII characters, without blanks at its ends");
+        if (!VALID_ID.matcher(id).matches()) {
+            throw new IllegalArgumentException("an id is 1 to 1,000 ASCII characters, with no space at either end");
         }
         client.servers.call(new Request("POST", path + "/rows", encodeNew(rows), id, true));
     }
 
     /** Stores those rows that do not exist yet with the same key, time and content. */
     public void putAllIfAbsent(Collection<R> rows) {
-        String target = path + "/rows?" + Query.EMPTY.with("if_absent", true).text();
+        String target = path + "/rows?" + QueryString.EMPTY.with("if_absent", true).text();
         client.servers.call(Request.write("POST", target, encodeNew(rows), true));
     }
 
     /**
-     * Stores a row if {@code expected} is the newest row of its key, or is null and the key has none.
+     * Compare and set: stores a row only if {@code expected} is still the newest row of its key. Pass null as {@code
+     * expected} for a key without rows.
      *
-     * @return whether it was stored
+     * @return whether the row was stored
      */
     public boolean putIfNewest(R expected, R row) {
-        // The column would be compared as null, and a loop around this call would never end.
+        // A missing column would be compared as null, so a compare-and-set loop would never succeed.
         for (String column : schema.columns().keySet()) {
             if (expected != null && !rowType.has(column)) {
-                throw new IllegalArgumentException("whole rows are compared: add " + column + " to " + rowType.name);
+                throw new IllegalArgumentException("all columns are compared: add " + column + " to " + rowType.name);
             }
         }
         ObjectNode body = JsonNodeFactory.instance.objectNode();
@@ -80,7 +81,7 @@ public final class Table<R extends Record> {
         return client.servers.call(Request.atMostOnce("PUT", path + "/rows", body)).path("stored").asInt() == 1;
     }
 
-    /** The newest row of a key of the first index. */
+    /** Reads the newest row of a key in the first index. */
     public Optional<R> get(Object key) {
         return key(key).first();
     }
@@ -90,7 +91,7 @@ public final class Table<R extends Record> {
         return keys(Collections.singletonList(key));
     }
 
-    /** Selects the rows of some keys, one key after the other. */
+    /** Selects the rows of several keys, which are returned key by key. */
     public Selection<R> keys(Collection<?> keys) {
         return new Selection<>(this, new ArrayList<>(keys));
     }
@@ -100,41 +101,41 @@ public final class Table<R extends Record> {
         return new Selection<>(this, null);
     }
 
-    /** {@link #put} without waiting. */
+    /** Runs {@link #put} asynchronously. */
     public CompletableFuture<Void> putAsync(R row) {
-        return client.background.run(() -> put(row));
+        return client.asyncExecutor.run(() -> put(row));
     }
 
-    /** {@link #putAll(Collection)} without waiting. The collection may be reused at once. */
+    /** Runs {@link #putAll(Collection)} asynchronously. The collection may be reused immediately. */
     public CompletableFuture<Void> putAllAsync(Collection<R> rows) {
         return putAllAsync(rows, UUID.randomUUID().toString());
     }
 
-    /** {@link #putAll(Collection, String)} without waiting. */
+    /** Runs {@link #putAll(Collection, String)} asynchronously. */
     public CompletableFuture<Void> putAllAsync(Collection<R> rows, String id) {
         List<R> copy = new ArrayList<>(rows);
-        return client.background.run(() -> putAll(copy, id));
+        return client.asyncExecutor.run(() -> putAll(copy, id));
     }
 
-    /** {@link #putAllIfAbsent} without waiting. */
+    /** Runs {@link #putAllIfAbsent} asynchronously. */
     public CompletableFuture<Void> putAllIfAbsentAsync(Collection<R> rows) {
         List<R> copy = new ArrayList<>(rows);
-        return client.background.run(() -> putAllIfAbsent(copy));
+        return client.asyncExecutor.run(() -> putAllIfAbsent(copy));
     }
 
-    /** {@link #putIfNewest} without waiting. */
+    /** Runs {@link #putIfNewest} asynchronously. */
     public CompletableFuture<Boolean> putIfNewestAsync(R expected, R row) {
-        return client.background.supply(() -> putIfNewest(expected, row));
+        return client.asyncExecutor.supply(() -> putIfNewest(expected, row));
     }
 
-    /** {@link #get} without waiting. */
+    /** Runs {@link #get} asynchronously. */
     public CompletableFuture<Optional<R>> getAsync(Object key) {
         return key(key).firstAsync();
     }
 
-    Query keyQuery(String indexName, List<?> keys, boolean aggregates) {
-        Schema known = schemaWith(indexName);
-        return KeyQuery.of(known, known.index(indexName).orElseThrow(), keys, aggregates);
+    QueryString keyQuery(String indexName, List<?> keys, boolean aggregates) {
+        Schema current = schemaWith(indexName);
+        return KeyQuery.of(current, current.index(indexName).orElseThrow(), keys, aggregates);
     }
 
     /** Converts a bound that is an {@link Instant} to the unit of the index. Other bounds are in that unit already. */
@@ -142,25 +143,25 @@ public final class Table<R extends Record> {
         if (!(time instanceof Instant instant)) {
             return time;
         }
-        Schema known = schemaWith(indexName);
-        return known.bound(known.index(indexName).orElseThrow(), instant);
+        Schema current = schemaWith(indexName);
+        return current.bound(current.index(indexName).orElseThrow(), instant);
     }
 
-    /** The schema, which is read again if it lacks the index. */
+    /** Returns a schema that has the index, and refreshes the cached schema if necessary. */
     private Schema schemaWith(String indexName) {
-        Schema known = schema;
-        if (known.index(indexName).isEmpty()) {
-            known = client.schema(database, known.table());
-            schema = known;
+        Schema current = schema;
+        if (current.index(indexName).isEmpty()) {
+            current = client.schema(database, current.table());
+            schema = current;
         }
-        if (known.index(indexName).isEmpty()) {
-            String names = known.indexes().stream().map(Schema.Index::name).collect(Collectors.joining(", "));
-            throw new IllegalArgumentException("there is no index '" + indexName + "': the table has " + names);
+        if (current.index(indexName).isEmpty()) {
+            String names = current.indexes().stream().map(Schema.Index::name).collect(Collectors.joining(", "));
+            throw new IllegalArgumentException("unknown index '" + indexName + "': the table has " + names);
         }
-        return known;
+        return current;
     }
 
-    /** Rows without a time get it here, so that it is the same in every attempt. */
+    /** Encodes rows for a write. Missing times are assigned here, so that every retry sends the same rows. */
     private ArrayNode encodeNew(Collection<R> rows) {
         ArrayNode all = JsonNodeFactory.instance.arrayNode(rows.size());
         boolean needsTime = schema.hasTimeField();

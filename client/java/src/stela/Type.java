@@ -8,7 +8,7 @@ import java.time.LocalDate;
 import java.util.Base64;
 import java.util.Set;
 
-/** The types of columns, with their values in Java and in JSON. */
+/** The column types, with their representations in Java and JSON. */
 enum Type {
     BOOL("bool", "kBool", Boolean.class, boolean.class),
     SMALLINT("smallint", "kSmallInt", Short.class, short.class),
@@ -27,39 +27,39 @@ enum Type {
 
     final String columnType;
     final Class<?> javaType;
-    private final String describedAs;
+    private final String serverName;
     private final Class<?> primitive;
 
-    Type(String columnType, String describedAs, Class<?> javaType, Class<?> primitive) {
+    Type(String columnType, String serverName, Class<?> javaType, Class<?> primitive) {
         this.columnType = columnType;
-        this.describedAs = describedAs;
+        this.serverName = serverName;
         this.javaType = javaType;
         this.primitive = primitive;
     }
 
-    /** The type for a class. The subject names its use in the error. */
-    static Type of(Class<?> given, String subject) {
+    /** Returns the type for a Java class. {@code subject} describes the value in the error message. */
+    static Type of(Class<?> javaClass, String subject) {
         for (Type type : values()) {
-            if (given == type.javaType || given == type.primitive) {
+            if (javaClass == type.javaType || javaClass == type.primitive) {
                 return type;
             }
         }
-        throw new IllegalArgumentException(subject + " is a " + given.getTypeName()
+        throw new IllegalArgumentException(subject + " is a " + javaClass.getTypeName()
                 + ": use boolean, short, int, long, float, double, String, LocalDate or Instant");
     }
 
-    /** The type with this name in a server's description of a table. */
-    static Type described(String name) {
+    /** Returns the type that has this name in a server's table description. */
+    static Type fromServerName(String name) {
         for (Type type : values()) {
-            if (name.equals(type.describedAs)) {
+            if (name.equals(type.serverName)) {
                 return type;
             }
         }
         throw new StelaException(StelaException.MALFORMED, "unknown type " + name + ": upgrade this client", null);
     }
 
-    /** Whether a component of this type can stand for a column. */
-    boolean fits(Type column) {
+    /** Returns whether a record component of this type can represent a column of that type. */
+    boolean canRepresent(Type column) {
         return this == column || this == BIGINT && column == TIMESTAMP || this == STRING && column == BYTES;
     }
 
@@ -92,8 +92,8 @@ enum Type {
         };
     }
 
-    /** Whether {@link #decode} takes this value, which is not null. */
-    boolean holds(JsonNode value) {
+    /** Returns whether {@link #decode} accepts this non-null value. */
+    boolean canDecode(JsonNode value) {
         return switch (this) {
             case BOOL -> value.isBoolean();
             case SMALLINT -> value.isInt() && value.intValue() == value.shortValue();

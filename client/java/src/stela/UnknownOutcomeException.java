@@ -2,7 +2,7 @@ package stela;
 
 import java.util.Optional;
 
-/** A write may have been applied, wholly or in part, or may still be. */
+/** A write failed, but all or part of it may have been applied, or may still be applied later. */
 public final class UnknownOutcomeException extends StelaException {
     private static final long serialVersionUID = 1;
 
@@ -13,7 +13,10 @@ public final class UnknownOutcomeException extends StelaException {
         this.id = id;
     }
 
-    /** The id of {@code put} or {@code putAll}: with the same rows, {@code putAll(rows, id)} stores none twice. */
+    /**
+     * Returns the idempotency key of a failed {@code put} or {@code putAll}. Retrying the same rows with {@code
+     * putAll(rows, id)} stores none of them twice.
+     */
     public Optional<String> id() {
         return Optional.ofNullable(id);
     }

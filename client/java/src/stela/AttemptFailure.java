@@ -1,16 +1,16 @@
 package stela;
 
-/** Why one attempt failed. */
-final class Failure extends Exception {
+/** The failure of a single attempt, classified for the retry loop. */
+final class AttemptFailure extends Exception {
     private static final long serialVersionUID = 1;
 
     enum Kind {
         /** There was no connection, so nothing was sent. */
         UNREACHABLE,
-        /** Nothing was applied, and another attempt may succeed. */
+        /** Nothing was applied, and a retry may succeed. */
         UNAVAILABLE,
-        /** Nothing was applied, and another attempt would get the same answer. */
-        REFUSED,
+        /** Nothing was applied, and a retry would be rejected again. */
+        REJECTED,
         /** The request may have been applied. */
         UNKNOWN
     }
@@ -18,7 +18,7 @@ final class Failure extends Exception {
     final Kind kind;
     final int code;
 
-    Failure(Kind kind, int code, String message, Throwable cause) {
+    AttemptFailure(Kind kind, int code, String message, Throwable cause) {
         super(message, cause, false, false);
         this.kind = kind;
         this.code = code;

@@ -8,10 +8,10 @@ import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.function.Supplier;
 
-/** Runs asynchronous calls. Each needs a connection of its own, so their number is bounded. */
-final class Background {
-    private static final int RUNNING = 64;
-    private static final int WAITING = 65_536;
+/** Runs asynchronous calls. Each call occupies a connection, so concurrency is bounded. */
+final class AsyncExecutor {
+    private static final int MAX_RUNNING = 64;
+    private static final int MAX_QUEUED = 65_536;
 
     private static final class Worker extends Thread {
         Worker(Runnable work) {
@@ -21,26 +21,26 @@ final class Background {
     }
 
     private final ThreadPoolExecutor pool = new ThreadPoolExecutor(
-            RUNNING, RUNNING, 1, TimeUnit.MINUTES, new LinkedBlockingQueue<>(WAITING), Worker::new);
-    private final long timeout;
+            MAX_RUNNING, MAX_RUNNING, 1, TimeUnit.MINUTES, new LinkedBlockingQueue<>(MAX_QUEUED), Worker::new);
+    private final long timeoutNanos;
 
-    Background(Duration timeout) {
-        this.timeout = timeout.toNanos();
+    AsyncExecutor(Duration timeout) {
+        timeoutNanos = timeout.toNanos();
         pool.allowCoreThreadTimeOut(true);
     }
 
     <T> CompletableFuture<T> supply(Supplier<T> call) {
-        long queued = System.nanoTime();
+        long queuedAt = System.nanoTime();
         try {
             return CompletableFuture.supplyAsync(() -> {
-                if (System.nanoTime() - queued > timeout) {
-                    throw busy();
+                if (System.nanoTime() - queuedAt > timeoutNanos) {
+                    throw busyError();
                 }
                 return call.get();
             }, pool);
         } catch (RejectedExecutionException e) {
             return CompletableFuture.failedFuture(
-                    pool.isShutdown() ? new IllegalStateException("the client is closed") : busy());
+                    pool.isShutdown() ? new IllegalStateException("the client is closed") : busyError());
         }
     }
 
@@ -51,7 +51,7 @@ final class Background {
         });
     }
 
-    /** Waits for the calls that were accepted, except in a callback, which would wait for itself. */
+    /** Waits for the accepted calls. A callback does not wait, because it would deadlock on its own thread. */
     void close() {
         pool.shutdown();
         try {
@@ -63,8 +63,8 @@ final class Background {
         }
     }
 
-    private static NotStoredException busy() {
+    private static NotStoredException busyError() {
         return new NotStoredException(
-                StelaException.BUSY, "too many calls are waiting: start fewer at a time, or use putAll", null);
+                StelaException.BUSY, "too many queued calls: start fewer at a time, or use putAll", null);
     }
 }

@@ -4,17 +4,17 @@ import java.net.http.HttpRequest;
 import java.nio.ByteBuffer;
 import java.util.concurrent.Flow;
 
-/** The body of one attempt. If it is withdrawn before it was taken for sending, the write cannot be applied. */
-final class Body implements HttpRequest.BodyPublisher {
+/** The request body of one attempt. If it is withdrawn before sending starts, the write cannot be applied. */
+final class RequestBody implements HttpRequest.BodyPublisher {
     private final byte[] bytes;
     private boolean taken;
     private boolean withdrawn;
 
-    Body(byte[] bytes) {
+    RequestBody(byte[] bytes) {
         this.bytes = bytes;
     }
 
-    /** Returns whether the request is certain never to arrive whole. */
+    /** Prevents sending from starting. Returns whether the server is certain never to receive the complete request. */
     synchronized boolean withdraw() {
         withdrawn = true;
         return !taken && bytes.length > 0;
