@@ -146,14 +146,14 @@ mod tests {
         for index in 1..=40 {
             assert_eq!(partition.append(Entry::default()), index);
         }
-        let first = partition.behind((1, 0), 0).unwrap();
+        let first = partition.behind(PartitionId::new(1, 0), 0).unwrap();
         assert_eq!((first.pre_log_index, first.entries.len(), first.term), (0, 32, 3));
         partition.trim();
         assert_eq!(partition.append(Entry::default()), 41);
-        assert_eq!(partition.behind((1, 0), 38), None);
-        let last = partition.behind((1, 0), 40).unwrap();
+        assert_eq!(partition.behind(PartitionId::new(1, 0), 38), None);
+        let last = partition.behind(PartitionId::new(1, 0), 40).unwrap();
         assert_eq!((last.pre_log_index, last.entries[0].log_index), (40, 41));
-        assert_eq!(partition.behind((1, 0), 41), None);
-        assert_eq!(partition.behind((1, 0), 50), None);
+        assert_eq!(partition.behind(PartitionId::new(1, 0), 41), None);
+        assert_eq!(partition.behind(PartitionId::new(1, 0), 50), None);
     }
 }
