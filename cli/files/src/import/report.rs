@@ -208,7 +208,7 @@ impl<W: Write> Report<W> {
                 self.out.flush()
             }
             ProgressLine::Lines if self.said.elapsed() >= SPARSE => self.say(&text),
-            _ => Ok(()),
+            ProgressLine::Lines | ProgressLine::None => Ok(()),
         }
     }
 

@@ -173,7 +173,7 @@ impl Moment {
             Kind::Moment => field.number().map(Wall::Once),
             Kind::Wall => field.number().map(|ms| self.reading.wall(ms)),
             Kind::Day => field.number()?.checked_mul(time::DAY).map(Wall::Once),
-            _ => None,
+            Kind::Plain | Kind::Exact | Kind::Bytes | Kind::Null | Kind::Number => None,
         }
     }
 
@@ -269,7 +269,9 @@ impl Mapping {
             Parts::Schema { columns, .. } => {
                 let key = columns.iter().filter_map(|(_, from)| match from {
                     ColumnSource::Field { at, is_key: true } => Some(*at),
-                    _ => None,
+                    ColumnSource::Field { .. } | ColumnSource::Moment(_) | ColumnSource::All(_) => {
+                        None
+                    }
                 });
                 key.collect()
             }
@@ -318,7 +320,7 @@ impl Mapping {
                 let other = text.filter(|text| decides && self.numbers.is_other(text));
                 self.other = other.map(Cow::into_owned);
             }
-            _ => {}
+            Parts::Plain { .. } => {}
         }
     }
 
@@ -583,7 +585,7 @@ fn text(field: Field<'_>, at: usize) -> Result<Cow<'_, str>, InvalidRow> {
             let day = ms.and_then(DateTime::from_timestamp_millis);
             day.map(|day| day.format("%Y-%m-%d").to_string())
         }
-        _ => None,
+        Kind::Plain | Kind::Exact | Kind::Bytes | Kind::Null | Kind::Number => None,
     };
     if let Some(shown) = shown {
         return Ok(shown.into());

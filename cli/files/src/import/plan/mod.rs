@@ -149,7 +149,9 @@ impl Plan {
     fn look(&self) -> Result<Source> {
         match self.format {
             Format::Parquet => self.parquet(),
-            _ => self.source(self.input.again(self.text)?),
+            Format::Csv { .. } | Format::Json { .. } | Format::Document(_) => {
+                self.source(self.input.again(self.text)?)
+            }
         }
     }
 
@@ -157,7 +159,7 @@ impl Plan {
     pub(super) fn rows(&mut self) -> Result<Source> {
         match self.format {
             Format::Parquet => self.parquet(),
-            _ => {
+            Format::Csv { .. } | Format::Json { .. } | Format::Document(_) => {
                 let text = self.input.whole(self.text)?;
                 self.source(text)
             }
@@ -168,7 +170,7 @@ impl Plan {
     pub(super) fn into_rows(mut self) -> Result<Rows> {
         let encoding = match self.text {
             Text::Other(encoding) => Some(encoding),
-            _ => None,
+            Text::Unicode | Text::Utf8 | Text::Binary => None,
         };
         let end = self.totals.map(|totals| totals.first_line);
         Ok(Rows { source: self.rows()?, mapping: self.mapping, end, encoding })

@@ -161,7 +161,12 @@ impl Reading {
         number.ms(self.unit, self.start).ok_or_else(|| match self.unit {
             Unit::Date => TimeError::InvalidCompactDate { text: short(text) },
             Unit::Years => TimeError::InvalidYear { text: short(text) },
-            _ => TimeError::TooLarge { text: short(text) },
+            Unit::Seconds
+            | Unit::Millis
+            | Unit::Micros
+            | Unit::Nanos
+            | Unit::Days
+            | Unit::Hours => TimeError::TooLarge { text: short(text) },
         })
     }
 }

@@ -92,7 +92,13 @@ fn value(kind: ColumnType, text: &str) -> Option<Option<String>> {
             Value::Date(i32::try_from(days).ok()?).text()
         }
         _ if text.contains('|') => return None,
-        _ => text.to_owned(),
+        ColumnType::Bool
+        | ColumnType::SmallInt
+        | ColumnType::Int
+        | ColumnType::BigInt
+        | ColumnType::Float
+        | ColumnType::Double
+        | ColumnType::Timestamp => text.to_owned(),
     };
     Some(Some(text))
 }

@@ -285,7 +285,9 @@ async fn go_on(follow: &mut Follow<'_>, lease: &Lease, finish: bool) -> Result<u
             Wish::Compare(number) if answered.replace(number) != Some(number) => {
                 lease.compared(number, follow.verify_all().await).await?;
             }
-            _ => follow.verify_new().await,
+            Wish::GoOn | Wish::Compare(_) | Wish::Finish | Wish::GiveWay => {
+                follow.verify_new().await
+            }
         }
         if shown.elapsed() > SHOW {
             follow.show();
