@@ -147,7 +147,7 @@ impl One<'_> {
         if let Some(first) = known.first().filter(|_| !self.args.skip_damaged) {
             let more = match known.len() {
                 1 => String::new(),
-                all => format!(" ({} more: see stela openmldb look)", all - 1),
+                all => format!(" ({} more: see stela openmldb inspect)", all - 1),
             };
             bail!("{first}{more}; --skip-damaged brings the other rows");
         }

@@ -19,8 +19,8 @@ mod feed;
 mod fields;
 mod follow;
 mod import;
+mod inspect;
 mod level;
-mod look;
 mod marks;
 mod put;
 #[cfg(test)]
@@ -42,7 +42,8 @@ const PARTLY: u8 = 3;
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum Command {
     /// Show the tables in directories of OpenMLDB's tablets, and whether they are complete
-    Look(look::Args),
+    #[command(alias = "look")]
+    Inspect(inspect::Args),
     /// Bring the tables in directories of OpenMLDB's tablets into a cluster
     Import(import::Args),
     /// Bring tables from a running OpenMLDB into a cluster, and every later change until programs have moved
@@ -195,7 +196,7 @@ fn by_sql(table: &Table) -> String {
 /// The cause and the cure.
 pub fn run(command: Command) -> Result<ExitCode> {
     match command {
-        Command::Look(args) => look::run(&args),
+        Command::Inspect(args) => inspect::run(&args),
         Command::Import(args) => import::run(args),
         Command::Follow(args) => follow::run(args),
         Command::Release(args) => follow::release(&args),

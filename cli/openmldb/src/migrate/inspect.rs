@@ -1,4 +1,4 @@
-//! `stela openmldb look`: the tables in directories of OpenMLDB's tablets.
+//! `stela openmldb inspect`: the tables in directories of OpenMLDB's tablets.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -18,7 +18,7 @@ use stela_terminal::print::{self, Answer, Cell, Part, Style, write};
 #[command(after_help = "\
 Everything is read, and nothing is changed. The status is 0 if all tables are complete, and 3 if not.
 
-Example: stela openmldb look /mnt/tablet1/db /mnt/tablet2/db")]
+Example: stela openmldb inspect /mnt/tablet1/db /mnt/tablet2/db")]
 pub struct Args {
     #[command(flatten)]
     source: Source,
@@ -31,13 +31,13 @@ pub struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode> {
-    look(args).or_else(|error| match stela_terminal::nobody_reads(&error) {
+    inspect(args).or_else(|error| match stela_terminal::nobody_reads(&error) {
         true => Ok(ExitCode::SUCCESS),
         false => Err(error),
     })
 }
 
-fn look(args: &Args) -> Result<ExitCode> {
+fn inspect(args: &Args) -> Result<ExitCode> {
     let (tables, lacks_one) = args.source.tables()?;
     tables.iter().for_each(super::tell_odd_ends);
     tables.iter().for_each(super::tell_defaults);
