@@ -44,7 +44,7 @@ pub(super) struct Feed {
     pub(super) copy: Copy,
     pub(super) encoding: Other,
     /// Rows that cannot be read do not stop it.
-    pub(super) skip_damaged: bool,
+    pub(super) skip_corrupt: bool,
     /// The log index of the last row that is stored.
     pub(super) reached: Arc<AtomicU64>,
 }
@@ -128,9 +128,9 @@ impl Feed {
                 }
                 read = batches.recv(), if has_room => match read {
                     Some(Read::Batch(batch)) => next = Some(batch),
-                    Some(Read::Damaged(why)) if self.skip_damaged => problems.push(why),
+                    Some(Read::Damaged(why)) if self.skip_corrupt => problems.push(why),
                     Some(Read::Damaged(why)) => {
-                        bail!("{why}; --skip-damaged brings the other rows");
+                        bail!("{why}; --skip-corrupt brings the other rows");
                     }
                     None => more = false,
                 },

@@ -51,9 +51,9 @@ pub struct Args {
     /// The replicas of each partition (default: as before, or as many as there are tablets)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) replicas: Option<u32>,
-    /// Import what is left of damaged tables
-    #[arg(long)]
-    pub(super) skip_damaged: bool,
+    /// Import what is left of corrupt or incomplete tables
+    #[arg(long, alias = "skip-damaged")]
+    pub(super) skip_corrupt: bool,
     /// Let no rows expire. Otherwise rows that are older than the time to live of their table expire when all are stored
     #[arg(long)]
     pub(super) keep_expired: bool,
@@ -144,12 +144,12 @@ impl One<'_> {
     /// Imports the table. Returns whether nothing is missing.
     pub(super) async fn import(&self, defined: &schema::Table) -> Result<bool> {
         let (known, to) = (problems(&self.table), defined.full_name());
-        if let Some(first) = known.first().filter(|_| !self.args.skip_damaged) {
+        if let Some(first) = known.first().filter(|_| !self.args.skip_corrupt) {
             let more = match known.len() {
                 1 => String::new(),
                 all => format!(" ({} more: see stela openmldb inspect)", all - 1),
             };
-            bail!("{first}{more}; --skip-damaged brings the other rows");
+            bail!("{first}{more}; --skip-corrupt brings the other rows");
         }
         if self.state(defined).await? == Some(State::Complete) {
             let tid = self.client.table(&defined.db, &defined.name).await?.tid();
@@ -259,7 +259,7 @@ impl One<'_> {
                 table: self.table.clone(),
                 copy: (*copy).clone(),
                 encoding: self.args.source.wanted.encoding,
-                skip_damaged: self.args.skip_damaged,
+                skip_corrupt: self.args.skip_corrupt,
                 reached: Arc::new(AtomicU64::new(0)),
             })
             .collect();

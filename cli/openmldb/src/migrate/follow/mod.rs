@@ -172,7 +172,7 @@ async fn follow(args: Args) -> Result<ExitCode> {
         at: args.at,
         new_name: None,
         replicas: args.replicas,
-        skip_damaged: false,
+        skip_corrupt: false,
         keep_expired: true,
     };
     let mut follow = Follow {
