@@ -148,7 +148,7 @@ impl Nameservers {
             .iter()
             .map(|e| peer(&driver, e, true))
             .collect::<Result<Vec<_>, _>>()
-            .map_err(no_answer)?;
+            .map_err(|error| no_answer(error.to_string()))?;
         let deadline = Instant::now() + CONNECT;
         let mut last = String::from("nothing within 1.5 s");
         let mut stranger = None;
@@ -158,8 +158,10 @@ impl Nameservers {
             while let Some((at, answer)) = asking.next().await {
                 match answer {
                     // A refusal says more than silence.
-                    Err(text) if last.starts_with(REFUSED) && !text.starts_with(REFUSED) => {}
-                    Err(text) => last = text,
+                    Err(error)
+                        if last.starts_with(REFUSED)
+                            && !matches!(error, ContactError::Denied { .. }) => {}
+                    Err(error) => last = error.to_string(),
                     Ok(reply) => match asked {
                         Some(asked) if asked != reply.cluster => {
                             let endpoint = peers[at].endpoint.clone();
@@ -461,10 +463,25 @@ impl Failed {
     }
 }
 
-fn peer(driver: &Driver, endpoint: &str, given: bool) -> Result<Arc<Peer>, String> {
-    endpoint::check_listen(endpoint).map_err(|error| error.to_string())?;
+/// The reason why a nameserver cannot be contacted.
+#[derive(Debug, thiserror::Error)]
+enum ContactError {
+    #[error(transparent)]
+    InvalidEndpoint(#[from] endpoint::EndpointError),
+    #[error("'{endpoint}' is not host:port: {}", describe(cause))]
+    InvalidUri { endpoint: String, cause: tonic::transport::Error },
+    #[error("{REFUSED}{endpoint}: {}", brief(status))]
+    Denied { endpoint: String, status: Box<tonic::Status> },
+    #[error("{endpoint}: {}", brief(status))]
+    Failed { endpoint: String, status: Box<tonic::Status> },
+    #[error("{0}: no answer")]
+    TimedOut(String),
+}
+
+fn peer(driver: &Driver, endpoint: &str, given: bool) -> Result<Arc<Peer>, ContactError> {
+    endpoint::check_listen(endpoint)?;
     let address = Endpoint::from_shared(format!("http://{endpoint}"))
-        .map_err(|e| format!("'{endpoint}' is not host:port: {}", describe(&e)))?
+        .map_err(|cause| ContactError::InvalidUri { endpoint: endpoint.to_owned(), cause })?
         .connect_timeout(Duration::from_millis(500))
         .tcp_nodelay(true)
         .http2_keep_alive_interval(Duration::from_secs(2))
@@ -497,14 +514,15 @@ async fn greet(
     at: usize,
     peer: &Peer,
     deadline: Instant,
-) -> (usize, Result<pb::ClusterReply, String>) {
+) -> (usize, Result<pb::ClusterReply, ContactError>) {
+    let endpoint = peer.endpoint.clone();
     let answer = match cluster(driver, peer, deadline).await {
         Some(Ok(reply)) => Ok(reply),
         Some(Err(status)) if is_denial(&status) => {
-            Err(format!("{REFUSED}{}: {}", peer.endpoint, brief(&status)))
+            Err(ContactError::Denied { endpoint, status: status.into() })
         }
-        Some(Err(status)) => Err(format!("{}: {}", peer.endpoint, brief(&status))),
-        None => Err(format!("{}: no answer", peer.endpoint)),
+        Some(Err(status)) => Err(ContactError::Failed { endpoint, status: status.into() }),
+        None => Err(ContactError::TimedOut(endpoint)),
     };
     (at, answer)
 }

@@ -90,14 +90,17 @@ mod tests {
     fn what_cannot_work_is_refused_with_the_right_spelling() {
         let all = "|x|10.0.0.1|:1|a:0|a:65536|a b:1|a/b:1|[::1:5|[x]:5|a!}:95|a%41:1|b\u{fc}ro:1";
         for bad in all.split('|') {
-            assert!(check(bad).is_err_and(|why| why.contains("is not ip:port")), "{bad}");
+            assert!(
+                check(bad).is_err_and(|why| why.to_string().contains("is not ip:port")),
+                "{bad}"
+            );
         }
         assert!(check("::1:6527").unwrap_err().to_string().ends_with("as [::1]:6527"));
         assert!(check("fe80::2:9527").unwrap_err().to_string().ends_with("as [fe80::2]:9527"));
         assert!(check("http://a:1").unwrap_err().to_string().contains("leave out"));
         for every in ["0.0.0.0:6527", "[::]:6527"] {
             let why = check(every).unwrap_err().to_string();
-            assert!(why.contains(&format!("--listen={every}")), "{why}");
+            assert!(why.to_string().contains(&format!("--listen={every}")), "{why}");
         }
     }
 }
