@@ -29,9 +29,9 @@ pub(crate) struct Definition {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Argument {
     /// A column of any type, or no column: then the function applies to the rows.
-    OptionalColumn,
-    AnyColumn,
-    NumericColumn,
+    Optional,
+    AnyType,
+    Numeric,
 }
 
 /// The type of a function's result.
@@ -100,7 +100,7 @@ macro_rules! functions {
                     Self::Percentile(millionths) => Definition {
                         name: "p",
                         wire: pb::Function::Percentile,
-                        argument: Argument::NumericColumn,
+                        argument: Argument::Numeric,
                         result: ResultType::Fixed(ColumnType::Double),
                         accumulator: Accumulator::Quantile { millionths },
                     },
@@ -115,7 +115,7 @@ functions! {
     Count => Definition {
         name: "count",
         wire: pb::Function::Count,
-        argument: Argument::OptionalColumn,
+        argument: Argument::Optional,
         result: ResultType::Fixed(ColumnType::BigInt),
         accumulator: Accumulator::Count,
     },
@@ -123,7 +123,7 @@ functions! {
     Sum => Definition {
         name: "sum",
         wire: pb::Function::Sum,
-        argument: Argument::NumericColumn,
+        argument: Argument::Numeric,
         result: ResultType::WidenedArgument,
         accumulator: Accumulator::Sum,
     },
@@ -131,7 +131,7 @@ functions! {
     Avg => Definition {
         name: "avg",
         wire: pb::Function::Avg,
-        argument: Argument::NumericColumn,
+        argument: Argument::Numeric,
         result: ResultType::Fixed(ColumnType::Double),
         accumulator: Accumulator::Mean,
     },
@@ -139,7 +139,7 @@ functions! {
     Min => Definition {
         name: "min",
         wire: pb::Function::Min,
-        argument: Argument::AnyColumn,
+        argument: Argument::AnyType,
         result: ResultType::SameAsArgument,
         accumulator: Accumulator::Select(Selection::Smallest),
     },
@@ -147,7 +147,7 @@ functions! {
     Max => Definition {
         name: "max",
         wire: pb::Function::Max,
-        argument: Argument::AnyColumn,
+        argument: Argument::AnyType,
         result: ResultType::SameAsArgument,
         accumulator: Accumulator::Select(Selection::Greatest),
     },
@@ -155,7 +155,7 @@ functions! {
     First => Definition {
         name: "first",
         wire: pb::Function::First,
-        argument: Argument::AnyColumn,
+        argument: Argument::AnyType,
         result: ResultType::SameAsArgument,
         accumulator: Accumulator::Select(Selection::Oldest),
     },
@@ -163,7 +163,7 @@ functions! {
     Last => Definition {
         name: "last",
         wire: pb::Function::Last,
-        argument: Argument::AnyColumn,
+        argument: Argument::AnyType,
         result: ResultType::SameAsArgument,
         accumulator: Accumulator::Select(Selection::Newest),
     },
@@ -171,7 +171,7 @@ functions! {
     Distinct => Definition {
         name: "distinct",
         wire: pb::Function::Distinct,
-        argument: Argument::AnyColumn,
+        argument: Argument::AnyType,
         result: ResultType::Fixed(ColumnType::BigInt),
         accumulator: Accumulator::Distinct,
     },
@@ -179,7 +179,7 @@ functions! {
     Median => Definition {
         name: "median",
         wire: pb::Function::Percentile,
-        argument: Argument::NumericColumn,
+        argument: Argument::Numeric,
         result: ResultType::Fixed(ColumnType::Double),
         accumulator: Accumulator::Quantile { millionths: MILLION / 2 },
     },
@@ -253,7 +253,7 @@ impl Aggregate {
     pub fn answer(self, columns: &[Column]) -> Result<Column, Refusal> {
         let function = self.function;
         let (name, kind) = match self.column {
-            None if function.definition().argument == Argument::OptionalColumn => {
+            None if function.definition().argument == Argument::Optional => {
                 (function.to_string(), function.definition().result.of(ColumnType::BigInt))
             }
             None => return Err(wrong(format!("{function} needs a column"))),
@@ -274,8 +274,8 @@ impl Aggregate {
         }
         let definition = function.definition();
         let is_accepted = match definition.argument {
-            Argument::OptionalColumn | Argument::AnyColumn => true,
-            Argument::NumericColumn => matches!(kind, SmallInt | Int | BigInt | Float | Double),
+            Argument::Optional | Argument::AnyType => true,
+            Argument::Numeric => matches!(kind, SmallInt | Int | BigInt | Float | Double),
         };
         if !is_accepted {
             let name = &column.name;
