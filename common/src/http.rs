@@ -16,18 +16,21 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
+use axum::handler::Handler;
 use axum::http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, HeaderName};
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodFilter, on};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
+use tonic::codegen::Service;
 use tonic::service::{Routes, RoutesBuilder};
 use tower_http::cors::{AllowOrigin, CorsLayer};
 
 use crate::budget::{self, Account, BodyError};
 use crate::code::{Code, Refusal};
-use crate::guard::{self, Guard};
+use crate::guard::{self, Guard, Route};
 use crate::logging;
 
 /// The longest body, in bytes.
@@ -36,13 +39,75 @@ pub(crate) const LONGEST: usize = 1 << 20;
 /// An HTTP error: its status, and the refusal in its body.
 pub type Rejected = (StatusCode, Refusal);
 
+/// A router that accepts handlers only for a [`Route`], so that every handler has a declared permission.
+#[must_use]
+pub struct ApiRouter<S = ()>(Router<S>);
+
+impl<S: Clone + Send + Sync + 'static> Default for ApiRouter<S> {
+    fn default() -> Self {
+        Self(Router::new())
+    }
+}
+
+impl<S: Clone + Send + Sync + 'static> ApiRouter<S> {
+    /// Registers the handler of a route.
+    ///
+    /// # Panics
+    /// The route already has a handler, or its method is not a standard one.
+    pub fn route<T: 'static>(self, route: Route, handler: impl Handler<T, S>) -> Self {
+        let method = MethodFilter::try_from(route.method()).expect("routes have standard methods");
+        Self(
+            route
+                .paths()
+                .fold(self.0, |router, path| router.route(path, on(method, handler.clone()))),
+        )
+    }
+
+    /// Forwards the requests of these routes, and no others, to a plain router.
+    pub fn forward(self, routes: &[Route], target: Router) -> Self {
+        let target = target.fallback(not_found);
+        let handler = move |request: Request| Service::call(&mut target.clone(), request);
+        routes.iter().fold(self, |router, route| router.route(*route, handler.clone()))
+    }
+
+    /// Adds the routes of another router.
+    pub fn merge(self, other: Self) -> Self {
+        Self(self.0.merge(other.0))
+    }
+
+    /// Wraps the registered handlers in middleware. `add_layers` must not add routes.
+    pub fn with_layers(self, add_layers: impl FnOnce(Router<S>) -> Router<S>) -> Self {
+        Self(add_layers(self.0))
+    }
+
+    /// Provides the state that the handlers extract.
+    pub fn with_state(self, state: S) -> ApiRouter {
+        ApiRouter(self.0.with_state(state))
+    }
+
+    /// Returns the underlying router, which does not check permissions. Servers use [`attach`] instead.
+    pub fn into_axum(self) -> Router<S> {
+        self.0
+    }
+}
+
+fn log_routes() -> ApiRouter {
+    let set = async |body: Body| match logging::set_filter(body).await {
+        Ok(()) => logging::filter().into_response(),
+        Err(refusal) => rejected((StatusCode::BAD_REQUEST, refusal)),
+    };
+    ApiRouter::default()
+        .route(Route::GetLogFilter, async || logging::filter())
+        .route(Route::PutLogFilter, set)
+        .route(Route::PostLogFilter, set)
+}
+
 /// Adds the routes of `own` to those of gRPC. Requests for any other path are answered here. All of them pass `guard`.
-pub fn attach(routes: &mut RoutesBuilder, own: Router, guard: Arc<Guard>) {
+pub fn attach(routes: &mut RoutesBuilder, own: ApiRouter, guard: Arc<Guard>) {
     let grpc = std::mem::take(routes).routes().into_axum_router();
     // A router has only one fallback, so `own` must have the default one.
     let all = grpc
-        .merge(own)
-        .merge(logging::router())
+        .merge(own.merge(log_routes()).into_axum())
         .fallback(not_found)
         .method_not_allowed_fallback(async |request: Request| wrong_method(&request))
         .layer(from_fn_with_state(guard.clone(), guard::check));

@@ -2,15 +2,9 @@
 
 use std::sync::OnceLock;
 
-use axum::Router;
-use axum::body::to_bytes;
-use axum::extract::Request;
-use axum::http::StatusCode;
-use axum::response::{IntoResponse as _, Response};
-use axum::routing::get;
+use axum::body::{Body, to_bytes};
 
 use crate::code::{Code, Refusal};
-use crate::http::rejected;
 
 /// The longest filter, in bytes.
 const LONGEST: usize = 4096;
@@ -29,28 +23,19 @@ pub struct Control {
 /// The one of this process, if it has a log.
 pub static CONTROL: OnceLock<Control> = OnceLock::new();
 
-/// The routes.
-pub(crate) fn router() -> Router {
-    Router::new().route("/log", get(show).put(set).post(set))
-}
-
-async fn show() -> Response {
+/// Returns the active filter as a line of text.
+pub(crate) fn filter() -> String {
     let filter = CONTROL.get().map_or_else(String::new, |control| (control.show)());
-    format!("{filter}\n").into_response()
+    format!("{filter}\n")
 }
 
-async fn set(request: Request) -> Response {
-    let wrong = |text: String| {
-        rejected((StatusCode::BAD_REQUEST, Refusal::new(Code::InvalidParameter, text)))
-    };
-    let Some(control) = CONTROL.get() else { return wrong("this process has no log".into()) };
-    let Ok(body) = to_bytes(request.into_body(), LONGEST).await else {
-        return wrong(format!("a filter has at most {LONGEST} bytes"));
-    };
-    match (control.set)(String::from_utf8_lossy(&body).trim()) {
-        Ok(()) => show().await,
-        Err(why) => wrong(why.to_string()),
-    }
+/// Sets the filter to the body of a request.
+pub(crate) async fn set_filter(body: Body) -> Result<(), Refusal> {
+    let invalid = |text: String| Refusal::new(Code::InvalidParameter, text);
+    let control = CONTROL.get().ok_or_else(|| invalid("this process has no log".into()))?;
+    let body = to_bytes(body, LONGEST).await;
+    let body = body.map_err(|_| invalid(format!("a filter has at most {LONGEST} bytes")))?;
+    (control.set)(String::from_utf8_lossy(&body).trim()).map_err(|error| invalid(error.to_string()))
 }
 
 /// Limits a message that others can cause to one in ten seconds.

@@ -11,14 +11,13 @@
 
 use std::sync::Arc;
 
-use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
-use axum::routing::{get, post};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use stela_common::http::{self, answer, outcome, rejected};
+use stela_common::guard::Route;
+use stela_common::http::{self, ApiRouter, answer, outcome, rejected};
 use stela_common::metrics::Text;
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_server::Nameserver as _;
@@ -28,15 +27,18 @@ use crate::console;
 use crate::service::NameserverService;
 
 /// The calls.
-pub fn router(service: Arc<NameserverService>, endpoint: String) -> Router {
-    Router::new()
-        .route("/NameServer/ShowTable", post(show_table))
-        .route("/metrics", get(metrics))
-        .route("/livez", get(async || http::readiness(Ok(()))))
-        .route("/readyz", get(is_ready))
-        .route("/health", get(async move |service| health(service, &endpoint).await))
+pub fn router(service: Arc<NameserverService>, endpoint: String) -> ApiRouter {
+    ApiRouter::default()
+        .route(Route::ToolShowTable, show_table)
+        .route(Route::Metrics, metrics)
+        .route(Route::Liveness, async || http::readiness(Ok(())))
+        .route(Route::Readiness, is_ready)
+        .route(Route::Health, async move |service| health(service, &endpoint).await)
         .with_state(service.clone())
-        .merge(console::router(service))
+        .forward(
+            &[Route::Console, Route::ConsoleIndex, Route::ConsoleFile],
+            console::router(service),
+        )
 }
 
 /// What monitoring systems read. Every nameserver has it, as far as it knows the metadata.

@@ -6,14 +6,13 @@
 //!
 //! Invariant: it does the same as the gRPC call (R22: it opens a copy that is here, creates none, and assigns no role).
 
-use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
-use axum::routing::{get, post};
 use serde::Deserialize;
 use serde_json::{Map, json};
-use stela_common::http::{self, answer, outcome, rejected};
+use stela_common::guard::Route;
+use stela_common::http::{self, ApiRouter, answer, outcome, rejected};
 use stela_common::metrics::Text;
 use stela_proto::tablet as pb;
 use stela_proto::tablet::tablet_server::Tablet as _;
@@ -22,13 +21,13 @@ use stela_types::wire;
 use crate::service::Service;
 
 /// The routes.
-pub fn router(service: Service) -> Router {
-    Router::new()
-        .route("/TabletServer/LoadTable", post(load_table))
-        .route("/health", get(health))
-        .route("/livez", get(async || http::readiness(Ok(()))))
-        .route("/readyz", get(is_ready))
-        .route("/metrics", get(metrics))
+pub fn router(service: Service) -> ApiRouter {
+    ApiRouter::default()
+        .route(Route::ToolLoadTable, load_table)
+        .route(Route::Health, health)
+        .route(Route::Liveness, async || http::readiness(Ok(())))
+        .route(Route::Readiness, is_ready)
+        .route(Route::Metrics, metrics)
         .with_state(service)
 }
 

@@ -32,12 +32,12 @@ use std::time::{Duration, Instant};
 
 use self::reply::Failure;
 use self::threads::Threads;
-use axum::Router;
 use axum::http::header::CONTENT_TYPE;
 use axum::middleware::{from_fn, from_fn_with_state};
-use axum::routing::get;
 use parking_lot::Mutex;
 use stela_client::{Client, Code, Options, Refusal, TableHandle};
+use stela_common::guard::Route;
+use stela_common::http::ApiRouter;
 use tokio::sync::OnceCell;
 
 /// The description of all calls.
@@ -157,35 +157,30 @@ struct Name {
     table: String,
 }
 
-/// The calls.
-pub fn router(gateway: Arc<Gateway>) -> Router {
-    let tables = || {
-        Router::new()
-            .route("/", get(openmldb::tables).post(manage::create_table))
-            .route(
-                "/{table}",
-                get(openmldb::table)
-                    .put(openmldb::put)
-                    .patch(change::change)
-                    .delete(manage::drop_table),
-            )
-            .route(
-                "/{table}/rows",
-                get(rows::read).post(rows::write).put(rows::replace).delete(rows::delete),
-            )
-            .route("/{table}/count", get(rows::count))
-            .route("/{table}/watch", get(watch::watch))
-    };
-    let openapi = async || ([(CONTENT_TYPE, "application/json")], OPENAPI);
-    Router::new()
-        .route("/openapi.json", get(openapi))
-        // OpenMLDB's API server reloads its catalog here. Stela has nothing to reload.
-        .route("/refresh", axum::routing::post(async || manage::done()))
-        .route("/dbs", get(openmldb::databases).post(manage::create_db))
-        .route("/dbs/{db}", axum::routing::delete(manage::drop_db))
-        .nest("/dbs/{db}/tables", tables())
-        .nest("/tables", tables())
-        .layer(from_fn(idempotency::of_metadata))
-        .layer(from_fn_with_state(gateway.clone(), threads::elsewhere))
+/// Returns the handlers of the routes for databases, tables and rows.
+pub fn router(gateway: Arc<Gateway>) -> ApiRouter {
+    ApiRouter::default()
+        .route(Route::ListDatabases, openmldb::databases)
+        .route(Route::CreateDatabase, manage::create_db)
+        .route(Route::DropDatabase, manage::drop_db)
+        .route(Route::Refresh, async || manage::done())
+        .route(Route::ListTables, openmldb::tables)
+        .route(Route::CreateTable, manage::create_table)
+        .route(Route::ShowTable, openmldb::table)
+        .route(Route::PutOpenmldbRows, openmldb::put)
+        .route(Route::AlterTable, change::change)
+        .route(Route::DropTable, manage::drop_table)
+        .route(Route::ReadRows, rows::read)
+        .route(Route::WriteRows, rows::write)
+        .route(Route::CompareAndPut, rows::replace)
+        .route(Route::DeleteRows, rows::delete)
+        .route(Route::CountRows, rows::count)
+        .route(Route::WatchRows, watch::watch)
+        .route(Route::OpenApi, async || ([(CONTENT_TYPE, "application/json")], OPENAPI))
+        .with_layers(|router| {
+            router
+                .layer(from_fn(idempotency::of_metadata))
+                .layer(from_fn_with_state(gateway.clone(), threads::elsewhere))
+        })
         .with_state(gateway)
 }

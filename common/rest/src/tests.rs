@@ -1,5 +1,7 @@
 //! Requests to the gateway of a cluster that does not answer, and what can be said without one.
 
+use std::collections::BTreeSet;
+
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode};
 use serde::Deserialize as _;
@@ -16,26 +18,41 @@ mod released;
 async fn ask(method: &str, path: &str, body: impl Into<Body>) -> (StatusCode, Value) {
     let gateway = Gateway::new(|| Options::new(vec!["127.0.0.1:1".into()]));
     let request = Request::builder().method(method).uri(path).body(body.into()).unwrap();
-    let response = router(gateway).oneshot(request).await.unwrap();
+    let response = router(gateway).into_axum().oneshot(request).await.unwrap();
     let status = response.status();
     let body = to_bytes(response.into_body(), 1 << 20).await.unwrap();
     (status, serde_json::from_slice(&body).unwrap_or(Value::Null))
 }
 
-/// Each call is described, and what is described is a call.
-#[tokio::test]
-async fn the_description_has_all_calls() {
+#[test]
+fn the_openapi_document_describes_exactly_the_routes() {
     let api: Value = serde_json::from_str(OPENAPI).unwrap();
-    let paths = api["paths"].as_object().unwrap();
-    let methods = ["get", "post", "put", "delete", "patch"];
-    let all = paths.iter().flat_map(|(path, calls)| methods.map(|method| (path, calls, method)));
-    let checked = all.map(async |(path, calls, method)| {
-        let path = path.replace("{db}", "d").replace("{table}", "t");
-        let (status, _) = ask(&method.to_uppercase(), &path, "{}").await;
-        let known = ![StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED].contains(&status);
-        assert_eq!(known, calls.get(method).is_some(), "{method} {path}: {status}");
+    let mut described = BTreeSet::new();
+    for (path, item) in api["paths"].as_object().unwrap() {
+        let methods = item.as_object().unwrap().keys().filter(|key| *key != "parameters");
+        described.extend(methods.map(|method| format!("{} {path}", method.to_uppercase())));
+    }
+    let routes = Route::ALL.iter().map(|route| format!("{} {}", route.method(), route.path()));
+    let routes: BTreeSet<_> = routes.collect();
+    let mismatches: Vec<_> = routes.symmetric_difference(&described).collect();
+    assert!(mismatches.is_empty(), "only in `Route` or only in openapi.json: {mismatches:?}");
+}
+
+#[tokio::test]
+async fn every_route_of_the_gateway_has_a_handler() {
+    let api: Value = serde_json::from_str(OPENAPI).unwrap();
+    // The servers register the handlers of operations themselves.
+    let routes = Route::ALL.iter().filter(|route| {
+        api["paths"][route.path()][route.method().as_str().to_lowercase()]["tags"][0]
+            != "operations"
     });
-    futures::future::join_all(checked).await;
+    let checks = routes.map(async |route| {
+        let path = route.path().replace("{db}", "d").replace("{table}", "t");
+        let (status, _) = ask(route.method().as_str(), &path, "{}").await;
+        let unhandled = [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED];
+        assert!(!unhandled.contains(&status), "{route:?}: {status}");
+    });
+    futures::future::join_all(checks).await;
 }
 
 #[tokio::test]

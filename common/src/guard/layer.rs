@@ -16,7 +16,7 @@ use tonic::transport::server::TcpConnectInfo;
 use super::caller::ANYBODY;
 use super::connection::Proven;
 use super::methods::{self, Need};
-use super::{Caller, Guard, audit, lasting};
+use super::{Caller, Guard, audit, lasting, routes};
 use crate::budget::{self, Account, BodyError, Charge};
 use crate::code::{Code, Refusal};
 use crate::http::{self, Rejected, rejected};
@@ -84,10 +84,10 @@ impl Asked {
             let greets = need == Some(Need::Login) && matches!(method, "Identity" | "Cluster");
             return Self { need, db: None, grpc: true, greets };
         }
-        let found = methods::of_http(head.method.as_str(), path);
+        let found = routes::requirement(&head.method, path);
         let kind = head.headers.get(CONTENT_TYPE);
         let grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-        let (need, db) = found.map_or((None, None), |(need, db)| (Some(need), db));
+        let (need, db) = found.map_or((None, None), |found| (Some(found.need), found.db));
         Self { need, db, grpc, greets: false }
     }
 

@@ -1,4 +1,4 @@
-//! What each call needs: the gRPC methods and the HTTP routes of all servers.
+//! The permission that each gRPC method needs. [`Route`](super::Route) lists those of the HTTP routes.
 //!
 //! **Invariant**: what is not listed is refused. A test asks for every method of the protobuf files.
 
@@ -127,52 +127,6 @@ fn of_tablet(method: &str) -> Option<Need> {
     })
 }
 
-/// What an HTTP request needs, and the database in its path; `None`: it is not known.
-#[must_use]
-pub fn of_http(method: &str, path: &str) -> Option<(Need, Option<String>)> {
-    let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
-    let reads = matches!(method, "GET" | "HEAD");
-    Some(match parts[..] {
-        ["health" | "livez" | "readyz" | "openapi.json"] => (Need::Nothing, None),
-        ["metrics" | "refresh"] => (Need::Login, None),
-        ["console", ..] if reads => (Need::Cluster(Reader), None),
-        ["log"] => (Need::Cluster(if reads { Reader } else { Operator }), None),
-        ["NameServer", "ShowTable"] => (Need::Cluster(Reader), None),
-        ["TabletServer", "LoadTable"] => (Need::Cluster(Operator), None),
-        ["dbs"] => (if reads { Need::Login } else { Need::Cluster(Operator) }, None),
-        ["dbs", _] => (Need::Cluster(Operator), None),
-        ["dbs", db, "tables", ref rest @ ..] => (of_rows(method, rest), Some(decoded(db)?)),
-        ["tables", ref rest @ ..] => (of_rows(method, rest), Some(String::new())),
-        _ => return None,
-    })
-}
-
-/// What a request for tables or rows needs, by what follows `tables` in its path.
-fn of_rows(method: &str, rest: &[&str]) -> Need {
-    let role = match (method, rest) {
-        ("GET" | "HEAD", _) => Reader,
-        ("POST", []) | ("DELETE" | "PATCH", [_]) => Operator,
-        _ => Writer,
-    };
-    Need::Database(role, "")
-}
-
-/// A part of a path without percent signs.
-fn decoded(part: &str) -> Option<String> {
-    let mut bytes = Vec::with_capacity(part.len());
-    let mut rest = part.bytes();
-    while let Some(byte) = rest.next() {
-        if byte == b'%' {
-            let digit = |d: Option<u8>| char::from(d?).to_digit(16);
-            let (high, low) = (digit(rest.next())?, digit(rest.next())?);
-            bytes.push(u8::try_from(high * 16 + low).ok()?);
-        } else {
-            bytes.push(byte);
-        }
-    }
-    String::from_utf8(bytes).ok()
-}
-
 #[cfg(test)]
 mod tests {
     use prost_reflect::DescriptorPool;
@@ -201,23 +155,5 @@ mod tests {
         assert!(seen > 80, "only {seen} methods");
         assert_eq!(of_grpc("stela.tablet.Tablet", "New"), None);
         assert_eq!(of_grpc("other.Service", "Get"), None);
-    }
-
-    #[test]
-    fn routes_need_roles_in_their_database() {
-        let need =
-            |method, path| of_http(method, path).map(|(need, db)| (need, db.unwrap_or("-".into())));
-        let rows = |role, db: &str| Some((Need::Database(role, ""), db.to_owned()));
-        assert_eq!(need("GET", "/dbs/a/tables/t/rows"), rows(Reader, "a"));
-        assert_eq!(need("POST", "/dbs/a%20b/tables/t/rows"), rows(Writer, "a b"));
-        assert_eq!(need("POST", "/tables"), rows(Operator, ""));
-        assert_eq!(need("DELETE", "/tables/t"), rows(Operator, ""));
-        assert_eq!(need("PATCH", "/tables/t"), rows(Operator, ""));
-        assert_eq!(need("DELETE", "/tables/t/rows"), rows(Writer, ""));
-        assert_eq!(need("PUT", "/dbs/a/tables/t"), rows(Writer, "a"));
-        assert_eq!(need("DELETE", "/dbs/a"), Some((Need::Cluster(Operator), "-".into())));
-        for unknown in ["/", "/other", "/dbs/%zz/tables", "/dbs/a/other"] {
-            assert_eq!(need("GET", unknown), None, "{unknown}");
-        }
     }
 }

@@ -4,7 +4,7 @@
 //! read it from their state, and tablets get it with the answers to their heartbeats.
 //!
 //! **Invariants**
-//! * When logins are asked for, what is not listed in [`methods`] is refused.
+//! * When logins are asked for, what is not listed in [`methods`] or as a [`Route`] is refused.
 //! * A server proves that it belongs to the cluster by a certificate or a secret. It may then do everything.
 //! * What was allowed when a session began is not remembered: each call asks again, and a long answer ends with the
 //!   right to it.
@@ -21,6 +21,7 @@ mod layer;
 mod link;
 pub mod methods;
 mod passwords;
+mod routes;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -47,6 +48,7 @@ pub use self::certificate::{Named, server_uri, user_uri};
 pub use self::connection::Proven;
 pub use self::layer::{Origin, UNKNOWN, WHO, check};
 pub use self::passwords::{PasswordError, hashed, new_token, token_hash};
+pub use self::routes::Route;
 pub use stela_types::access::{ALL, Access, Role, Token, User};
 
 use self::browser::Browsers;

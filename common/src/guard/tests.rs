@@ -24,7 +24,9 @@ use tonic_reflection::pb::v1::ServerReflectionRequest;
 use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 
+use super::Route;
 use super::{Access, Files, Guard, Role, Token, User, new_token, server_uri, token_hash, user_uri};
+use crate::http::ApiRouter;
 use crate::listen;
 
 const CLUSTER: &str = "c1";
@@ -101,10 +103,10 @@ impl Authority {
 
 /// Starts a server. Returns its address.
 async fn serve(guard: Arc<Guard>) -> String {
-    serve_routes(guard, Router::new()).await
+    serve_routes(guard, ApiRouter::default()).await
 }
 
-async fn serve_routes(guard: Arc<Guard>, own: Router) -> String {
+async fn serve_routes(guard: Arc<Guard>, own: ApiRouter) -> String {
     let listener = listen::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let mut routes = Routes::builder();
@@ -256,14 +258,15 @@ async fn a_long_read_ends_with_the_right_to_it() {
         let guard = Arc::new(Guard::new(CLUSTER, &Files::default()).unwrap());
         guard.learn(&before);
         let (began, mut begins) = mpsc::unbounded_channel();
-        let endless = axum::routing::get(async move || {
+        let endless = async move || {
             let (work, ends) = tokio::sync::oneshot::channel::<()>();
             began.send(ends).unwrap();
             std::future::pending::<()>().await;
             drop(work);
-        });
+        };
         let rows = "/dbs/d/tables/t/rows";
-        let at = serve_routes(guard.clone(), Router::new().route(rows, endless)).await;
+        let at =
+            serve_routes(guard.clone(), ApiRouter::default().route(Route::ReadRows, endless)).await;
         let credentials = Credentials { token: Some(token.clone()), ..Default::default() };
         let security = Security::new(&credentials).unwrap();
         let reading = tokio::spawn(async move { security.get(&at, rows).await });

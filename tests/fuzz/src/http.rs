@@ -78,7 +78,7 @@ impl Default for Http {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         Self {
             runtime: runtime.expect("a runtime"),
-            router: stela_rest::router(gateway),
+            router: stela_rest::router(gateway).into_axum(),
             _servers: (nameserver, tablet),
         }
     }

@@ -21,6 +21,7 @@ use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, Value};
 use stela_client::secure::{Channel, Credentials, Security};
 use stela_client::{Client, NewTable, Options};
 use stela_common::fs;
+use stela_common::guard::Route;
 use stela_proto::nameserver::ChangeUserRequest;
 use stela_types::code::Code;
 use stela_types::level::Level;
@@ -156,14 +157,18 @@ const CALLS: [(&str, Right, &str); 90] = [
 ];
 
 /// The HTTP requests, with the server that has them if only one does.
-const ROUTES: [(&str, &str, Right, Option<Server>); 27] = [
+const ROUTES: [(&str, &str, Right, Option<Server>); 31] = [
+    ("GET", "/health", Right::None, None),
     ("GET", "/livez", Right::None, None),
+    ("GET", "/readyz", Right::None, None),
     ("GET", "/openapi.json", Right::None, None),
     ("GET", "/metrics", Login, None),
     ("GET", "/log", All(1), None),
+    ("PUT", "/log", All(3), None),
     ("POST", "/log", All(3), None),
     ("GET", "/console", All(1), Some(Server::Nameserver)),
-    ("GET", "/console/data", All(1), Some(Server::Nameserver)),
+    ("GET", "/console/", All(1), Some(Server::Nameserver)),
+    ("GET", "/console/{file}", All(1), Some(Server::Nameserver)),
     ("POST", "/NameServer/ShowTable", All(1), Some(Server::Nameserver)),
     ("POST", "/TabletServer/LoadTable", All(3), Some(Server::Tablet)),
     ("GET", "/dbs", Login, None),
@@ -394,7 +399,7 @@ impl Asked<'_> {
             if !is_there || (allowed && matches!(right, Here(2..) | All(3..))) {
                 continue;
             }
-            let path = path.replace("{db}", DB).replace("{table}", TABLE);
+            let path = path.replace("{db}", DB).replace("{table}", TABLE).replace("{file}", "data");
             let uri = format!("http://{}{path}", self.at);
             let mut request = http::Request::builder().method(method).uri(uri);
             if let Some(token) = &caller.credentials.token {
@@ -425,8 +430,8 @@ impl Asked<'_> {
     }
 }
 
-/// What the cluster says that it answers, and this table lacks.
-async fn missing(security: &Security, at: &str) -> Result<Vec<String>> {
+/// Returns the gRPC methods and HTTP routes that the tables of this drill lack.
+fn missing() -> Result<Vec<String>> {
     let pool = DescriptorPool::decode(stela_proto::DESCRIPTOR)?;
     let known: BTreeSet<String> = CALLS.iter().map(|(path, ..)| format!("stela.{path}")).collect();
     let calls = pool.services().flat_map(|service| {
@@ -438,15 +443,10 @@ async fn missing(security: &Security, at: &str) -> Result<Vec<String>> {
     let mut missing: Vec<String> = calls.filter(|call| !known.contains(call)).collect();
     // It writes what it reads, as a backup does.
     missing.retain(|call| call != "stela.tablet.Tablet/Restore");
-    let api = security.get(at, "/openapi.json").await.map_err(anyhow::Error::msg)?;
-    let api: serde_json::Value = serde_json::from_str(&api)?;
-    for (path, methods) in api["paths"].as_object().context("no paths")? {
-        for method in ["get", "post", "put", "delete"].iter().filter(|m| methods.get(*m).is_some())
-        {
-            let method = method.to_uppercase();
-            if !ROUTES.iter().any(|(known, at, ..)| *known == method && at == path) {
-                missing.push(format!("{method} {path}"));
-            }
+    for route in Route::ALL {
+        let (method, path) = (route.method(), route.path());
+        if !ROUTES.iter().any(|(known, at, ..)| *known == method.as_str() && *at == path) {
+            missing.push(format!("{method} {path}"));
         }
     }
     Ok(missing)
@@ -557,13 +557,13 @@ async fn round(older: Option<PathBuf>) -> Result<bool> {
     open.admin().set_access(Some(true), None).await?;
     let security = Security::new(&root).map_err(anyhow::Error::msg)?;
     let options: Options = cluster.nameservers().into();
-    let admin = Client::connect_with(options, security.clone()).await?;
+    let admin = Client::connect_with(options, security).await?;
     let callers = callers(&admin, home.path()).await?;
     let (nameserver, tablet) =
         (cluster.servers[0].endpoint.clone(), cluster.servers[last].endpoint.clone());
     let levels = admin.admin().show_level().await.into_iter();
     let level = levels.filter_map(|(_, shown)| Some(shown.ok()?.level)).max().unwrap_or(0);
-    let missing = missing(&security, &nameserver).await?;
+    let missing = missing()?;
 
     let mut found = Judged::default();
     for (at, role) in [(&nameserver, Server::Nameserver), (&tablet, Server::Tablet)] {
