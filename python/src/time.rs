@@ -75,5 +75,5 @@ fn saturate(count: i128) -> i64 {
 }
 
 pub(crate) fn parse_unit(name: Option<&str>) -> PyResult<Option<TimeUnit>> {
-    name.map(str::parse::<TimeUnit>).transpose().map_err(PyValueError::new_err)
+    name.map(str::parse::<TimeUnit>).transpose().map_err(|e| PyValueError::new_err(e.to_string()))
 }
