@@ -5,14 +5,13 @@ use stela_types::row::Value;
 use stela_types::schema::Column;
 
 use super::gather::{self, BucketId, Group, Parts};
+use super::memory::check_memory;
 use super::part::Part;
 use super::window::{Sliding, Window};
 use super::{Question, QuestionText};
 
 /// The most buckets of an answer, of all groups together.
 const MOST_BUCKETS: usize = 100_000;
-/// The most memory that their parts take, and the rows that are made of them.
-const MOST_BYTES: usize = 64 << 20;
 /// About how much memory a field of a row takes in a map, besides its name and its value.
 const FIELD_BYTES: usize = 48;
 
@@ -151,15 +150,4 @@ impl<'a> Answer<'a> {
             check_memory(bytes).map(|()| (start, values))
         })
     }
-}
-
-pub(crate) fn check_memory(bytes: usize) -> Result<(), Refusal> {
-    if bytes <= MOST_BYTES {
-        return Ok(());
-    }
-    let text = format!(
-        "the answer needs more than {} MiB: choose longer buckets, a shorter range or fewer aggregates",
-        MOST_BYTES >> 20
-    );
-    Err(Refusal::new(Code::TooLarge, text))
 }

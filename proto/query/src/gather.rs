@@ -8,10 +8,10 @@ use stela_types::code::Refusal;
 use stela_types::row::{self, Field, Locator, RowError, Value};
 use stela_types::schema::{Column, ColumnType};
 
-use super::answer::check_memory;
 use super::condition::compare;
 use super::filter::Fields;
-use super::part::{self, Part};
+use super::memory::check_memory;
+use super::part::{self, Part, TimedRow};
 use super::{Aggregate, Question};
 
 /// The values that rows have in the columns by which they are grouped. Null comes last.
@@ -82,9 +82,6 @@ struct OpenBucket {
     times: RangeInclusive<u64>,
     parts: Vec<Part>,
 }
-
-/// The time and the bytes of a row.
-pub type TimedRow<'a> = (u64, &'a [u8]);
 
 /// Gathers the parts of rows.
 pub struct Gathering<'a> {

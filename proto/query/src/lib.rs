@@ -14,6 +14,7 @@ mod every;
 mod filter;
 mod function;
 mod gather;
+mod memory;
 mod parse;
 mod part;
 mod question;
@@ -32,7 +33,8 @@ pub use condition::{Comparison, Condition, Test};
 pub use every::Every;
 pub use filter::RowFilter;
 pub use function::{Aggregate, Function};
-pub use gather::{Gathering, Parts, TimedRow};
+pub use gather::{Gathering, Parts};
+pub use part::TimedRow;
 pub use question::Question;
 pub use text::QuestionText;
 

@@ -11,8 +11,10 @@ use super::condition::compare;
 use super::distinct::Distinct;
 use super::distribution::Distribution;
 use super::function::{Accumulator, Selection};
-use super::gather::TimedRow;
 use super::{Aggregate, Function, wrong};
+
+/// The time and the bytes of a row.
+pub type TimedRow<'a> = (u64, &'a [u8]);
 
 /// What is known of an aggregate from some of the rows.
 #[derive(Clone, Debug)]

@@ -6,8 +6,8 @@
 
 use stela_types::code::Refusal;
 
-use super::answer::check_memory;
 use super::every::{DAY_MS, Length};
+use super::memory::check_memory;
 use super::part::{self, Part};
 use super::{Every, Question, wrong};
 

@@ -17,4 +17,5 @@ pub mod row;
 pub mod schema;
 pub mod table;
 pub mod time_unit;
+mod ttl;
 pub mod wire;

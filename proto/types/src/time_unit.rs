@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::schema::{Ttl, TtlKind};
+use crate::ttl::{Ttl, TtlKind};
 
 /// The unit in which a `bigint` time column counts from 1970.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
