@@ -473,7 +473,7 @@ pub(crate) fn restore(args: Args) -> Result<ExitCode> {
         let restored = restore::restore(&client, &place, &wanted, &|p| shown.progress(p)).await?;
         restored.lacks.iter().chain(&restored.notes).for_each(|note| crate::complain(note));
         let mut table = Table::new(&["database", "name", "state_of", "backup"]);
-        for (db, name) in restored.tables {
+        for restore::TableName { db, name } in restored.tables {
             let backup = Cell::text(&restored.backup);
             table.push(vec![Cell::text(db), Cell::text(name), time(restored.time), backup]);
         }

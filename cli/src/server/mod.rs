@@ -198,7 +198,7 @@ fn log(flags: &Flags) -> Result<Output, FlagError> {
                 let filter =
                     EnvFilter::try_new(wanted).map_err(|e| format!("'{wanted}' is wrong: {e}"))?;
                 tracing::info!(filter = wanted, "the filter of the log changes");
-                handle.reload(filter).map_err(|e| e.to_string())
+                Ok(handle.reload(filter)?)
             }),
         });
     }

@@ -169,7 +169,7 @@ fn check(table: &Table) -> Result<()> {
             bail!("duplicate column_key");
         }
     }
-    Ok(table.check()?)
+    Ok(table.validate()?)
 }
 
 #[cfg(test)]
