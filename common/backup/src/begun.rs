@@ -21,6 +21,28 @@ pub(crate) const TOKEN: &str = "token";
 /// A backup whose token is older is not being made any more, ms.
 const DEAD: i64 = 45_000;
 
+/// Identifies a process across machines. It is serialized as the array `[machine, pid]`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(from = "(String, u32)", into = "(String, u32)")]
+pub struct ProcessId {
+    /// The boot ID and the host name of the machine or container.
+    pub machine: String,
+    /// The process ID on that machine.
+    pub pid: u32,
+}
+
+impl From<(String, u32)> for ProcessId {
+    fn from((machine, pid): (String, u32)) -> Self {
+        Self { machine, pid }
+    }
+}
+
+impl From<ProcessId> for (String, u32) {
+    fn from(process: ProcessId) -> Self {
+        (process.machine, process.pid)
+    }
+}
+
 /// A backup that was begun: the content of its token.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Begun {
@@ -34,8 +56,8 @@ pub struct Begun {
     pub begun: u64,
     /// A random text that only those know who can read the place.
     pub secret: String,
-    /// The process that makes it: its machine and its number there.
-    pub by: (String, u32),
+    /// The process that is creating the backup.
+    pub by: ProcessId,
 }
 
 /// What was written of one partition, for a continuation.
@@ -127,16 +149,16 @@ pub(crate) fn is_name(folder: &str) -> bool {
 }
 
 /// This machine or container, and the number of this process there.
-fn this_process() -> (String, u32) {
+fn this_process() -> ProcessId {
     let read = |name| fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default();
     let machine = format!("{} {}", read("random/boot_id").trim(), read("hostname").trim());
-    (machine, std::process::id())
+    ProcessId { machine, pid: std::process::id() }
 }
 
 /// Refuses to touch a backup that is being made at this moment.
 pub(crate) async fn refuse_running(place: &Place, begun: &Begun) -> Result<(), Error> {
-    let (machine, process) = &begun.by;
-    if *machine == this_process().0 && !fs::exists(format!("/proc/{process}")) {
+    let ProcessId { machine, pid } = &begun.by;
+    if *machine == this_process().machine && !fs::exists(format!("/proc/{pid}")) {
         return Ok(());
     }
     let now = now(place, &begun.name).await?;
@@ -234,7 +256,7 @@ mod tests {
         let (other, _) = begin(&place, &found, "c", "db/t").await.unwrap();
         assert_ne!(other.name, first.name, "it is of something else");
 
-        let dead = Begun { by: (this_process().0, u32::MAX), ..first.clone() };
+        let dead = Begun { by: ProcessId { pid: u32::MAX, ..this_process() }, ..first.clone() };
         refuse_running(&place, &dead).await.unwrap();
         let token = dir.path().join(&first.name).join(TOKEN);
         let long_ago = std::time::SystemTime::now() - Duration::from_secs(3600);

@@ -10,7 +10,7 @@ use stela_types::schema::{Hidden, Table};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use crate::begun::{Begun, Part};
+use crate::begun::{Begun, Part, ProcessId};
 use crate::keep::{self, BackupFolder};
 use crate::manifest::{Backup, PartitionBackup, TableBackup};
 use crate::noted::{Made, Proven};
@@ -125,7 +125,7 @@ fn a_backup_that_was_begun() {
         of: "db1/".into(),
         begun: NOW,
         secret: "0123456789abcdef0123456789abcdef".into(),
-        by: ("boot host".into(), 77),
+        by: ProcessId { machine: "boot host".into(), pid: 77 },
     };
     let write = |begun: &Begun| {
         let scene = Scene::new();

@@ -61,6 +61,15 @@ pub struct Wanted {
     pub schedule: bool,
 }
 
+/// The qualified name of a table.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TableName {
+    /// The database, or an empty string if the table is in none.
+    pub db: String,
+    /// The name of the table within the database.
+    pub name: String,
+}
+
 /// What was restored.
 #[derive(Clone, Debug, Default)]
 pub struct Restored {
@@ -69,7 +78,7 @@ pub struct Restored {
     /// The backup.
     pub backup: String,
     /// Databases and names of the tables.
-    pub tables: Vec<(String, String)>,
+    pub tables: Vec<TableName>,
     /// What is not as it was, for operators.
     pub notes: Vec<String>,
     /// What no backup has, or could not be restored.
@@ -181,7 +190,10 @@ async fn bring_back(
         }
         return Err(e);
     }
-    restored.tables = coming.iter().map(|t| (t.table.db.clone(), t.table.name.clone())).collect();
+    restored.tables = coming
+        .iter()
+        .map(|t| TableName { db: t.table.db.clone(), name: t.table.name.clone() })
+        .collect();
     for db in databases {
         if let Err(e) = create_db(client, &db).await {
             restored.lacks.push(e.to_string());

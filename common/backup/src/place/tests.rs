@@ -111,7 +111,10 @@ async fn a_store_that_keeps_everything_takes_backups_and_refuses_only_to_delete_
     let place = store.place();
     let (first, _) = begun::begin(&place, &[], "c", "").await.unwrap();
     // The one that made it was on another machine, and ended long ago: the store has old dates.
-    let elsewhere = begun::Begun { by: ("elsewhere".into(), 1), ..first.clone() };
+    let elsewhere = begun::Begun {
+        by: begun::ProcessId { machine: "elsewhere".into(), pid: 1 },
+        ..first.clone()
+    };
     elsewhere.write(&place).await.unwrap();
     let all = keep::list(&place).await.unwrap();
     let refused = begun::begin(&place, &all, "c", "").await.unwrap_err().to_string();
