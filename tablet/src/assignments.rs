@@ -22,7 +22,7 @@ use stela_types::wire::{Member, View};
 use crate::disk::Held;
 use crate::node::{CONFIRM, Kept, Node, Section, discard};
 use crate::removal;
-use crate::told::Told;
+use crate::told::{DrainOrder, DropOrder, Told};
 
 /// The longest time for which an order can stop a leader from admitting writes.
 const LONGEST_DRAIN: Duration = Duration::from_secs(10);
@@ -69,12 +69,12 @@ pub fn apply(node: &Arc<Node>, told: Told) -> std::io::Result<()> {
         }
     }
     warn_of_missing_copies(node, &doubted);
-    for (tid, created) in told.drops {
+    for DropOrder { tid, created_index: created } in told.drops {
         drop_table(node, tid, created);
     }
     told.removals.into_iter().for_each(|removal| removal::ordered(node, removal));
-    for (key, epoch, ms) in told.drains {
-        let deadline = Millis::now().plus(Duration::from_millis(ms).min(LONGEST_DRAIN));
+    for DrainOrder { key, epoch, timeout } in told.drains {
+        let deadline = Millis::now().plus(timeout.min(LONGEST_DRAIN));
         node.act(key, |section| step(section, key, Input::Drain { epoch, deadline }, &[]));
     }
     drop(files);

@@ -49,7 +49,7 @@ type Named = (TableId, Option<PartitionKey>);
 fn named(told: &Told) -> Vec<Named> {
     let views = told.views.iter().map(|(_, view)| view.key);
     let keys = views.chain(told.removals.iter().map(|removal| removal.key));
-    let tables = told.drops.iter().map(|(tid, _)| (*tid, None));
+    let tables = told.drops.iter().map(|order| (order.tid, None));
     keys.map(|key| (key.tid, Some(key))).chain(tables).collect()
 }
 

@@ -16,8 +16,8 @@ use stela_types::ids::{Offset, PartitionKey};
 use crate::config::Format;
 use crate::node::{Node, Section};
 use crate::replica::LocalReplica;
-use crate::store::EXPIRY;
 use crate::store::entry::{Part, Writer};
+use crate::store::{EXPIRY, ExpiryCursor};
 use crate::write::write_own;
 
 /// One part in this many of the time goes to looking for expired rows, at most.
@@ -50,7 +50,7 @@ pub async fn look_regularly(node: Arc<Node>) {
         }
         let mut took = Duration::ZERO;
         for key in node.keys() {
-            let mut from = Some((0, 0));
+            let mut from = Some(ExpiryCursor::default());
             while let Some(at) = from {
                 let began = Instant::now();
                 from = node.act(key, |section| look(section, key, at));
@@ -66,13 +66,14 @@ pub async fn look_regularly(node: Arc<Node>) {
 pub(crate) fn look(
     section: &mut Section<'_>,
     key: PartitionKey,
-    at: (usize, u64),
-) -> Option<(usize, u64)> {
+    at: ExpiryCursor,
+) -> Option<ExpiryCursor> {
     let Section { node, shard, work } = section;
     let by = by(node);
     let p = shard.partitions.get_mut(&key)?;
     // What was found before may not be removed yet.
-    if by == By::Leader && !(p.core.serving() && (at != (0, 0) || has_applied(p))) {
+    if by == By::Leader && !(p.core.serving() && (at != ExpiryCursor::default() || has_applied(p)))
+    {
         return None;
     }
     let now = node.time.now();

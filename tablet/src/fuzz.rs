@@ -354,7 +354,7 @@ impl Place {
                 let index = u32::try_from(index).ok()?;
                 let page = store.find_page(&self.log, index, pages, 0).expect("the index exists");
                 let page = page.read().ok()?;
-                rows.extend(page.rows);
+                rows.extend(page.rows.into_iter().map(|row| (row.key, row.ts, row.value)));
                 let Some(next) = page.next else { break };
                 assert_ne!(next, cursor, "each page goes on");
                 cursor = next;
@@ -393,7 +393,7 @@ fn written(entry: &Entry<'_>, body: &[u8]) -> bytes::Bytes {
         Content::Rows(mut rows) => match rows.when() {
             when if rows.terms().is_some() => {
                 let ttls: Vec<_> = rows.terms().into_iter().flat_map(Terms::ttls).collect();
-                Writer::replacing((session, seq), 0, now, &when, ttls.into_iter())
+                Writer::replacing(session, seq, 0, now, &when, ttls.into_iter())
             }
             When::Absent(now) => Writer::put_if_absent(session, seq, 0, now),
             When::Newest(now, expected) => {

@@ -402,10 +402,10 @@ fn message(node: &Node) -> pb::HeartbeatUp {
         removed: control
             .removed
             .iter()
-            .map(|(key, (removal, _))| pb::Removed {
+            .map(|(key, removal)| pb::Removed {
                 tid: key.tid.0,
                 pid: key.pid.0,
-                removal: *removal,
+                removal: removal.order_index,
             })
             .collect(),
         ask_lease: !hangs(node),

@@ -14,7 +14,7 @@ use stela_types::ids::{Offset, PartitionKey, TableId, TabletId};
 use tokio::task::JoinHandle;
 
 use crate::expiry;
-use crate::node::{CONFIRM, Node, purge_again};
+use crate::node::{CONFIRM, Node, RemovalConfirmation, purge_again};
 use crate::snapshot::files as snapshots;
 use crate::write;
 
@@ -181,7 +181,9 @@ fn confirm_replicas(node: &Node, replicas: &[(PartitionKey, u64)]) {
     }
     for (key, removal) in replicas {
         control.removing.remove(key);
-        control.removed.insert(*key, (*removal, CONFIRM));
+        control
+            .removed
+            .insert(*key, RemovalConfirmation { order_index: *removal, heartbeats_left: CONFIRM });
     }
     node.report.notify_one();
 }

@@ -64,7 +64,7 @@ fn write(body: &Body) -> Vec<u8> {
             Writer::put_if_newest(session, seq, 100, NOW, expected)
         }
         Body::Replace { when, .. } => {
-            Writer::replacing((session, seq), 100, NOW, when, [TTL.into(); 4].into_iter())
+            Writer::replacing(session, seq, 100, NOW, when, [TTL.into(); 4].into_iter())
         }
         Body::PlainDelete { .. } => Writer::plain_delete(session, seq),
         Body::Delete { everywhere, .. } => Writer::delete(session, seq, NOW, *everywhere),

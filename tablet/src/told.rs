@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use stela_proto::common;
 use stela_proto::heartbeat as pb;
@@ -16,6 +17,26 @@ use stela_types::wire::{Malformed, View};
 
 use crate::node::Address;
 
+/// An order to delete all replicas of a dropped table.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DropOrder {
+    /// The dropped table.
+    pub tid: TableId,
+    /// The Raft index at which the table was created.
+    pub created_index: u64,
+}
+
+/// An order to a leader to drain its writes and give up the leadership.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DrainOrder {
+    /// The partition.
+    pub key: PartitionKey,
+    /// The epoch that the order applies to.
+    pub epoch: Epoch,
+    /// The time that the leader has to drain.
+    pub timeout: Duration,
+}
+
 /// The validated content of a message.
 #[derive(Default)]
 pub struct Told {
@@ -23,14 +44,14 @@ pub struct Told {
     pub tables: Vec<Arc<Table>>,
     /// Partitions with their tables.
     pub views: Vec<(Arc<Table>, View)>,
-    /// Dropped tables, each with the Raft index of its creation.
-    pub drops: Vec<(TableId, u64)>,
+    /// Dropped tables.
+    pub drops: Vec<DropOrder>,
     /// Single replicas to remove from here.
     pub removals: Vec<Removal>,
     /// The addresses of tablets.
     pub addresses: Vec<(TabletId, Address)>,
-    /// Partitions whose leader must surrender: the epoch, and the time for it in ms (R12).
-    pub drains: Vec<(PartitionKey, Epoch, u64)>,
+    /// Partitions whose leader must surrender (R12).
+    pub drains: Vec<DrainOrder>,
 }
 
 /// An order to delete the copy of one partition, which is no replica any more (R20).
@@ -79,7 +100,8 @@ impl Definitions {
             match d.pid {
                 None => {
                     self.0.remove(&TableId(d.tid));
-                    told.drops.push((TableId(d.tid), d.created_index));
+                    told.drops
+                        .push(DropOrder { tid: TableId(d.tid), created_index: d.created_index });
                 }
                 Some(pid) => told.removals.push(Removal {
                     key: PartitionKey::new(d.tid, pid),
@@ -96,11 +118,11 @@ impl Definitions {
                 Address { endpoint: t.endpoint.clone(), incarnation: Incarnation(t.incarnation) },
             )
         }));
-        told.drains.extend(
-            down.drains.iter().map(|d| {
-                (PartitionKey::new(d.tid, d.pid), Epoch(d.epoch), u64::from(d.deadline_ms))
-            }),
-        );
+        told.drains.extend(down.drains.iter().map(|d| DrainOrder {
+            key: PartitionKey::new(d.tid, d.pid),
+            epoch: Epoch(d.epoch),
+            timeout: Duration::from_millis(u64::from(d.deadline_ms)),
+        }));
         Ok(told)
     }
 }

@@ -15,6 +15,7 @@ use stela_proto::tablet as pb;
 use stela_replica::message;
 use stela_shard::batch::{Record, Work};
 use stela_shard::dedup::Verdict;
+use stela_shard::replica::RequestId;
 use stela_shard::writes::{self, Admission};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
@@ -91,10 +92,10 @@ impl Request {
         PartitionKey::new(target.tid, target.pid)
     }
 
-    fn id(&self) -> (u64, u64) {
+    fn id(&self) -> RequestId {
         match self {
-            Self::Put(r) | Self::PutIfNewest(r, _) => (r.session, r.seq),
-            Self::Delete(r) => (r.session, r.seq),
+            Self::Put(r) | Self::PutIfNewest(r, _) => RequestId { session: r.session, seq: r.seq },
+            Self::Delete(r) => RequestId { session: r.session, seq: r.seq },
         }
     }
 
@@ -295,8 +296,8 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
         Err(refusal) => return refuse(caller, &refusal, epoch),
     };
     let level = p.core.level(request.asked());
-    let waiter = Waiter { caller, repeatable: id.0 != 0, level, since };
-    let verdict = p.dedup.look(id.0, id.1, request.again());
+    let waiter = Waiter { caller, repeatable: id.session != 0, level, since };
+    let verdict = p.dedup.look(id.session, id.seq, request.again());
     match verdict {
         Verdict::New if matches!(&request, Request::Delete(delete) if delete.probe) => {
             return refuse(waiter.caller, &Code::KeyNotFound.into(), epoch);

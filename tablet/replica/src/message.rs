@@ -17,6 +17,17 @@ pub struct Conn(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Write(pub u64);
 
+/// The leader's view of one follower.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FollowerStatus {
+    /// The tablet that hosts the follower.
+    pub tablet: TabletId,
+    /// The last entry that the follower has acknowledged.
+    pub acked: Offset,
+    /// Whether the commit offset waits for the follower.
+    pub in_sync: bool,
+}
+
 /// Time limits. The relations between them matter more than the values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {

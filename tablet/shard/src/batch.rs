@@ -11,7 +11,7 @@ use stela_types::schema::Ack;
 use super::core::Core as _;
 use super::host::{Host, Unanswered};
 use super::outputs::{commit, turn_away};
-use super::replica::{Queue as _, Received as _, Replica};
+use super::replica::{Queue as _, Received as _, Replica, RequestId};
 use super::restart::pause;
 use super::shard::Unsynced;
 
@@ -121,9 +121,9 @@ fn written<H: Host>(
         }
         Record::Received { entry, write } => {
             if let Some(p) = replica {
-                let (session, number) = entry.request();
+                let RequestId { session, seq } = entry.request();
                 p.appended(entry.offset(), entry.epoch(), at);
-                p.dedup.appended(entry.offset(), session, number);
+                p.dedup.appended(entry.offset(), session, seq);
             }
             show_at_once(host, key);
             write

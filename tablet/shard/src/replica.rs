@@ -17,6 +17,27 @@ use super::writes::{Waiter, Waiting};
 /// How many committed entries may wait to be applied. Beyond that nothing else is done meanwhile.
 const MOST_BEHIND: u64 = 1 << 20;
 
+/// A position in a partition's history, as readers see it.
+///
+/// An unclean election can reuse offsets, so positions are ordered by the number of unclean elections first. The derived
+/// ordering depends on the order of the fields.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct ReadPosition {
+    /// The number of unclean elections before this position.
+    pub unclean_elections: u64,
+    /// The offset of the last visible entry.
+    pub offset: Offset,
+}
+
+/// Identifies a write across retries, so that it is applied at most once.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RequestId {
+    /// The client's session, or 0 if the write is not deduplicated.
+    pub session: u64,
+    /// The sequence number of the write within the session.
+    pub seq: u64,
+}
+
 /// An entry that a leader has sent.
 pub trait Received: Clone {
     /// Its offset.
@@ -24,7 +45,7 @@ pub trait Received: Clone {
     /// Its epoch.
     fn epoch(&self) -> Epoch;
     /// Its request id.
-    fn request(&self) -> (u64, u64);
+    fn request(&self) -> RequestId;
 }
 
 /// Messages that wait until a stream takes them.
@@ -210,8 +231,11 @@ impl<C: Core, W: Waiter> Standing<C, W> {
     /// What its readers see for certain: the log after that many unclean elections, up to that entry. More may be readable
     /// where the leader alone acknowledges (R34).
     #[must_use]
-    pub fn shown(&self) -> (u64, Offset) {
-        (self.uncleans, self.applied.min(self.core.commit()))
+    pub fn visible_position(&self) -> ReadPosition {
+        ReadPosition {
+            unclean_elections: self.uncleans,
+            offset: self.applied.min(self.core.commit()),
+        }
     }
 
     /// Writes up to `to` may be acknowledged, each as soon as it can be read.

@@ -10,7 +10,7 @@ use super::batch::Record;
 use super::core::Core as _;
 use super::dedup::Verdict;
 use super::host::{self, Host};
-use super::replica::Replica;
+use super::replica::{Replica, RequestId};
 
 /// The most callers that wait for one write: the first, and repetitions.
 const REPEATED: usize = 64;
@@ -35,7 +35,7 @@ pub enum Admission<W> {
 pub fn admit<H: Host>(
     host: &mut H,
     key: PartitionKey,
-    (id, known): ((u64, u64), Verdict),
+    (id, known): (RequestId, Verdict),
     body: <H::Replica as Replica>::Body,
     waiter: host::Waiter<H>,
 ) -> Admission<host::Waiter<H>> {
@@ -58,7 +58,7 @@ pub fn admit<H: Host>(
         Verdict::Unknown => Admission::Unknown(waiter),
         Verdict::New => match p.core.admit(waiter.level(), now) {
             Ok(admitted) => {
-                p.dedup.appended(admitted.offset, id.0, id.1);
+                p.dedup.appended(admitted.offset, id.session, id.seq);
                 host.work().write(key, Record::New { admitted, body, waiter });
                 Admission::Waits
             }

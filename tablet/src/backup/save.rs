@@ -17,6 +17,7 @@ use stela_backup::piece::{Piece, Writer};
 use stela_backup::{Error, Place};
 use stela_common::log::{self, RecordRef};
 use stela_proto::tablet as pb;
+use stela_shard::replica::ReadPosition;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 use stela_types::schema::Hidden;
@@ -96,7 +97,7 @@ async fn save(
         }
     }
     await_time(&node, request.until).await?;
-    let (to, uncleans) = how_far(&node, target).await?;
+    let ReadPosition { offset: to, unclean_elections: uncleans } = how_far(&node, target).await?;
     let saving = Saving { node, key, place, folder, pace: Pace::new(request.bytes_s), done };
     let plan = saving.plan(&request, to, uncleans)?;
     let mut pieces = Vec::new();

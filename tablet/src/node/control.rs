@@ -19,6 +19,15 @@ pub struct Address {
     pub incarnation: Incarnation,
 }
 
+/// A completed removal of a replica that is still reported to the nameserver.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RemovalConfirmation {
+    /// The Raft index of the order to remove the replica.
+    pub order_index: u64,
+    /// The number of heartbeats that will still confirm the removal.
+    pub heartbeats_left: u32,
+}
+
 /// The state of a tablet that belongs to no partition.
 #[derive(Default)]
 pub struct Control {
@@ -34,9 +43,8 @@ pub struct Control {
     pub dropping: BTreeSet<TableId>,
     /// Single replicas that are being dropped here, each with the Raft index of the order.
     pub removing: BTreeMap<PartitionKey, u64>,
-    /// Single replicas that were dropped, each with the Raft index of the order, and the number of heartbeats that
-    /// still confirm it.
-    pub removed: BTreeMap<PartitionKey, (u64, u32)>,
+    /// Single replicas that were dropped.
+    pub removed: BTreeMap<PartitionKey, RemovalConfirmation>,
     /// Tables that were dropped, each with the number of heartbeats that still confirm it.
     pub dropped: BTreeMap<TableId, u32>,
 }
@@ -55,7 +63,7 @@ impl Control {
             *left > 0
         };
         self.dropped.retain(|_, left| again(left));
-        self.removed.retain(|_, (_, left)| again(left));
+        self.removed.retain(|_, removal| again(&mut removal.heartbeats_left));
     }
 }
 

@@ -42,6 +42,7 @@ use stela_common::metrics::Histogram;
 use stela_replica::message::{Conn, Identity, Write};
 use stela_shard::batch::Work;
 use stela_shard::outputs::commit;
+use stela_shard::replica::RequestId;
 use stela_shard::restart::suspend;
 use stela_shard::step::finish;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId};
@@ -60,7 +61,7 @@ use crate::workers::RecentWrites;
 
 use budget::Budget;
 pub(crate) use control::CONFIRM;
-pub use control::{Address, Control};
+pub use control::{Address, Control, RemovalConfirmation};
 pub(crate) use discard::{Kept, discard, purge_again};
 pub use section::Section;
 pub(crate) use set_aside::Elsewhere;
@@ -151,7 +152,7 @@ pub struct Received {
     /// Its epoch.
     pub epoch: Epoch,
     /// Its request id.
-    pub request: (u64, u64),
+    pub request: RequestId,
 }
 
 impl Node {

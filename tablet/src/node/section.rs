@@ -7,6 +7,7 @@ use stela_common::log::{AppendError, Appended, Kind, NewRecord, Piece, Position,
 use stela_replica::message::{Conn, Output, Timing, Write};
 use stela_shard::batch::{Record, Work};
 use stela_shard::host::{Host, Unanswered, Uncut};
+use stela_shard::replica::RequestId;
 use stela_shard::replica::{Queue, Unapplied};
 use stela_shard::shard as common;
 use stela_types::code::Code;
@@ -49,7 +50,7 @@ impl stela_shard::replica::Received for Received {
         self.epoch
     }
 
-    fn request(&self) -> (u64, u64) {
+    fn request(&self) -> RequestId {
         self.request
     }
 }

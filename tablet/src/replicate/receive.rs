@@ -13,6 +13,7 @@ use stela_common::logging::RateLimit;
 use stela_proto::replication as pb;
 use stela_replica::message::Conn;
 use stela_shard::outbox::LeaderBox;
+use stela_shard::replica::RequestId;
 use stela_shard::streams::{hear_leader, left_by_leader};
 use stela_shard::wire::{self, key};
 use stela_types::ids::{Incarnation, PartitionKey, TabletId};
@@ -187,7 +188,7 @@ fn records(run: &pb::Run) -> Result<Vec<Received>, Bad> {
             raw: run.records.slice_ref(record.raw),
             offset: record.offset,
             epoch: record.epoch,
-            request: (entry.session(), entry.seq()),
+            request: RequestId { session: entry.session(), seq: entry.seq() },
         });
     }
     Ok(received)

@@ -16,6 +16,7 @@ use stela_common::clock::Millis;
 use stela_common::log::RecordRef;
 use stela_proto::tablet::{self as pb, answer};
 use stela_query::RowFilter;
+use stela_shard::replica::ReadPosition;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Offset, PartitionKey};
 use stela_types::wire;
@@ -134,7 +135,7 @@ impl Read for pb::ChangesRequest {
         }
         let keys = &self.keys;
         keys.iter().try_for_each(|key| read::check_key(p, self.target(), self.index, key))?;
-        let (uncleans, last) = p.shown();
+        let ReadPosition { unclean_elections: uncleans, offset: last } = p.visible_position();
         let (index, keys) = (self.index as usize, self.keys.iter().cloned().collect());
         let filter = p.store.filter(self.filter.as_deref())?;
         let mut found =

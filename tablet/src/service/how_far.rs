@@ -5,8 +5,8 @@ use std::sync::Arc;
 use stela_common::budget::Account;
 use stela_common::clock::Millis;
 use stela_proto::tablet as pb;
+use stela_shard::replica::ReadPosition;
 use stela_types::code::Refusal;
-use stela_types::ids::Offset;
 
 use super::read::{self, About, Read};
 use crate::metrics::ReadKind;
@@ -18,28 +18,24 @@ use crate::store::values::Damaged;
 struct HowFar(pb::Target);
 
 /// Returns the last readable entry, and the number of unclean elections until then.
-pub(crate) async fn how_far(
-    node: &Arc<Node>,
-    target: pb::Target,
-) -> Result<(Offset, u64), Refusal> {
+pub(crate) async fn how_far(node: &Arc<Node>, target: pb::Target) -> Result<ReadPosition, Refusal> {
     read::served(node, &HowFar(target), Millis::now(), &Account::default()).await
 }
 
 impl Read for HowFar {
     const KIND: ReadKind = ReadKind::Changes;
-    type Reply = Result<(Offset, u64), Refusal>;
-    type Found = (Offset, u64);
+    type Reply = Result<ReadPosition, Refusal>;
+    type Found = ReadPosition;
 
     fn target(&self) -> pb::Target {
         self.0
     }
 
-    fn find(&self, _: &Node, p: &LocalReplica) -> Result<(Offset, u64), Refusal> {
-        let (uncleans, offset) = p.shown();
-        Ok((offset, uncleans))
+    fn find(&self, _: &Node, p: &LocalReplica) -> Result<ReadPosition, Refusal> {
+        Ok(p.visible_position())
     }
 
-    fn read(found: (Offset, u64)) -> Result<Self::Reply, Damaged> {
+    fn read(found: ReadPosition) -> Result<Self::Reply, Damaged> {
         Ok(Ok(found))
     }
 

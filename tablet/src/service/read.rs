@@ -13,6 +13,7 @@ use stela_common::budget::Account;
 use stela_common::clock::Millis;
 use stela_proto::tablet as pb;
 use stela_replica::message;
+use stela_shard::replica::ReadPosition;
 use stela_shard::restart::quarantine;
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
@@ -231,7 +232,9 @@ fn look<R: Read>(node: &Node, request: &R, since: Millis) -> Look<R> {
             let text = format!("{}: leaders were elected uncleanly since", Code::Behind.text());
             return Look::Answer(R::reply(Err(Refusal::new(Code::Behind, text)), about(p, true)));
         }
-        if offset > Offset(0) && p.shown() < (uncleans, offset) {
+        if offset > Offset(0)
+            && p.visible_position() < (ReadPosition { unclean_elections: uncleans, offset })
+        {
             // A leader has everything that there is. What it alone had acknowledged may be lost (R34).
             if p.core.leads() && p.shows_all() && permitted(&shard, p, since).is_ok() {
                 return find(p, Some(p.core.epoch()));

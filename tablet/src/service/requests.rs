@@ -14,7 +14,7 @@ use crate::node::Node;
 use crate::replica::LocalReplica;
 use crate::store::aggregate::{Asked, FoundForQuestion};
 use crate::store::query::{Filter, FoundRows, Get, Match, Range, Rest};
-use crate::store::traverse::{FoundPage, Pages};
+use crate::store::traverse::{FoundPage, PageRow, Pages};
 use crate::store::values::Damaged;
 use crate::workers::with_pause;
 
@@ -243,9 +243,9 @@ impl Read for pb::TraverseRequest {
     fn read((found, filter): Self::Found) -> Result<pb::TraverseReply, Damaged> {
         let mut page = found.read()?;
         if let Some(filter) = filter {
-            page.rows.retain(|(_, _, value)| filter.passes(value));
+            page.rows.retain(|row| filter.passes(&row.value));
         }
-        let row = |(key, ts, value)| pb::TraverseRow { key, ts, value };
+        let row = |PageRow { key, ts, value }| pb::TraverseRow { key, ts, value };
         Ok(pb::TraverseReply {
             rows: page.rows.into_iter().map(row).collect(),
             finished: page.next.is_none(),

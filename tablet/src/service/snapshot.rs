@@ -97,6 +97,6 @@ fn standing(node: &Node, key: PartitionKey, endpoint: &str) -> Result<(Offset, O
         );
         return Err(Refusal::new(Code::InvalidParameter, text));
     };
-    let has = p.core.followers().find(|(tablet, ..)| *tablet == follower);
-    Ok((has.map_or(Offset(0), |(_, offset, _)| offset), p.store.base()))
+    let has = p.core.followers().find(|status| status.tablet == follower);
+    Ok((has.map_or(Offset(0), |status| status.acked), p.store.base()))
 }

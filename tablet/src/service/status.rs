@@ -104,9 +104,9 @@ pub(super) fn followers(node: &Node, request: &pb::GetFollowerRequest) -> pb::Ge
     let mut followers: Vec<_> = p
         .core
         .followers()
-        .filter_map(|(tablet, offset, _)| {
-            let endpoint = node.addresses.read().get(&tablet)?.endpoint.clone();
-            Some(pb::FollowerRow { endpoint, offset: offset.0 })
+        .filter_map(|follower| {
+            let endpoint = node.addresses.read().get(&follower.tablet)?.endpoint.clone();
+            Some(pb::FollowerRow { endpoint, offset: follower.acked.0 })
         })
         .collect();
     if followers.is_empty() {

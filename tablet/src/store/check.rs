@@ -46,7 +46,7 @@ pub fn put(
                 (None, false) => When::Always,
             };
             let ttls = table.indexes.iter().map(Index::retention);
-            Writer::replacing((session, seq), size, now, &when, ttls)
+            Writer::replacing(session, seq, size, now, &when, ttls)
         }
         (Format::Summed, _, Some(row)) => Writer::put_if_newest(session, seq, size, now, row),
         (Format::Summed, false, None) if timed => Writer::put_at(session, seq, size, now),

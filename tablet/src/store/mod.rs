@@ -65,6 +65,15 @@ use values::PLAIN;
 use crate::config::Format;
 use crate::snapshot::Snapshot;
 
+/// The position at which a scan for expired rows continues. The default is the start of the store.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ExpiryCursor {
+    /// The number of the index.
+    pub index: usize,
+    /// The hash of the next key in that index.
+    pub key_hash: u64,
+}
+
 /// What can be read of one replica.
 #[derive(Debug)]
 pub struct Store {
@@ -324,21 +333,19 @@ impl Store {
     /// Looks for expired rows in a part of the replica: of which index, from which hash on. Returns a part from which rows
     /// can be removed at wall time `now` (ms), and where to go on.
     #[must_use]
-    pub fn expired(
-        &self,
-        (at, hash): (usize, u64),
-        now: u64,
-    ) -> (Option<Part>, Option<(usize, u64)>) {
+    pub fn expired(&self, cursor: ExpiryCursor, now: u64) -> (Option<Part>, Option<ExpiryCursor>) {
+        let ExpiryCursor { index: at, key_hash: hash } = cursor;
+        let next_index = ExpiryCursor { index: at + 1, key_hash: 0 };
         let Some((definition, index)) = self.table.indexes.get(at).zip(self.indexes.get(at)) else {
             return (None, None);
         };
         let ttl = definition.retention();
         if !self.expires || (definition.ttl.abs == 0 && definition.ttl.lat == 0) {
-            return (None, Some((at + 1, 0)));
+            return (None, Some(next_index));
         }
         let (keys, next) = index.expired(hash, AT_ONCE, &ttl, now);
         let part = keys.and_then(|keys| Some(Part { index: u16::try_from(at).ok()?, keys, ttl }));
-        (part, Some(next.map_or((at + 1, 0), |hash| (at, hash))))
+        (part, Some(next.map_or(next_index, |key_hash| ExpiryCursor { index: at, key_hash })))
     }
 
     /// The keys that have a surplus of rows since the last call.

@@ -196,7 +196,7 @@ impl Store {
 
 /// Removes all expired rows, as the periodic removal does.
 pub(crate) fn remove_expired(store: &mut Store, now: u64) {
-    let mut from = Some((0, 0));
+    let mut from = Some(super::ExpiryCursor::default());
     while let Some(at) = from {
         let (part, next) = store.expired(at, now);
         part.iter().for_each(|part| store.expire(part, now));
@@ -671,7 +671,7 @@ fn pages(
         let page = store.traverse(log, 0, limit, &cursor, now).unwrap();
         assert!(page.rows.len() <= if limit == 0 { traverse::ROWS } else { limit });
         assert!(page.next.is_none() || !page.rows.is_empty());
-        rows.extend(page.rows.iter().map(|(key, ts, value)| (text(key), *ts, text(value))));
+        rows.extend(page.rows.iter().map(|row| (text(&row.key), row.ts, text(&row.value))));
         let Some(next) = page.next else { return rows };
         cursor = next;
         meanwhile(store);

@@ -44,11 +44,22 @@ pub struct Pages<'a> {
     pub newest: bool,
 }
 
+/// One row of a traversal.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PageRow {
+    /// The key of the row in the traversed index.
+    pub key: Bytes,
+    /// The timestamp of the row in that index.
+    pub ts: u64,
+    /// The encoded row.
+    pub value: Bytes,
+}
+
 /// A page of rows.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page {
-    /// The key, time and value of each row.
-    pub rows: Vec<(Bytes, u64, Bytes)>,
+    /// The rows, in index order.
+    pub rows: Vec<PageRow>,
     /// The cursor of the next page; `None`: this is the last one.
     pub next: Option<Bytes>,
 }
@@ -194,7 +205,7 @@ impl FoundPage {
             }
             let value = self.values.value(*point)?;
             bytes += key.len() + value.len() + ROW;
-            page.rows.push((key.clone(), point.ts, value));
+            page.rows.push(PageRow { key: key.clone(), ts: point.ts, value });
         }
         page.next = self.next.as_ref().map(Cursor::bytes);
         Ok(page)

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use stela_shard::replica::ReadPosition;
 use stela_types::ids::PartitionKey;
 use stela_types::schema::Ack;
 
@@ -11,7 +12,6 @@ use super::clock::MS;
 use super::context::{Context, Event};
 use super::disk::Id;
 use super::fault::Fault;
-use super::oracle::Token;
 use super::random::Random;
 
 /// What a client requests.
@@ -22,7 +22,7 @@ pub enum Ask {
     /// Read everything from the leader.
     Get,
     /// Read everything from any replica, which must show at least this much (R35).
-    Follow(Token),
+    Follow(ReadPosition),
 }
 
 /// A request as it arrives at a tablet.
@@ -42,7 +42,7 @@ pub struct Request {
 #[derive(Clone, Copy, Debug)]
 pub enum Outcome {
     /// Acknowledged, or read up to there.
-    Done(Token),
+    Done(ReadPosition),
     /// Refused, with the tablet to ask instead, if known.
     Refused(Option<usize>),
     /// The write may have been applied before: the leader does not remember the session.
@@ -82,7 +82,7 @@ pub struct Client {
     attempt: u64,
     target: usize,
     /// What the client has seen of each partition.
-    seen: BTreeMap<PartitionKey, Token>,
+    seen: BTreeMap<PartitionKey, ReadPosition>,
 }
 
 impl Client {
@@ -161,15 +161,15 @@ impl Client {
         let request = reply.request;
         match (self.asking, reply.outcome) {
             // A late reply to an earlier attempt of the same write counts, too.
-            (Some(Ask::Put(id, _)), Outcome::Done(token)) if matches!(request.ask, Ask::Put(of, _) if of == id) =>
+            (Some(Ask::Put(id, _)), Outcome::Done(position)) if matches!(request.ask, Ask::Put(of, _) if of == id) =>
             {
-                self.has_seen(request.key, token);
+                self.has_seen(request.key, position);
                 self.done(context)
             }
-            (Some(Ask::Get | Ask::Follow(_)), Outcome::Done(token))
+            (Some(Ask::Get | Ask::Follow(_)), Outcome::Done(position))
                 if request.attempt == self.attempt =>
             {
-                self.has_seen(request.key, token);
+                self.has_seen(request.key, position);
                 self.done(context)
             }
             (Some(_), Outcome::Unknown) if request.attempt == self.attempt => {
@@ -192,9 +192,9 @@ impl Client {
         }
     }
 
-    fn has_seen(&mut self, key: PartitionKey, token: Token) {
+    fn has_seen(&mut self, key: PartitionKey, position: ReadPosition) {
         let seen = self.seen.entry(key).or_default();
-        *seen = token.max(*seen);
+        *seen = position.max(*seen);
     }
 
     fn done(&mut self, context: &mut Context) {

@@ -17,6 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use stela_shard::replica::ReadPosition;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId};
 
 use super::disk::{Entry, Id, Log};
@@ -39,13 +40,10 @@ struct Promised {
     era: Epoch,
     uncleans: u64,
     /// How many unclean epochs and entries each copy has shown to readers.
-    shown: BTreeMap<Run, (u64, Offset)>,
+    shown: BTreeMap<Run, ReadPosition>,
     /// The highest epoch in which each tablet has sent a message.
     spoke: BTreeMap<usize, Epoch>,
 }
-
-/// What a reader has seen: the number of unclean epochs, and the last entry.
-pub type Token = (u64, Offset);
 
 /// The promises, and the first one that was broken.
 #[derive(Default)]
@@ -277,7 +275,13 @@ impl Oracle {
     }
 
     /// A follower answers a read with its entries up to `shown`. The reader has seen `seen` before (R35).
-    pub fn followed(&mut self, key: PartitionKey, by: Run, shown: Token, seen: Token) {
+    pub fn followed(
+        &mut self,
+        key: PartitionKey,
+        by: Run,
+        shown: ReadPosition,
+        seen: ReadPosition,
+    ) {
         let Some(promised) = self.of(key).filter(|promised| !promised.weak) else { return };
         let before = promised.shown.insert(by, shown).unwrap_or_default();
         let at = by.0;
@@ -351,6 +355,10 @@ mod tests {
     const KEY: PartitionKey = PartitionKey { tid: TableId(1), pid: PartitionId(0) };
     const RUN: Run = (0, Incarnation(7));
 
+    fn position(offset: u64) -> ReadPosition {
+        ReadPosition { unclean_elections: 0, offset: Offset(offset) }
+    }
+
     fn entry(epoch: u64, seq: u64) -> Entry {
         Entry { epoch: Epoch(epoch), id: Id { session: 1, seq }, commit: Offset(0) }
     }
@@ -418,11 +426,11 @@ mod tests {
             g.served(1, (KEY, Epoch(2)), Offset(2), None);
         });
         breaks("an earlier one has shown", |g| {
-            g.followed(KEY, RUN, (0, Offset(3)), (0, Offset(0)));
-            g.followed(KEY, RUN, (0, Offset(2)), (0, Offset(0)));
+            g.followed(KEY, RUN, position(3), position(0));
+            g.followed(KEY, RUN, position(2), position(0));
         });
         breaks("its reader has seen", |g| {
-            g.followed(KEY, RUN, (0, Offset(1)), (0, Offset(2)));
+            g.followed(KEY, RUN, position(1), position(2));
         });
         breaks("after one in epoch 1", |g| g.speaks(0, KEY, Epoch(0)));
         breaks("log matching", |g| {

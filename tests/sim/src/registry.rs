@@ -155,7 +155,7 @@ impl World {
                 surrendered: process.surrendered.get(key).map_or(0, |epoch| epoch.0),
                 last_epoch: log.epoch_at(log.last()).0,
                 offset: log.last().0,
-                commit: copy.shown().1.0,
+                commit: copy.visible_position().offset.0,
                 ..Default::default()
             }
         });

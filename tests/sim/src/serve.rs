@@ -2,6 +2,7 @@
 
 use stela_replica::message::Refusal;
 use stela_shard::core::Core as _;
+use stela_shard::replica::{ReadPosition, RequestId};
 use stela_shard::writes::{self, Admission};
 use stela_types::schema::{Ack, Read};
 
@@ -9,7 +10,6 @@ use super::client::{Ask, Outcome, Request};
 use super::clock::{MS, Moment};
 use super::context::{Doing, Event};
 use super::disk::Id;
-use super::oracle::Token;
 use super::point::Point;
 use super::shell::Acting;
 use super::tablet::{Arrived, Copy, Waiter};
@@ -37,7 +37,7 @@ impl Acting<'_> {
     }
 
     /// R35: answers a read from this replica, if it has committed enough.
-    fn follow(&mut self, request: Request, seen: Token) {
+    fn follow(&mut self, request: Request, seen: ReadPosition) {
         let key = request.key;
         let hint = self.process.leader_hint(key);
         let copy = self.process.shard.partitions.get(&key);
@@ -46,7 +46,7 @@ impl Acting<'_> {
             c.health.quarantine().is_none() && !c.health.is_suspended() && !c.awaits_copy(tablet)
         });
         let Some(copy) = fit else { return self.answer(request, Outcome::Refused(hint)) };
-        let shown = copy.shown();
+        let shown = copy.visible_position();
         if shown < seen {
             // A leader has everything that there is. What it alone had acknowledged may be lost (R34).
             let env = self.process.shard.env();
@@ -87,12 +87,18 @@ impl Acting<'_> {
         let table = copy.options.ack;
         let waiter = Waiter { request, id, level: copy.core.level(asked), table };
         let known = copy.dedup.look(id.session, id.seq, true);
-        match writes::admit(self, key, ((id.session, id.seq), known), id, waiter) {
+        match writes::admit(
+            self,
+            key,
+            (RequestId { session: id.session, seq: id.seq }, known),
+            id,
+            waiter,
+        ) {
             Admission::Waits => None,
             Admission::Done(offset, waiter) => {
                 let copy = self.process.shard.partitions.get(&key)?;
                 let (epoch, by) = (copy.core.epoch(), (self.at, self.process.incarnation));
-                let done = (copy.uncleans, offset);
+                let done = ReadPosition { unclean_elections: copy.uncleans, offset };
                 if waiter.level == Ack::All {
                     self.context.oracle.repeated(key, epoch, by, offset, id);
                 }
@@ -118,7 +124,7 @@ impl Acting<'_> {
         match may.and_then(|()| copy.shows_all().then_some(()).ok_or(Refusal::NotServing)) {
             Ok(()) => {
                 let (at, applied, epoch) = (self.at, copy.applied, copy.core.epoch());
-                let shown = copy.shown();
+                let shown = copy.visible_position();
                 let begun = (copy.options.read == Read::Confirm).then_some(arrived.floor);
                 self.context.oracle.served(at, (key, epoch), applied, begun);
                 self.context.coverage.reads += 1;

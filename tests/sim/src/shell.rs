@@ -6,6 +6,7 @@ use stela_replica::message::{Conn, Input, Output, Timing, ToFollower, ToLeader, 
 use stela_shard::batch::{self, Work};
 use stela_shard::host::{Host, Unanswered, Uncut};
 use stela_shard::outputs::commit;
+use stela_shard::replica::ReadPosition;
 use stela_shard::replica::{Applied, Unapplied};
 use stela_shard::restart::{quarantine, resume_due};
 use stela_shard::shard::{Incoming, Shard};
@@ -18,7 +19,6 @@ use super::clock::MS;
 use super::context::{Context, Doing, Event, trace};
 use super::disk::{Disk, Entry, Record};
 use super::fault::Healing;
-use super::oracle::Token;
 use super::point::Point;
 use super::tablet::{Copy, Fences, Machine, MakeCore, Outbox, Process, Sent, Waiter, identity};
 
@@ -158,7 +158,7 @@ impl Host for Acting<'_> {
         let late = self.context.random.chance(20);
         let Some(copy) = self.process.shard.partitions.get_mut(&key) else { return Ok(()) };
         copy.apply(|| late, |_| Ok(Applied::Done))?;
-        let (epoch, to) = (copy.core.epoch(), copy.shown().1);
+        let (epoch, to) = (copy.core.epoch(), copy.visible_position().offset);
         if to > copy.agreed {
             let log = self.disk.written(key);
             self.context.oracle.committed(self.at, (key, epoch), copy.agreed, to, log);
@@ -177,7 +177,10 @@ impl Host for Acting<'_> {
         let all = done.into_iter().flat_map(|(at, all)| all.into_iter().map(move |w| (at, w)));
         for (offset, waiter) in all {
             if waiter.level == Ack::Leader {
-                self.acknowledge_early(waiter, (uncleans, offset));
+                self.acknowledge_early(
+                    waiter,
+                    ReadPosition { unclean_elections: uncleans, offset },
+                );
                 continue;
             }
             if min_insync > members {
@@ -187,7 +190,10 @@ impl Host for Acting<'_> {
                 ));
             }
             self.context.oracle.acknowledged(key, epoch, by, offset, waiter.id);
-            self.answer(waiter.request, Outcome::Done((uncleans, offset)));
+            self.answer(
+                waiter.request,
+                Outcome::Done(ReadPosition { unclean_elections: uncleans, offset }),
+            );
             self.context.reached(Point::Acknowledged, self.at);
         }
     }
@@ -315,7 +321,7 @@ impl Acting<'_> {
 
     /// Answers a write that asked for the leader alone (R34). It may be lost later, but like all entries it must not be
     /// discarded without a trace.
-    fn acknowledge_early(&mut self, waiter: Waiter, token: Token) {
+    fn acknowledge_early(&mut self, waiter: Waiter, position: ReadPosition) {
         let Waiter { request, id, table, .. } = waiter;
         let asked = if let Ask::Put(_, asked) = request.ask { asked } else { None };
         if asked.unwrap_or(table) == Ack::All {
@@ -325,7 +331,7 @@ impl Acting<'_> {
             ));
         }
         self.context.reached(Point::AcknowledgedEarly, self.at);
-        self.answer(request, Outcome::Done(token));
+        self.answer(request, Outcome::Done(position));
     }
 
     pub(super) fn soon(&mut self, doing: Doing) {

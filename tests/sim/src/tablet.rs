@@ -13,6 +13,7 @@ use stela_replica::mutations::Mutations;
 use stela_shard::core::Core;
 use stela_shard::dedup::Dedup;
 use stela_shard::outbox::{FollowerBox, LeaderBox};
+use stela_shard::replica::RequestId;
 use stela_shard::replica::{Queue, Received, Replica, Standing};
 use stela_shard::shard::Shard;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId};
@@ -81,8 +82,8 @@ impl Received for Sent {
         self.1.epoch
     }
 
-    fn request(&self) -> (u64, u64) {
-        (self.1.id.session, self.1.id.seq)
+    fn request(&self) -> RequestId {
+        RequestId { session: self.1.id.session, seq: self.1.id.seq }
     }
 }
 

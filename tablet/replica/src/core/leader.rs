@@ -14,7 +14,7 @@ use super::drain::Drain;
 use super::members::{Open, has_copy};
 use crate::commit::CommitSet;
 use crate::epochs::Epochs;
-use crate::message::{Conn, Output, ToFollower, ToLeader};
+use crate::message::{Conn, FollowerStatus, Output, ToFollower, ToLeader};
 use crate::mutations::Mutations;
 use crate::progress::{FollowerProgress, Joining, Link};
 
@@ -110,16 +110,22 @@ impl Leader {
     }
 
     /// The followers, each with the last entry that it has acknowledged, and whether it counts.
-    pub(super) fn followers(&self) -> impl Iterator<Item = (TabletId, Offset, bool)> + '_ {
-        self.followers
-            .iter()
-            .map(|f| (f.tablet, f.acked().unwrap_or_default(), self.set.member(f.tablet).is_some()))
+    pub(super) fn followers(&self) -> impl Iterator<Item = FollowerStatus> + '_ {
+        self.followers.iter().map(|f| FollowerStatus {
+            tablet: f.tablet,
+            acked: f.acked().unwrap_or_default(),
+            in_sync: self.set.member(f.tablet).is_some(),
+        })
     }
 
     /// The same, without those that have acknowledged nothing in this epoch.
-    pub(super) fn joined(&self) -> impl Iterator<Item = (TabletId, Offset, bool)> + '_ {
+    pub(super) fn joined(&self) -> impl Iterator<Item = FollowerStatus> + '_ {
         let joined = self.followers.iter().filter_map(|f| Some((f.tablet, f.acked()?)));
-        joined.map(|(tablet, acked)| (tablet, acked, self.set.member(tablet).is_some()))
+        joined.map(|(tablet, acked)| FollowerStatus {
+            tablet,
+            acked,
+            in_sync: self.set.member(tablet).is_some(),
+        })
     }
 
     /// Its connections.

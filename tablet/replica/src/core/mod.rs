@@ -34,7 +34,9 @@ use stela_types::wire::View;
 use self::base::{At, Base};
 use self::follower::{Follower, Sender};
 use self::leader::Leader;
-use crate::message::{Identity, Input, Output, Refusal, Stored, ToFollower, ToLeader, Write};
+use crate::message::{
+    FollowerStatus, Identity, Input, Output, Refusal, Stored, ToFollower, ToLeader, Write,
+};
 use crate::mutations::{Mutations, NoMutations};
 use crate::pace::Paces;
 
@@ -307,7 +309,7 @@ impl<V: Mutations> Replica<V> {
         let Role::Leader(leader) = &self.role else { return };
         let (base, me) = (&self.base, &self.base.me);
         let entry = (me.key, base.log.stable::<V>(me.options.sync));
-        for (tablet, acked, counts) in leader.joined() {
+        for FollowerStatus { tablet, acked, in_sync: counts } in leader.joined() {
             paces.stored(tablet, entry, (acked, counts), now, &me.timing);
         }
     }
@@ -457,7 +459,7 @@ impl<V: Mutations> Replica<V> {
 
     /// The followers of a leader, each with the last entry that it acknowledged in this epoch, and whether it counts
     /// for the commit offset.
-    pub fn followers(&self) -> impl Iterator<Item = (TabletId, Offset, bool)> + '_ {
+    pub fn followers(&self) -> impl Iterator<Item = FollowerStatus> + '_ {
         let leader = match &self.role {
             Role::Follower(_) => None,
             Role::Leader(leader) => Some(leader),

@@ -69,7 +69,7 @@ async fn a_follower_keeps_what_its_leader_has_not_removed() {
     until("it follows", || !running.node.shard(KEY).partitions[&KEY].core.leads()).await;
     for _ in 0..3 {
         running.node.act(KEY, |section| {
-            assert_eq!(expiry::look(section, KEY, (0, 0)), None);
+            assert_eq!(expiry::look(section, KEY, Default::default()), None);
             expiry::remove_surplus(section);
         });
     }

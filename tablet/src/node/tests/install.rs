@@ -5,6 +5,7 @@ use stela_types::code::Code;
 use stela_replica::message::Input;
 
 use super::*;
+use crate::told::DropOrder;
 
 const LEADER: TabletId = TabletId(2);
 
@@ -184,7 +185,8 @@ async fn a_dropped_table_leaves_no_snapshot() {
     run.lead(KEY, 1).await;
     run.put("k", 1, b"v").await;
     run.node.make_snapshot(KEY).await.unwrap();
-    let told = Told { drops: vec![(KEY.tid, 3)], ..Told::default() };
+    let told =
+        Told { drops: vec![DropOrder { tid: KEY.tid, created_index: 3 }], ..Told::default() };
     assignments::apply(&run.node, told).unwrap();
     until("it is confirmed", || run.node.control().dropped.contains_key(&KEY.tid)).await;
     assert_eq!(

@@ -9,6 +9,7 @@ use tonic::Request as Call;
 use super::*;
 use crate::replica::loading::Pending;
 use crate::service::Service;
+use crate::told::DropOrder;
 
 const ROWS: u64 = 600;
 
@@ -121,8 +122,11 @@ async fn what_is_dropped_while_it_is_loaded_does_not_come_back() {
     let dir = tempfile::tempdir().unwrap();
     let (run, pending) = waiting(dir.path()).await;
     let created = plain().created_index;
-    assignments::apply(&run.node, Told { drops: vec![(KEY.tid, created)], ..Told::default() })
-        .unwrap();
+    assignments::apply(
+        &run.node,
+        Told { drops: vec![DropOrder { tid: KEY.tid, created_index: created }], ..Told::default() },
+    )
+    .unwrap();
     run.node.load(pending);
     assert!(run.node.keys().is_empty());
     until("it is confirmed", || run.node.control().dropped.contains_key(&KEY.tid)).await;

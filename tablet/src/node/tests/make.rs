@@ -136,7 +136,7 @@ async fn what_was_removed_as_expired_is_not_in_a_snapshot_and_a_longer_time_to_l
     running.node.act(KEY, |section| {
         let p = section.shard.partitions.get_mut(&KEY).unwrap();
         let mut writer = Writer::expiry(0);
-        writer.expired(&p.store.expired((0, 0), 0).0.unwrap());
+        writer.expired(&p.store.expired(Default::default(), 0).0.unwrap());
         write_own(p, KEY, &mut section.work, writer.finish());
     });
     until("expired rows are removed", || {

@@ -11,6 +11,7 @@ use stela_types::schema::{Column, ColumnType, Index, Options, Replace, TtlKind};
 use super::*;
 use crate::store::query::{Filter, Get, Match};
 use crate::store::tests::remove_expired;
+use crate::store::traverse::PageRow;
 use crate::store::traverse::Pages;
 
 /// Some of them are the same when they are joined without escapes.
@@ -342,7 +343,7 @@ impl Scene {
             loop {
                 let pages = Pages { limit: 97, cursor: &cursor, ..Pages::default() };
                 let page = store.find_page(log, at, pages, 0).unwrap().read().unwrap();
-                for (key, ts, value) in page.rows {
+                for PageRow { key, ts, value } in page.rows {
                     let key = String::from_utf8(key.to_vec()).unwrap();
                     seen.entry(key).or_default().push((ts, value));
                 }

@@ -34,7 +34,8 @@ impl Writer {
     /// index.
     #[must_use]
     pub fn replacing(
-        (session, seq): (u64, u64),
+        session: u64,
+        seq: u64,
         bytes: usize,
         now: u64,
         when: &When,
@@ -107,7 +108,7 @@ mod tests {
             When::Newest(77, row),
         ] {
             let ttls = [ttl(3), ttl(9)];
-            let mut writer = Writer::replacing((7, 9), 0, 77, &when, ttls.into_iter());
+            let mut writer = Writer::replacing(7, 9, 0, 77, &when, ttls.into_iter());
             for value in [b"v", b"w"] {
                 writer.row(1, &Ttl::default().into());
                 writer.dimension(1, 4, b"k");
