@@ -32,5 +32,5 @@ pub mod service;
 
 pub use config::{Config, LONGEST_ROUND_TRIP_MS, RaftConfig};
 pub use error::StartError;
-pub use group::{Group, Leadership, NotLeading, ProposeError};
+pub use group::{Committed, Group, Leadership, NotLeading, ProposeError};
 pub use run::run;

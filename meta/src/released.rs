@@ -167,7 +167,7 @@ fn the_saved_metadata() {
 #[test]
 fn the_checksum_of_a_state() {
     let read = |bytes: &[u8]| bytes.try_into().map(u64::from_le_bytes);
-    let samples = since(2, |level| vec![("state".into(), store(state(level)).digest().1)]);
+    let samples = since(2, |level| vec![("state".into(), store(state(level)).digest().sum)]);
     alike(FILE, "Digest", samples, |sum| sum.to_le_bytes().to_vec(), read);
 }
 

@@ -22,6 +22,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::failpoints::{self, When};
 use super::{ActiveController, Control, PULSE, backups, execute, level, reachability};
+use crate::group::Committed;
 use crate::group::{Leadership, ProposeError};
 
 /// The most commands in one entry.
@@ -82,7 +83,7 @@ async fn take_over(control: &Control) -> u64 {
     loop {
         let node = control.group.node().unwrap_or(NodeId(0));
         match control.group.propose_batch(vec![Command::TakeOver { node }]).await {
-            Ok((replies, _)) => match replies.first() {
+            Ok(Committed { reply: replies, .. }) => match replies.first() {
                 Some(Reply::Controller(epoch)) => return *epoch,
                 other => tracing::error!(?other, "unexpected reply to taking over as controller"),
             },
@@ -219,7 +220,7 @@ async fn carry_out(control: &Control, mut commands: &[Command]) -> Result<(), Un
         let (some, rest) = commands.split_at(most.min(commands.len()));
         let steps = failpoints::pass(&control.group, some, When::Before);
         match control.group.propose_batch(some.to_vec()).await {
-            Ok((replies, index)) => {
+            Ok(Committed { reply: replies, index }) => {
                 failpoints::pass_again(&steps, When::After);
                 report(control, some, &replies, index);
                 commands = rest;

@@ -164,7 +164,7 @@ impl VolatileState {
         let slow = up.slow.iter().map(|id| TabletId(*id)).collect();
         let slow = self.set_slow(tablet, slow, now);
         let load = up.load.checked_sub(1);
-        let loaded = load.is_some_and(|load| self.set_load(state, tablet, (load, up.threads), now));
+        let loaded = load.is_some_and(|load| self.set_load(state, tablet, load, up.threads, now));
         Ok(self.logs.due(state, now).is_some() || decisive || informed || slow || loaded)
     }
 

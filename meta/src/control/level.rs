@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stela_meta_state::command::{Command, Reply};
+use stela_meta_state::command::Command;
 use stela_meta_state::state::{CLUSTER_ID, State};
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::TabletId;
@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use super::volatile_state::VolatileState;
 use super::{Control, PULSE};
+use crate::group::Committed;
 
 /// The interval at which the processes are checked.
 const LOOK: Duration = Duration::from_millis(500);
@@ -150,7 +151,7 @@ impl Control {
     ///
     /// # Errors
     /// The reason that prevents it, or the group does not answer.
-    pub async fn raise_level(&self) -> Result<(Reply, u64), Refusal> {
+    pub async fn raise_level(&self) -> Result<Committed, Refusal> {
         let census = self.census().without_offline();
         match census.next() {
             Some(level) => self.set_level(level).await,
@@ -175,18 +176,18 @@ impl Control {
         })
     }
 
-    async fn set_level(&self, level: Level) -> Result<(Reply, u64), Refusal> {
+    async fn set_level(&self, level: Level) -> Result<Committed, Refusal> {
         let held = || Refusal::new(Code::LevelTooLow, "the format level is held back".to_owned());
         let _no_hold = self.group.no_hold().await.ok_or_else(held)?;
         let mut commands = vec![Command::SetLevel { level }];
         commands.extend(self.missing_cluster_id(level));
-        let (replies, index) = self.group.propose_batch(commands).await?;
+        let Committed { reply: replies, index } = self.group.propose_batch(commands).await?;
         let reply = replies.into_iter().next().ok_or(Code::UnknownOutcome)?;
         match reply.refusal() {
             Some(refusal) => Err(refusal),
             None => {
                 tracing::info!(%level, index, "the format level is raised");
-                Ok((reply, index))
+                Ok(Committed { reply, index })
             }
         }
     }

@@ -90,7 +90,7 @@ pub struct VolatileState {
     /// Open operations, and since when this nameserver has known them.
     ops: BTreeMap<OpId, Millis>,
     /// Open jobs: their last progress, and when they made it.
-    jobs: BTreeMap<JobId, ((usize, u32), Millis)>,
+    jobs: BTreeMap<JobId, (plan::JobProgress, Millis)>,
     health: Health,
     drains: Vec<Drain>,
     timing: Timing,
@@ -220,7 +220,8 @@ impl VolatileState {
         &mut self,
         state: &State,
         tablet: TabletId,
-        (load, threads): (u32, u32),
+        load: u32,
+        threads: u32,
         now: Millis,
     ) -> bool {
         if !state.leaders_together() || now < self.loads_from {
@@ -453,7 +454,7 @@ impl VolatileState {
     /// Finds stalled jobs. Returns when the next one may be stalled.
     fn watch_jobs(&mut self, state: &State, now: Millis) -> Option<Millis> {
         self.observed.standing.clear();
-        let going: BTreeMap<JobId, (usize, u32)> = state
+        let going: BTreeMap<JobId, plan::JobProgress> = state
             .jobs
             .iter()
             .filter(|(_, job)| !job.status.is_final())
@@ -661,13 +662,13 @@ pub(crate) mod tests {
             let serves =
                 Report { incarnation, epoch, leading: true, serving: true, ..Report::default() };
             volatile.report(&state, TabletId(n), [(key, serves)]);
-            assert!(!volatile.set_load(&state, TabletId(n), (5, 2), later), "nobody asks for that");
+            assert!(!volatile.set_load(&state, TabletId(n), 5, 2, later), "nobody asks for that");
         }
         let on = Setting { value: "true".into(), by: String::new(), at: 0 };
         state.config.insert(LEADERS_TOGETHER.into(), on);
         assert_eq!(volatile.plan(&state, later), []);
         let told = |volatile: &mut VolatileState, now: Millis| {
-            [1, 2].map(|n| volatile.set_load(&state, TabletId(n), (5, 2), now))
+            [1, 2].map(|n| volatile.set_load(&state, TabletId(n), 5, 2, now))
         };
         assert_eq!(told(&mut volatile, later), [true; 2]);
         assert_eq!(told(&mut volatile, later), [false; 2], "it is as before");

@@ -19,6 +19,7 @@ use tonic::Request;
 
 use super::channels::Lane;
 use super::codec;
+use super::digest::StateChecksum;
 use super::machine::MachineError;
 use super::node::RaftNode;
 use super::service;
@@ -99,7 +100,7 @@ pub(super) async fn run(node: Weak<RaftNode>) {
             return;
         }
         pause = if node.is_wrong() { SOON } else { EVERY };
-        let (index, own) = node.store().digest();
+        let StateChecksum { index, sum: own } = node.store().digest();
         if index == compared && !node.is_wrong() {
             continue;
         }

@@ -16,13 +16,22 @@ use super::applied::hash_of;
 /// Checksums are remembered for this many entries.
 const REMEMBERED: usize = 4096;
 
+/// The checksum of the state after a log entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct StateChecksum {
+    /// The index of the entry.
+    pub index: u64,
+    /// The checksum.
+    pub sum: u64,
+}
+
 /// The checksum, and earlier ones.
 #[derive(Clone, Debug)]
 pub struct Digest {
     sum: u64,
     objects: BTreeMap<Key, u64>,
     /// Entries and the checksums after them, the oldest first.
-    past: VecDeque<(u64, u64)>,
+    past: VecDeque<StateChecksum>,
 }
 
 impl Digest {
@@ -32,7 +41,7 @@ impl Digest {
         let objects: BTreeMap<Key, u64> =
             state.keys().filter_map(|key| Some((key.clone(), hash(state, &key)?))).collect();
         let sum = objects.values().fold(0u64, |sum, hash| sum.wrapping_add(*hash));
-        Self { sum, objects, past: VecDeque::from([(index, sum)]) }
+        Self { sum, objects, past: VecDeque::from([StateChecksum { index, sum }]) }
     }
 
     /// An entry changed these objects.
@@ -47,7 +56,7 @@ impl Digest {
             };
             self.sum = self.sum.wrapping_sub(old.unwrap_or(0));
         }
-        self.past.push_back((index, self.sum));
+        self.past.push_back(StateChecksum { index, sum: self.sum });
         if self.past.len() > REMEMBERED {
             self.past.pop_front();
         }
@@ -55,15 +64,15 @@ impl Digest {
 
     /// The last entry that changed the state, and the checksum after it.
     #[must_use]
-    pub fn last(&self) -> (u64, u64) {
+    pub fn last(&self) -> StateChecksum {
         self.past.back().copied().unwrap_or_default()
     }
 
     /// The checksum at `index`, which is applied; `None`: it is forgotten.
     #[must_use]
     pub fn at(&self, index: u64) -> Option<u64> {
-        let behind = self.past.partition_point(|(at, _)| *at <= index);
-        self.past.get(behind.checked_sub(1)?).map(|(_, sum)| *sum)
+        let behind = self.past.partition_point(|past| past.index <= index);
+        self.past.get(behind.checked_sub(1)?).map(|past| past.sum)
     }
 }
 
@@ -97,18 +106,18 @@ mod tests {
             apply(&mut state, &mut digest, named(format!("d{n}")));
             assert_eq!(digest.last(), Digest::of(&state, state.applied).last());
         }
-        let (before, sum) = digest.last();
+        let StateChecksum { index: before, sum } = digest.last();
         apply(&mut state, &mut digest, Command::DropDatabase { name: "d3".into() });
         assert_eq!(digest.last(), Digest::of(&state, state.applied).last());
         assert_eq!(digest.at(before), Some(sum));
         assert_ne!(digest.at(before + 1), Some(sum));
         // A later entry that changes nothing, such as the first one of a new leader.
-        assert_eq!(digest.at(before + 9), Some(digest.last().1));
+        assert_eq!(digest.at(before + 9), Some(digest.last().sum));
         let (another, mut other) = (State::default(), Digest::of(&State::default(), before));
         assert_eq!(other.at(before - 1), None, "nobody knows any more");
         let mut another = another;
         another.applied = before;
         apply(&mut another, &mut other, Command::DropDatabase { name: "d3".into() });
-        assert_ne!(other.last().1, digest.last().1);
+        assert_ne!(other.last().sum, digest.last().sum);
     }
 }

@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Status};
 
 use super::channels::Lane;
+use super::committed::Committed;
 use super::error::{DEADLINE, NotLeading, ProposeError};
 use super::node::RaftNode;
 
@@ -35,7 +36,7 @@ impl RaftNode {
         &self,
         command: Command,
         request: Option<RequestId>,
-    ) -> Result<(Reply, u64), ProposeError> {
+    ) -> Result<Committed, ProposeError> {
         let proposal = Proposal { request, now: wall_ms(), command };
         let deadline = Instant::now() + DEADLINE;
         let mut leadership = self.leadership();
@@ -76,11 +77,12 @@ impl RaftNode {
         &self,
         proposal: Proposal,
         deadline: Instant,
-    ) -> Result<(Reply, u64), ProposeError> {
-        let (mut replies, index) = self.propose_here_until(vec![proposal], deadline).await?;
+    ) -> Result<Committed, ProposeError> {
+        let Committed { reply: mut replies, index } =
+            self.propose_here_until(vec![proposal], deadline).await?;
         // The state machine answers each command. If the entry had been applied before the answer was requested, there
         // is none.
-        replies.pop().map(|reply| (reply, index)).ok_or(ProposeError::Unknown)
+        replies.pop().map(|reply| Committed { reply, index }).ok_or(ProposeError::Unknown)
     }
 
     /// Proposes commands in one entry, in order. Only the leader can do this.
@@ -90,7 +92,7 @@ impl RaftNode {
     pub async fn propose_batch(
         &self,
         commands: Vec<Command>,
-    ) -> Result<(Vec<Reply>, u64), ProposeError> {
+    ) -> Result<Committed<Vec<Reply>>, ProposeError> {
         let now = wall_ms();
         let proposals =
             commands.into_iter().map(|command| Proposal { request: None, now, command }).collect();
@@ -101,7 +103,7 @@ impl RaftNode {
         &self,
         proposal: &Proposal,
         until: Instant,
-    ) -> Result<(Reply, u64), ProposeError> {
+    ) -> Result<Committed, ProposeError> {
         let Some((leader, from)) = self.leader() else {
             return Err(ProposeError::NotLeading { hint: None });
         };
@@ -142,7 +144,7 @@ impl RaftNode {
             Ok(()) => {
                 let answer =
                     rmp_serde::from_slice(&reply.reply).map_err(|_| ProposeError::Unknown)?;
-                Ok((answer, reply.index))
+                Ok(Committed { reply: answer, index: reply.index })
             }
             Err(refusal) if refusal.code == Code::TooLarge => {
                 Err(ProposeError::TooLarge { bytes: proposal_bytes(proposal) })

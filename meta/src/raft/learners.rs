@@ -18,6 +18,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, timeout};
 
 use super::codec;
+use super::committed::Committed;
 use super::error::{DEADLINE, ProposeError};
 use super::node::{RaftNode, SOON};
 use super::types::{Membership, Peer};
@@ -164,7 +165,7 @@ impl RaftNode {
     async fn add_learner(&self, peer: Peer) -> Result<u64, AddLearnerError> {
         let member = self.member().ok_or(AddLearnerError::NotMember)?;
         let deadline = Instant::now() + SOON;
-        let (_, index) = self.propose_here_until(Vec::new(), deadline).await?;
+        let Committed { index, .. } = self.propose_here_until(Vec::new(), deadline).await?;
         // Everything that an earlier leader or an earlier attempt began is applied by now.
         let known = self.number_of(&peer.dir_uuid);
         if known != 0 {

@@ -22,7 +22,7 @@ use stela_meta_state::state::State;
 use tokio::sync::watch;
 
 use super::applied::{self, Applied, Copy, Delta, Fit};
-use super::digest::Digest;
+use super::digest::{Digest, StateChecksum};
 use super::log::{LogStore, ReadBatchesError};
 use super::snapshot::{Snapshots, WeakSnapshots};
 use super::types::{
@@ -95,7 +95,7 @@ impl Store {
     }
 
     /// The last entry that changed the state, and the checksum of the state after it.
-    pub fn digest(&self) -> (u64, u64) {
+    pub fn digest(&self) -> StateChecksum {
         self.digest.lock().last()
     }
 

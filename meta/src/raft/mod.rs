@@ -17,6 +17,7 @@ pub mod applied;
 pub mod channels;
 pub mod coalesce;
 pub mod codec;
+pub mod committed;
 mod compare;
 mod confirm;
 pub mod digest;

@@ -30,6 +30,7 @@ use super::addresses::{self, Addresses};
 use super::applied::Copy;
 use super::channels::Channels;
 use super::coalesce::Coalesce;
+use super::committed::Committed;
 use super::compare;
 use super::distance;
 use super::diverged::Rival;
@@ -409,7 +410,7 @@ impl RaftNode {
         &self,
         proposals: Vec<Proposal>,
         deadline: Instant,
-    ) -> Result<(Vec<Reply>, u64), ProposeError> {
+    ) -> Result<Committed<Vec<Reply>>, ProposeError> {
         let needed = proposals.iter().map(|p| p.command.level()).max().unwrap_or_default();
         let level = self.store().read(|state| state.level);
         if needed > level {

@@ -19,6 +19,7 @@ use stela_meta_state::command::{Batch, Proposal, Reply};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
+use super::committed::Committed;
 use super::error::{COMMAND, ProposeError};
 use super::types::{Payload, Raft};
 
@@ -27,7 +28,7 @@ const SLOTS: usize = 2;
 /// Calls that can wait.
 const QUEUE: usize = 4096;
 
-type Outcome = Result<(Vec<Reply>, u64), ProposeError>;
+type Outcome = Result<Committed<Vec<Reply>>, ProposeError>;
 
 /// The limits for proposals, in bytes of their encoding.
 #[derive(Clone, Copy, Debug)]
@@ -175,7 +176,7 @@ async fn write(raft: Raft, mut calls: Vec<Call>, slot: OwnedSemaphorePermit) {
             let logged = payload.mark();
             let deadline = calls.iter().map(|c| c.deadline).max().unwrap_or_else(Instant::now);
             match timeout_at(deadline, raft.client_write(payload)).await {
-                Ok(Ok(done)) => Ok((done.data, done.log_id.index)),
+                Ok(Ok(done)) => Ok(Committed { reply: done.data, index: done.log_id.index }),
                 Err(_) => Err(ProposeError::Unknown),
                 Ok(Err(_)) if logged.is() => Err(ProposeError::Unknown),
                 Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => {
@@ -187,10 +188,11 @@ async fn write(raft: Raft, mut calls: Vec<Call>, slot: OwnedSemaphorePermit) {
     };
     drop(slot);
     match outcome {
-        Ok((replies, index)) => {
+        Ok(Committed { reply: replies, index }) => {
             let mut replies = replies.into_iter();
             for (call, count) in calls.into_iter().zip(counts) {
-                let _ = call.answer.send(Ok((replies.by_ref().take(count).collect(), index)));
+                let reply = replies.by_ref().take(count).collect();
+                let _ = call.answer.send(Ok(Committed { reply, index }));
             }
         }
         Err(e) => {

@@ -21,6 +21,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::channels::MESSAGE;
 use super::codec;
+use super::committed::Committed;
 use super::error::{DEADLINE, ProposeError};
 use super::network::chunks;
 use super::node::RaftNode;
@@ -127,7 +128,7 @@ impl Raft for Service {
         let proposal: Proposal =
             rmp_serde::from_slice(&request.command).map_err(|_| Malformed("forward.command"))?;
         let reply = match self.node.propose_one(proposal, Instant::now() + DEADLINE).await {
-            Ok((reply, index)) => pb::ForwardReply {
+            Ok(Committed { reply, index }) => pb::ForwardReply {
                 status: wire::ok(),
                 reply: rmp_serde::to_vec_named(&reply)
                     .map_err(|e| Status::internal(e.to_string()))?

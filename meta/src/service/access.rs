@@ -10,7 +10,7 @@ use stela_common::guard::{
     Access, Guard, PEER, Role, Token, UNKNOWN, User, WHO, hashed, new_token, token_hash,
 };
 use stela_meta_state::apply::ACCESS;
-use stela_meta_state::command::{AccessChange, Command, Reply};
+use stela_meta_state::command::{AccessChange, Command};
 use stela_meta_state::state::State;
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::nameserver_client::NameserverClient;
@@ -23,6 +23,7 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Endpoint;
 
 use super::NameserverService;
+use crate::group::Committed;
 use crate::group::Group;
 
 /// How long a server may take to say whether it knows this one.
@@ -211,12 +212,12 @@ impl NameserverService {
     }
 
     /// Takes the users of a backup, as JSON.
-    async fn bring(&self, access: &str) -> Result<(Reply, u64), Refusal> {
+    async fn bring(&self, access: &str) -> Result<Committed, Refusal> {
         let access: Access = serde_json::from_str(access)
             .or_else(|e| refused(format!("the users of the backup cannot be read: {e}")))?;
         let change = AccessChange::Bring { users: access.users };
         let reply = self.write(Command::ChangeAccess(change), None).await;
-        wire::outcome(reply.status.as_ref()).map(|()| (Reply::Done, reply.index))
+        wire::outcome(reply.status.as_ref()).map(|()| Committed::done(reply.index))
     }
 
     /// Refuses if some server of the cluster would be locked out. Returns whether all of them speak TLS.
@@ -261,8 +262,8 @@ impl NameserverService {
                 }
                 // It takes long.
                 let hash = tokio::task::spawn_blocking(move || hashed(&password)).await;
-                let hash = hash.unwrap_or_else(|e| Err(e.to_string()));
-                Some(hash.or_else(refused)?)
+                let hash = hash.or_else(|e| refused(e.to_string()))?;
+                Some(hash.or_else(|e| refused(e.to_string()))?)
             }
             other => other,
         };

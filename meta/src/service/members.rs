@@ -1,12 +1,12 @@
 //! The nameservers as members of their group: showing and changing them. The leading one answers.
 
-use stela_meta_state::command::Reply;
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::change_members_request::Change as Asked;
 use stela_types::code::Refusal;
 use stela_types::wire;
 
 use super::nameserver::{NameserverService, written};
+use crate::group::Committed;
 use crate::raft::voters::{Change, Member};
 
 impl NameserverService {
@@ -32,9 +32,9 @@ impl NameserverService {
             Asked::Replace => Change::Replace { old: instead_of, new: endpoint },
             Asked::Lead => {
                 let to = (!endpoint.is_empty()).then_some(endpoint.as_str());
-                return written(group.hand_over(to).await.map(|()| (Reply::Done, 0)));
+                return written(group.hand_over(to).await.map(|()| Committed::done(0)));
             }
         };
-        written(group.change_members(&change).await.map(|()| (Reply::Done, 0)))
+        written(group.change_members(&change).await.map(|()| Committed::done(0)))
     }
 }

@@ -34,6 +34,7 @@ use super::orders::Ordered;
 use super::{manual, orders, show};
 use crate::control::failpoints::{self, When};
 use crate::control::{Control, backups};
+use crate::group::Committed;
 use crate::group::Group;
 use crate::raft::recovery;
 
@@ -117,9 +118,9 @@ impl NameserverService {
         let steps = failpoints::pass(&self.group, [&command], When::Before);
         let outcome = self.group.propose(command, request).await.map_err(Refusal::from);
         failpoints::pass_again(&steps, When::After);
-        written(outcome.and_then(|(reply, index)| match reply.refusal() {
+        written(outcome.and_then(|Committed { reply, index }| match reply.refusal() {
             Some(refusal) => Err(refusal),
-            None => Ok((reply, index)),
+            None => Ok(Committed { reply, index }),
         }))
     }
 
@@ -288,9 +289,9 @@ enum Asked<T, R> {
     There(R),
 }
 
-pub(super) fn written(outcome: Result<(Reply, u64), Refusal>) -> pb::WriteReply {
+pub(super) fn written(outcome: Result<Committed, Refusal>) -> pb::WriteReply {
     match outcome {
-        Ok((reply, index)) => {
+        Ok(Committed { reply, index }) => {
             let tid = if let Reply::Created(tid) = reply { tid.0 } else { 0 };
             let job = if let Reply::Job(job) = reply { job.0 } else { 0 };
             pb::WriteReply { status: wire::ok(), index, tid, job, spreads: false }
@@ -310,7 +311,7 @@ fn check_database(name: &str) -> Result<(), Refusal> {
             "a database cannot be named {ALL}: roles for {ALL} are for all of them"
         ));
     }
-    check_name("database", name).or_else(wrong)
+    check_name("database", name).or_else(|e| wrong(e.to_string()))
 }
 
 /// Whether the caller may know the hashes of passwords.
@@ -487,7 +488,7 @@ impl Nameserver for NameserverService {
         let known = self.read(|state| {
             let there = INTERNAL.contains(&name.as_str()) || state.databases.contains_key(&name);
             if there {
-                Ok((Reply::Done, state.applied))
+                Ok(Committed::done(state.applied))
             } else {
                 Err(Refusal::from(Code::DatabaseNotFound))
             }
@@ -681,7 +682,7 @@ impl Nameserver for NameserverService {
     ) -> Result<Response<pb::WriteReply>, Status> {
         let held = self.group.hold_level(request.into_inner().hold).await;
         let held = held.map_err(|why| Refusal::new(Code::WriteDataFailed, why.to_string()));
-        let reply = written(held.map(|()| (Reply::Done, 0)));
+        let reply = written(held.map(|()| Committed::done(0)));
         Ok(Response::new(pb::WriteReply { spreads: true, ..reply }))
     }
 

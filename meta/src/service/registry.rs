@@ -21,6 +21,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::control::failpoints::{self, When};
 use crate::control::{Control, heartbeat_stream};
+use crate::group::Committed;
 use crate::group::Group;
 
 /// The service for tablets.
@@ -83,7 +84,8 @@ impl RegistryService {
             level: if level.is_first() { level } else { known },
             log_end: if level < Level(3) { Position(0) } else { Position(request.log_end) },
         };
-        let (reply, index) = self.group.propose(Command::Register(register), None).await?;
+        let Committed { reply, index } =
+            self.group.propose(Command::Register(register), None).await?;
         match reply {
             Reply::Registered(tablet) => {
                 let inventory =
@@ -175,7 +177,7 @@ impl Registry for RegistryService {
         let proposed = self.group.propose(change, None).await;
         failpoints::pass_again(&steps, When::After);
         let reply = match proposed {
-            Ok((reply, _)) => reply,
+            Ok(Committed { reply, .. }) => reply,
             Err(e) => return Ok(Response::new(unknown(&e.into()))),
         };
         let msg = reply.refusal().map(|r| r.text).unwrap_or_default();

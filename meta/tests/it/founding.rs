@@ -11,12 +11,12 @@ use crate::nodes::{Nodes, create, until};
 #[test]
 fn a_group_of_one_serves_at_once_and_survives_a_kill_and_a_stop() {
     let mut nodes = Nodes::ready(1, RaftConfig::default());
-    assert_eq!(nodes.node(0).propose(create("a")).unwrap().0, Reply::Done);
+    assert_eq!(nodes.node(0).propose(create("a")).unwrap().reply, Reply::Done);
     assert_eq!(nodes.node(0).group.store().read(|s| s.cluster.clone()), "test");
     nodes.kill(0);
     nodes.start_all();
     assert_eq!(nodes.node(0).databases(), ["a"]);
-    assert_eq!(nodes.node(0).propose(create("b")).unwrap().0, Reply::Done);
+    assert_eq!(nodes.node(0).propose(create("b")).unwrap().reply, Reply::Done);
     nodes.stop(0);
     // On a directory that belongs to a group the flag changes nothing, nor does its absence.
     nodes.configs[0].bootstrap = false;
@@ -63,7 +63,7 @@ fn a_killed_founder_leaves_its_directory_empty_or_a_member() {
     }
     nodes.start_all();
     let leader = nodes.leader();
-    assert_eq!(nodes.node(leader).propose(create("a")).unwrap().0, Reply::Done);
+    assert_eq!(nodes.node(leader).propose(create("a")).unwrap().reply, Reply::Done);
     for n in 0..3 {
         assert_eq!(nodes.node(n).group.node(), Some(NodeId(n as u64 + 1)));
         assert_eq!(nodes.node(n).databases(), ["a"]);
@@ -101,7 +101,7 @@ fn without_bootstrap_an_empty_directory_waits() {
 #[test]
 fn a_newcomer_outside_the_first_list_is_a_learner_too() {
     let mut nodes = Nodes::ready(1, RaftConfig::default());
-    assert_eq!(nodes.node(0).propose(create("a")).unwrap().0, Reply::Done);
+    assert_eq!(nodes.node(0).propose(create("a")).unwrap().reply, Reply::Done);
     let endpoint = nodes.configs[0].endpoint.replace(":7001", ":7009");
     let config = Config {
         endpoint: endpoint.clone(),
@@ -115,5 +115,5 @@ fn a_newcomer_outside_the_first_list_is_a_learner_too() {
     assert_eq!(nodes.node(1).databases(), ["a"]);
     // The group of one member continues without it.
     nodes.kill(1);
-    assert_eq!(nodes.node(0).propose(create("b")).unwrap().0, Reply::Done);
+    assert_eq!(nodes.node(0).propose(create("b")).unwrap().reply, Reply::Done);
 }

@@ -24,7 +24,7 @@ fn the_log_stays_bounded_under_continuous_writes() {
     let (mut largest, mut written) = (0, 0);
     // 4 MiB of entries in 1,000 of them, 16 segments of 256 KiB without a purge.
     for _ in 0..1000 {
-        assert_eq!(nodes.node(0).propose(overwrite(4 << 10)).unwrap().0, Reply::Done);
+        assert_eq!(nodes.node(0).propose(overwrite(4 << 10)).unwrap().reply, Reply::Done);
         written += 4 << 10;
         largest = largest.max(bytes_in(&log));
     }
@@ -40,7 +40,7 @@ fn the_log_stays_bounded_when_few_entries_are_large() {
     let nodes = Nodes::ready(1, raft);
     let log = nodes.dir(0).join("log");
     for _ in 0..200 {
-        assert_eq!(nodes.node(0).propose(overwrite(32 << 10)).unwrap().0, Reply::Done);
+        assert_eq!(nodes.node(0).propose(overwrite(32 << 10)).unwrap().reply, Reply::Done);
     }
     until("the log is within its bound", || bytes_in(&log) <= 9 * (256 << 10));
 }
@@ -52,7 +52,10 @@ fn a_follower_that_was_away_for_long_takes_a_snapshot() {
     let away = (leader + 1) % 3;
     nodes.kill(away);
     for n in 0..500 {
-        assert_eq!(nodes.node(leader).propose(create(format!("d{n:03}"))).unwrap().0, Reply::Done);
+        assert_eq!(
+            nodes.node(leader).propose(create(format!("d{n:03}"))).unwrap().reply,
+            Reply::Done
+        );
     }
     nodes.start_all();
     assert_eq!(nodes.node(away).databases().len(), 500);
@@ -70,7 +73,7 @@ fn the_applied_state_is_made_again_when_it_is_removed_damaged_or_of_another_time
         for _ in 0..n {
             count += 1;
             assert_eq!(
-                nodes.node(0).propose(create(format!("d{count:04}"))).unwrap().0,
+                nodes.node(0).propose(create(format!("d{count:04}"))).unwrap().reply,
                 Reply::Done
             );
         }
@@ -105,7 +108,7 @@ fn the_applied_state_is_made_again_when_it_is_removed_damaged_or_of_another_time
 #[test]
 fn a_log_that_was_lost_is_not_taken_for_an_empty_directory() {
     let mut nodes = Nodes::ready(1, RaftConfig::default());
-    assert_eq!(nodes.node(0).propose(create("a")).unwrap().0, Reply::Done);
+    assert_eq!(nodes.node(0).propose(create("a")).unwrap().reply, Reply::Done);
     nodes.stop(0);
     std::fs::rename(nodes.dir(0).join("log"), nodes.path("log")).unwrap();
     let refused = start(&nodes.configs[0]).err().expect("it started").to_string();

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use stela_meta::Committed;
 use stela_meta::{ProposeError, RaftConfig};
 use stela_meta_state::command::{Command, Reply};
 
@@ -15,7 +16,8 @@ fn whoever_is_asked_a_command_is_applied_and_seen_everywhere() {
     let mut expected = Vec::new();
     let mut last = 0;
     for n in 0..9 {
-        let (reply, index) = nodes.node(n % 3).propose(create(format!("d{n}"))).unwrap();
+        let Committed { reply, index } =
+            nodes.node(n % 3).propose(create(format!("d{n}"))).unwrap();
         assert_eq!(reply, Reply::Done);
         assert!(index > last);
         last = index;
@@ -40,11 +42,11 @@ fn concurrent_commands_share_entries_and_a_batch_stays_in_one() {
         (0..300).map(|n| node.group.propose(create(format!("c{n}")), None)).collect();
     let done = node.run(futures::future::join_all(commands));
     let indexes: std::collections::BTreeSet<u64> =
-        done.iter().map(|d| d.as_ref().unwrap().1).collect();
-    assert!(done.iter().all(|d| d.as_ref().unwrap().0 == Reply::Done));
+        done.iter().map(|d| d.as_ref().unwrap().index).collect();
+    assert!(done.iter().all(|d| d.as_ref().unwrap().reply == Reply::Done));
     assert!(indexes.len() < 100, "{} entries for 300 concurrent commands", indexes.len());
     let batch = (0..50).map(|n| create(format!("b{}", n % 49))).collect();
-    let (replies, _) = node.run(node.group.propose_batch(batch)).unwrap();
+    let Committed { reply: replies, .. } = node.run(node.group.propose_batch(batch)).unwrap();
     assert!(replies[..49].iter().all(|r| *r == Reply::Done));
     assert!(replies[49].refusal().is_some(), "the second b0 was not refused");
     let large =
@@ -69,7 +71,7 @@ fn writes_resume_after_the_leader_is_killed_and_each_request_is_applied_once() {
                 let mut seq = first;
                 while !stop.load(Ordering::Relaxed) {
                     let request = stela_meta_state::command::RequestId { client: 77, seq };
-                    let (reply, _) =
+                    let Committed { reply, .. } =
                         group.propose(create(format!("r{seq}")), Some(request)).await.unwrap();
                     assert_eq!(reply, Reply::Done, "request {seq}");
                     seq += 1;
@@ -102,12 +104,12 @@ fn a_request_that_is_repeated_is_applied_once_also_at_another_leader() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
     let leader = nodes.leader();
     let first = nodes.node(leader).propose_as(create("a"), 5, 1).unwrap();
-    assert_eq!(first.0, Reply::Done);
+    assert_eq!(first.reply, Reply::Done);
     nodes.kill(leader);
     let again = nodes.node((leader + 1) % 3).propose_as(create("a"), 5, 1).unwrap();
-    assert_eq!(again.0, Reply::Done);
+    assert_eq!(again.reply, Reply::Done);
     let other = nodes.node((leader + 2) % 3).propose_as(create("a"), 6, 1).unwrap();
-    assert!(other.0.refusal().is_some(), "another request for the same name was not refused");
+    assert!(other.reply.refusal().is_some(), "another request for the same name was not refused");
 }
 
 #[test]
@@ -126,7 +128,7 @@ fn without_a_quorum_nothing_is_promised_and_with_one_all_goes_on() {
     assert_eq!(nodes.node(leader).propose(create("a")), Err(ProposeError::Unknown));
     nodes.start_all();
     // The unknown proposal may have been applied. A new proposal is certain to succeed.
-    assert_eq!(nodes.node(one).propose(create("b")).unwrap().0, Reply::Done);
+    assert_eq!(nodes.node(one).propose(create("b")).unwrap().reply, Reply::Done);
     assert!(nodes.node(two).databases().contains(&"b".to_owned()));
 }
 
@@ -137,7 +139,7 @@ fn all_are_killed_and_started_again() {
     for round in 0..3 {
         for n in 0..20 {
             assert_eq!(
-                nodes.node(n % 3).propose(create(format!("{round}-{n:02}"))).unwrap().0,
+                nodes.node(n % 3).propose(create(format!("{round}-{n:02}"))).unwrap().reply,
                 Reply::Done
             );
             expected.push(format!("{round}-{n:02}"));
@@ -157,7 +159,7 @@ fn a_restarted_leader_reads_nothing_older_than_what_was_acknowledged() {
             let value = if round % 2 == 0 { "false" } else { "true" };
             let (key, by) = ("auto_failover".to_owned(), String::new());
             let command = Command::SetConfig { key, value: value.into(), by };
-            assert_eq!(nodes.node(0).propose(command).unwrap().0, Reply::Done);
+            assert_eq!(nodes.node(0).propose(command).unwrap().reply, Reply::Done);
             let term = nodes.node(0).leadership().term;
             (0..voters).for_each(|n| nodes.kill(n));
             nodes.start_all();
@@ -182,5 +184,5 @@ fn a_stopped_leader_is_replaced_and_everybody_is_told() {
         let endpoint = told.borrow().leader.clone();
         endpoint.is_some_and(|e| e != nodes.configs[leader].endpoint)
     });
-    assert_eq!(nodes.node((leader + 2) % 3).propose(create("a")).unwrap().0, Reply::Done);
+    assert_eq!(nodes.node((leader + 2) % 3).propose(create("a")).unwrap().reply, Reply::Done);
 }

@@ -136,7 +136,7 @@ fn what_belongs_to_a_higher_level_is_not_proposed_from_any_nameserver() {
     }
     nodes.node(0).propose(Command::SetLevel { level: Level(2) }).unwrap();
     for n in 0..3 {
-        let registered = nodes.node(n).propose(register(Level(2))).unwrap().0;
+        let registered = nodes.node(n).propose(register(Level(2))).unwrap().reply;
         assert!(matches!(registered, Reply::Registered(_)), "{registered:?}");
     }
 }

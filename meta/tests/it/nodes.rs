@@ -7,10 +7,11 @@ use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
+use stela_meta::Committed;
 use stela_meta::group::{Group, Leadership, ProposeError};
 use stela_meta::run::run_with;
 use stela_meta::{Config, RaftConfig, StartError};
-use stela_meta_state::command::{Command, Reply, RequestId};
+use stela_meta_state::command::{Command, RequestId};
 pub use stela_test_support::until;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
@@ -83,7 +84,7 @@ impl Node {
         self.group.leadership().borrow().clone()
     }
 
-    pub fn propose(&self, command: Command) -> Result<(Reply, u64), ProposeError> {
+    pub fn propose(&self, command: Command) -> Result<Committed, ProposeError> {
         self.run(self.group.propose(command, None))
     }
 
@@ -93,7 +94,7 @@ impl Node {
         command: Command,
         client: u64,
         seq: u64,
-    ) -> Result<(Reply, u64), ProposeError> {
+    ) -> Result<Committed, ProposeError> {
         let deadline = Instant::now() + SOON;
         loop {
             let request = Some(RequestId { client, seq });

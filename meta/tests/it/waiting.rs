@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use stela_meta::Committed;
 use stela_meta::RaftConfig;
 use stela_meta_state::command::{Command, Register, Reply};
 use stela_proto::nameserver as pb;
@@ -28,8 +29,8 @@ fn r19_another_nameserver_says_whether_it_reaches_a_tablet() {
             ..Default::default()
         };
         match leader.propose(Command::Register(register)).unwrap() {
-            (Reply::Registered(id), index) => (id, index),
-            (other, _) => panic!("{other:?}"),
+            Committed { reply: Reply::Registered(id), index } => (id, index),
+            other => panic!("{other:?}"),
         }
     };
     let (there, _) = register(&tablet.endpoint, tablet.run);

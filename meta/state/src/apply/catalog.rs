@@ -50,8 +50,8 @@ impl Step<'_> {
             if table.hidden.is_none() || self.state.level < Level(3) {
                 return Err(Code::DatabaseNotFound.into());
             }
-            let wrong = |what| Refusal::new(Code::InvalidParameter, what);
-            check_name("database", &table.db).map_err(wrong)?;
+            check_name("database", &table.db)
+                .map_err(|e| Refusal::new(Code::InvalidParameter, e.to_string()))?;
         }
         if self.state.table(&table.db, &table.name).is_some() {
             return Err(Code::TableExists.into());

@@ -20,6 +20,15 @@ pub(super) const AT_A_TIME: usize = 8;
 /// A job is cancelled when more operations than this have failed, and more than have succeeded.
 const FAILURES: u32 = 20;
 
+/// The progress of a job. A job is stalled if this value does not change.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct JobProgress {
+    /// The steps that are left. It is 0 for jobs that advance only through operations.
+    pub remaining_steps: usize,
+    /// The operations that have succeeded or failed.
+    pub finished_ops: u32,
+}
+
 /// The number of steps that a job has left.
 #[must_use]
 pub fn remaining(state: &State, observed: &super::Observed, job: &Job) -> usize {
@@ -28,13 +37,13 @@ pub fn remaining(state: &State, observed: &super::Observed, job: &Job) -> usize 
 
 /// A value that changes with every progress of a job, by which a stalled one is detected.
 #[must_use]
-pub fn progress(state: &State, observed: &super::Observed, job: &Job) -> (usize, u32) {
+pub fn progress(state: &State, observed: &super::Observed, job: &Job) -> JobProgress {
     let left = match job.kind {
         JobKind::RecoverData => remaining(state, observed, job),
         // These jobs make progress through operations only.
         _ => 0,
     };
-    (left, job.done + job.failed)
+    JobProgress { remaining_steps: left, finished_ops: job.done + job.failed }
 }
 
 /// What an open job waits for, in words.

@@ -28,7 +28,7 @@ use std::collections::BTreeSet;
 use stela_types::ids::{PartitionKey, TabletId};
 
 pub use self::hidden::expired;
-pub use self::jobs::{progress, remaining, waits_for};
+pub use self::jobs::{JobProgress, progress, remaining, waits_for};
 pub use self::needed::{needed, takes_copies};
 pub use self::observed::{Observed, PassedOver, Report, Seen};
 pub use self::switch::{Drain, drains};
