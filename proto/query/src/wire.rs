@@ -46,14 +46,32 @@ fn value(scalar: &pb::Scalar, kind: ColumnType) -> Result<Value, Malformed> {
     field.value(kind).ok_or(Malformed("value"))
 }
 
-const COMPARISONS: [(Comparison, pb::Comparison); 6] = [
-    (Comparison::Equal, pb::Comparison::Equal),
-    (Comparison::Unequal, pb::Comparison::Unequal),
-    (Comparison::Less, pb::Comparison::Less),
-    (Comparison::LessOrEqual, pb::Comparison::LessOrEqual),
-    (Comparison::Greater, pb::Comparison::Greater),
-    (Comparison::GreaterOrEqual, pb::Comparison::GreaterOrEqual),
-];
+impl From<Comparison> for pb::Comparison {
+    fn from(comparison: Comparison) -> Self {
+        match comparison {
+            Comparison::Equal => Self::Equal,
+            Comparison::Unequal => Self::Unequal,
+            Comparison::Less => Self::Less,
+            Comparison::LessOrEqual => Self::LessOrEqual,
+            Comparison::Greater => Self::Greater,
+            Comparison::GreaterOrEqual => Self::GreaterOrEqual,
+        }
+    }
+}
+
+/// Decodes a comparison with one value. Returns `None` for the other tests that the message can express.
+fn binary_comparison(comparison: pb::Comparison) -> Option<Comparison> {
+    use pb::Comparison as Wire;
+    match comparison {
+        Wire::Equal => Some(Comparison::Equal),
+        Wire::Unequal => Some(Comparison::Unequal),
+        Wire::Less => Some(Comparison::Less),
+        Wire::LessOrEqual => Some(Comparison::LessOrEqual),
+        Wire::Greater => Some(Comparison::Greater),
+        Wire::GreaterOrEqual => Some(Comparison::GreaterOrEqual),
+        Wire::In | Wire::NotIn | Wire::Null | Wire::NotNull | Wire::Begins => None,
+    }
+}
 
 impl From<&Condition> for pb::Condition {
     fn from(condition: &Condition) -> Self {
@@ -64,10 +82,7 @@ impl From<&Condition> for pb::Condition {
             Condition::Column(column, test) => (number(*column), test),
         };
         let (comparison, values) = match test {
-            Test::Is(comparison, value) => {
-                let same = COMPARISONS.iter().find(|(c, _)| c == comparison);
-                (same.map_or(pb::Comparison::Equal, |(_, c)| *c), vec![scalar(value)])
-            }
+            Test::Is(comparison, value) => (pb::Comparison::from(*comparison), vec![scalar(value)]),
             Test::In(is, values) => {
                 let comparison = if *is { pb::Comparison::In } else { pb::Comparison::NotIn };
                 (comparison, values.iter().map(scalar).collect())
@@ -108,8 +123,7 @@ fn condition(message: &pb::Condition, columns: &[Column]) -> Result<Condition, M
         (pb::Comparison::NotNull, []) => Test::Null(false),
         (pb::Comparison::Begins, [Value::Varchar(text)]) => Test::Begins(text.clone()),
         (_, [value]) => {
-            let same = COMPARISONS.iter().find(|(_, c)| *c == comparison);
-            Test::Is(same.ok_or(Malformed("comparison"))?.0, value.clone())
+            Test::Is(binary_comparison(comparison).ok_or(Malformed("comparison"))?, value.clone())
         }
         _ => return Err(Malformed("values")),
     };

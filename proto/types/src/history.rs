@@ -51,7 +51,7 @@ impl Before {
             name: table.name.clone(),
             dropped: match table.hidden {
                 Some(Hidden::Dropped(at)) => at,
-                _ => 0,
+                Some(Hidden::Restoring(_)) | None => 0,
             },
             columns: u32::try_from(table.columns.len()).unwrap_or(u32::MAX),
             indexes: table.indexes.iter().map(index).collect(),
