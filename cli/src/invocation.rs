@@ -440,6 +440,7 @@ mod tests {
                 "--test-restore=7d",
             ),
             ("bench", "--picture=a.svg", "--chart=a.svg"),
+            ("openmldb import dir --nameservers=n:1", "--skip-damaged", "--skip-corrupt"),
             ("user token shop orders --nameservers=n:1", "--end", "--revoke"),
         ] {
             let words: Vec<&str> = command.split(' ').collect();
