@@ -15,4 +15,5 @@ mod roles;
 mod servers;
 mod settings;
 mod sql;
+mod table_options;
 mod time_units;
