@@ -116,7 +116,9 @@ pub fn not_written(waiters: Vec<Waiter>, error: &AppendError) {
         e if e.is_full() => Code::DiskFull,
         // Nothing was written and the tablet stops, so the client can safely repeat the write at another one.
         AppendError::Closed => Code::NotServing,
-        _ => Code::WriteDataFailed,
+        AppendError::Malformed(_) | AppendError::Io(_) | AppendError::Fatal(_) => {
+            Code::WriteDataFailed
+        }
     };
     let refusal = Refusal::new(code, format!("{}: {error}", code.text()));
     for waiter in waiters {

@@ -108,7 +108,16 @@ fn wanted(state: &State) -> Vec<(OpId, PartitionKey, String, Call)> {
         let (call, tablet) = match op.kind {
             OpKind::MakeSnapshot => (Call::MakeSnapshot, op.tablet),
             OpKind::AddIndex => (Call::FillIndex(state.tables.get(&key.tid)?.version()), p.leader),
-            _ => return None,
+            OpKind::ChangeLeader
+            | OpKind::OfflineReplica
+            | OpKind::ReAddReplica
+            | OpKind::RecoverTable
+            | OpKind::AddReplica
+            | OpKind::DelReplica
+            | OpKind::Migrate
+            | OpKind::ReLoadTable
+            | OpKind::UpdatePartitionStatus
+            | OpKind::Backup => return None,
         };
         (op.status == OpStatus::Doing).then(|| (id, *key, state.endpoint(tablet), call))
     });

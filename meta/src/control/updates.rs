@@ -148,7 +148,12 @@ impl Told {
                     }
                 }
                 Key::Partition(_) | Key::Tombstone(_) | Key::Removal(_) | Key::Tablet(_) => {}
-                _ => continue,
+                Key::Meta
+                | Key::Database(_)
+                | Key::Op(_)
+                | Key::Job(_)
+                | Key::Config(_)
+                | Key::Session(_) => continue,
             }
             self.left.insert(key);
         }
@@ -177,7 +182,12 @@ impl Told {
                 };
                 news.add(|n| &mut n.tablets, address);
             }
-            _ => {}
+            Key::Meta
+            | Key::Database(_)
+            | Key::Op(_)
+            | Key::Job(_)
+            | Key::Config(_)
+            | Key::Session(_) => {}
         }
     }
 

@@ -242,7 +242,22 @@ impl Order {
             Self::Adopt { table, .. } => Level(2).max(table.level()),
             Self::Alter { change: Alter::AddIndex(index), .. } => index.level(),
             Self::Alter { change: Alter::Ttl { ttl, .. }, .. } => ttl.level(),
-            _ => Level::FIRST,
+            Self::Alter { change: Alter::AddColumn(_) | Alter::DeleteIndex(_), .. }
+            | Self::AddReplica { .. }
+            | Self::DelReplica { .. }
+            | Self::Migrate { .. }
+            | Self::ChangeLeader { .. }
+            | Self::OfflineEndpoint { .. }
+            | Self::RecoverEndpoint { .. }
+            | Self::RecoverTable { .. }
+            | Self::SetAlive { .. }
+            | Self::SetPartition { .. }
+            | Self::MakeSnapshot { .. }
+            | Self::SetSdkEndpoint { .. }
+            | Self::CancelOp(_)
+            | Self::DeleteOps(_)
+            | Self::StartJob { .. }
+            | Self::CancelJob(_) => Level::FIRST,
         }
     }
 }

@@ -171,7 +171,7 @@ impl Host for Section<'_> {
             .map(|(_, record)| match record {
                 Record::New { body, .. } => [&body[..]],
                 Record::Epoch { leads, .. } => [if *leads { &[1][..] } else { &[0] }],
-                _ => [&[][..]],
+                Record::Received { .. } | Record::Truncate { .. } | Record::Purge => [&[][..]],
             })
             .collect();
         let pieces = records.iter().zip(&bodies).map(|(record, body)| self.piece(record, body));

@@ -261,7 +261,7 @@ impl Store {
         let bound = |found: u64| match oldest_kind {
             Match::Eq => found == oldest,
             Match::Gt => found > oldest,
-            _ => found >= oldest,
+            Match::Ge | Match::Le | Match::Lt => found >= oldest,
         };
         let point = list
             .from(position)

@@ -209,7 +209,7 @@ impl Loaded {
             Kind::Purge | Kind::Installed => {
                 (self.places, self.dead) = (Places::default(), None);
             }
-            _ => {}
+            Kind::Truncate | Kind::EpochStart | Kind::Ends | Kind::Vote | Kind::Note => {}
         }
     }
 

@@ -73,7 +73,7 @@ fn begins(segments: &[Segment], log_end: Position) -> BTreeMap<PartitionKey, Off
                     _ = begins.entry(record.partition).or_insert(None)
                 }
                 Kind::Purge => _ = begins.remove(&record.partition),
-                _ => {}
+                Kind::EpochStart | Kind::Ends | Kind::Vote | Kind::Note => {}
             }
             byte = start + record.raw.len() as u64;
         }

@@ -200,7 +200,7 @@ impl Tail {
                     pb::SnapshotMeta::decode(record.body).map_err(|_| unreadable("a note"))?;
                 self.committed = self.committed.max(note.last.as_ref().map(codec::log_id_of));
             }
-            _ => {}
+            Kind::EpochStart | Kind::Ends | Kind::Installed => {}
         }
         Ok(())
     }

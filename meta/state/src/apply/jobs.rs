@@ -118,7 +118,7 @@ impl Step<'_> {
                     Refusal::new(Code::InvalidParameter, text)
                 })
             }
-            _ => Ok(Vec::new()),
+            JobKind::RecoverData | JobKind::ScaleOut | JobKind::PreUpgrade => Ok(Vec::new()),
         }
     }
 
@@ -208,7 +208,9 @@ impl Step<'_> {
         if let Some(job) = self.state.jobs.get_mut(&id).filter(|j| !j.status.is_final()) {
             match status {
                 OpStatus::Done => job.done += 1,
-                _ => job.failed += 1,
+                OpStatus::Inited | OpStatus::Doing | OpStatus::Failed | OpStatus::Canceled => {
+                    job.failed += 1
+                }
             }
             self.changed.insert(Key::Job(id));
         }

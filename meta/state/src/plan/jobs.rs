@@ -41,7 +41,7 @@ pub fn progress(state: &State, observed: &super::Observed, job: &Job) -> JobProg
     let left = match job.kind {
         JobKind::RecoverData => remaining(state, observed, job),
         // These jobs make progress through operations only.
-        _ => 0,
+        JobKind::ScaleOut | JobKind::ScaleIn | JobKind::PreUpgrade | JobKind::PostUpgrade => 0,
     };
     JobProgress { remaining_steps: left, finished_ops: job.done + job.failed }
 }

@@ -170,7 +170,7 @@ fn without_leaders(state: &State) -> BTreeSet<TabletId> {
         match job.kind {
             JobKind::PreUpgrade => without.extend(job.tablets.iter().copied()),
             JobKind::PostUpgrade => without.retain(|tablet| !job.tablets.contains(tablet)),
-            _ => {}
+            JobKind::RecoverData | JobKind::ScaleOut | JobKind::ScaleIn => {}
         }
     }
     without

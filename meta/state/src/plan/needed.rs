@@ -49,7 +49,22 @@ pub fn needed(state: &State, observed: &Observed, order: &Order) -> Option<Strin
             (Some(table(of)?), Some(vec![*pid]), held.collect())
         }
         Order::OfflineEndpoint { endpoint, .. } => (None, None, vec![endpoint]),
-        _ => return None,
+        Order::SetAlive { alive: true, .. }
+        | Order::AddReplica { .. }
+        | Order::Migrate { .. }
+        | Order::ChangeLeader { .. }
+        | Order::RecoverEndpoint { .. }
+        | Order::RecoverTable { .. }
+        | Order::MakeSnapshot { .. }
+        | Order::Alter { .. }
+        | Order::SetSdkEndpoint { .. }
+        | Order::CancelOp(_)
+        | Order::DeleteOps(_)
+        | Order::StartJob { .. }
+        | Order::CancelJob(_)
+        | Order::Forget { .. }
+        | Order::Adopt { .. }
+        | Order::Undrop { .. } => return None,
     };
     let named = |key: &PartitionKey| {
         table.is_none_or(|tid| tid == key.tid)
