@@ -8,16 +8,13 @@ use std::collections::BTreeSet;
 use chrono::{DateTime, Utc};
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde::{Deserialize, Serialize};
-use stela_common::clock::wall_ms;
 use stela_common::fs;
 
-use crate::keep::BackupFolder;
+use crate::layout::{TOKEN, is_name};
 use crate::manifest::{Backup, PartitionBackup};
 use crate::piece::Piece;
 use crate::place::{Error, Place};
 
-/// The file by which tablets see that the place is theirs to write to.
-pub(crate) const TOKEN: &str = "token";
 /// A backup whose token is older is not being made any more, ms.
 const DEAD: i64 = 45_000;
 
@@ -108,7 +105,7 @@ impl Begun {
         Ok(files.into_iter().find(|(name, _)| *name == token).map(|(_, meta)| meta.last_modified))
     }
 
-    async fn parts(&self, place: &Place) -> Result<Vec<Part>, Error> {
+    pub(crate) async fn parts(&self, place: &Place) -> Result<Vec<Part>, Error> {
         let files = place.files(&self.name).await?;
         let parts = files.into_iter().map(|(name, _)| name).filter(|name| name.ends_with(".part"));
         let read = futures::stream::iter(parts).map(|name| async move { place.read(&name).await });
@@ -129,27 +126,8 @@ impl Begun {
     }
 }
 
-/// A name for a backup: the time, and a random end.
-fn name(now: u64) -> String {
-    let time =
-        i64::try_from(now).ok().and_then(DateTime::from_timestamp_millis).unwrap_or_default();
-    format!("{}-{:04x}", time.format("%Y%m%dT%H%M%SZ"), rand::random::<u16>())
-}
-
-/// Whether a folder has the name of a backup.
-pub(crate) fn is_name(folder: &str) -> bool {
-    let shape = |(at, c): (usize, u8)| match at {
-        8 => c == b'T',
-        15 => c == b'Z',
-        16 => c == b'-',
-        0..15 => c.is_ascii_digit(),
-        _ => c.is_ascii_hexdigit(),
-    };
-    folder.len() == 21 && folder.bytes().enumerate().all(shape)
-}
-
 /// This machine or container, and the number of this process there.
-fn this_process() -> ProcessId {
+pub(crate) fn this_process() -> ProcessId {
     let read = |name| fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default();
     let machine = format!("{} {}", read("random/boot_id").trim(), read("hostname").trim());
     ProcessId { machine, pid: std::process::id() }
@@ -183,52 +161,13 @@ async fn now(place: &Place, folder: &str) -> Result<DateTime<Utc>, Error> {
     time.ok_or_else(|| Error::Place(format!("{} does not show what was written", place.url())))
 }
 
-/// Begins a backup, or continues one of the same tables that was interrupted.
-pub(crate) async fn begin(
-    place: &Place,
-    all: &[BackupFolder],
-    id: &str,
-    of: &str,
-) -> Result<(Begun, Vec<Part>), Error> {
-    let secret = format!("{:032x}", rand::random::<u128>());
-    let same = all.iter().find_map(|found| match found {
-        BackupFolder::Unfinished(begun) if begun.id == id && begun.of == of => Some(begun),
-        _ => None,
-    });
-    let Some(begun) = same else {
-        let now = wall_ms();
-        let (id, of) = (id.to_owned(), of.to_owned());
-        let begun = Begun { name: name(now), id, of, begun: now, secret, by: this_process() };
-        begun.write(place).await?;
-        return Ok((begun, Vec::new()));
-    };
-    refuse_running(place, begun).await?;
-    tracing::info!(name = begun.name, "continues a backup that was interrupted");
-    // Tablets that still work for the interrupted one are refused from now on.
-    let begun = Begun { secret, by: this_process(), ..begun.clone() };
-    begun.write(place).await?;
-    let parts = begun.parts(place).await?;
-    Ok((begun, parts))
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::keep;
-
-    #[test]
-    fn a_name_sorts_by_time_and_is_told_from_other_folders() {
-        let one = name(1_766_200_000_000);
-        assert!(one.starts_with("20251220T030640Z-"), "{one}");
-        assert!(one < name(1_766_200_001_000) && is_name(&one));
-        for other in
-            ["", "backups", "20251220T030640Z", "20251220T030640Z-xyz1", "2025122xT030640Z-0000"]
-        {
-            assert!(!is_name(other), "{other}");
-        }
-    }
+    use crate::keep::{self, BackupFolder};
+    use crate::start::begin;
 
     #[tokio::test]
     async fn a_token_leads_nowhere_else() {

@@ -25,25 +25,17 @@ use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
 use stela_types::schema::{Hidden, Table};
 
-use crate::begun::{Begun, Part, TOKEN};
+use crate::begun::{Begun, Part};
 use crate::keep::{self, BackupFolder};
+use crate::layout::{PRIVATE, TOKEN};
 use crate::manifest::{Backup, PartitionBackup, TableBackup, scope};
 use crate::noted::Made;
 use crate::piece::Piece;
 use crate::place::{Error, Place};
+use crate::probe;
+use crate::source::{self, HISTORY, SCHEDULE};
 use crate::tablets::{Known, Tablets, for_tablets, outcome, passes, waits};
-use crate::{probe, source};
 
-/// The file with the metadata of a whole cluster.
-const METADATA: &str = "metadata";
-/// The file that says who may do what.
-pub(crate) const ACCESS: &str = "access";
-/// Files that only their owner reads, since they may have hashes of passwords.
-pub(crate) const PRIVATE: [&str; 2] = [METADATA, ACCESS];
-/// The setting with the schedule of backups.
-pub(crate) const SCHEDULE: &str = "backup_schedule";
-/// From this level on, tables say how they were defined before, and dropped ones are saved.
-pub(crate) const HISTORY: Level = Level(3);
 /// It is written again at this interval while a backup is being made.
 const ALIVE: Duration = Duration::from_secs(10);
 /// How long a partition may be without a leader.

@@ -6,6 +6,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use stela_client::Client;
 
 use crate::begun::{self, Begun};
+use crate::layout::is_name;
 use crate::manifest::{self, Backup};
 use crate::piece::{self, Piece};
 use crate::place::{Error, Place};
@@ -52,7 +53,7 @@ impl BackupFolder {
 /// The place refuses or does not answer.
 pub async fn list(place: &Place) -> Result<Vec<BackupFolder>, Error> {
     let mut folders = place.folders().await?;
-    folders.retain(|name| begun::is_name(name));
+    folders.retain(|name| is_name(name));
     folders.sort_unstable();
     let found = futures::stream::iter(folders).map(|name| async move {
         let found = match Backup::read(place, &name).await {
@@ -208,7 +209,7 @@ pub async fn delete(place: &Place, names: &[String]) -> Result<u64, Error> {
     }
     let mut freed = 0;
     for folder in place.folders().await? {
-        if stay.iter().any(|found| found.name() == folder) || !begun::is_name(&folder) {
+        if stay.iter().any(|found| found.name() == folder) || !is_name(&folder) {
             continue;
         }
         let may_be_needed = |path: &str| *folder <= *unknown && path.strip_suffix(".zst").is_some();

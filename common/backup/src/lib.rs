@@ -25,6 +25,7 @@ pub mod create;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 pub mod keep;
+mod layout;
 pub mod manifest;
 mod moment;
 pub mod noted;
@@ -35,7 +36,9 @@ pub mod rehearse;
 #[cfg(test)]
 mod released;
 pub mod restore;
+mod selection;
 mod source;
+mod start;
 mod steady_file;
 mod tablets;
 mod users;

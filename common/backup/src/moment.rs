@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 
 use stela_types::schema::{Hidden, Index, Table};
 
-use crate::create::HISTORY;
 use crate::manifest::{Backup, PartitionBackup, TableBackup};
-use crate::restore::Wanted;
+use crate::selection::Wanted;
+use crate::source::HISTORY;
 
 /// The state of a moment.
 #[derive(Debug)]

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use zstd::bulk::Compressor;
 use zstd::zstd_safe::CParameter;
 
-use crate::begun::is_name;
+use crate::layout::is_name;
 use crate::place::{Error, Large, Place, Upload};
 use crate::steady_file::SteadyFile;
 

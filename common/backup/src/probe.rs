@@ -1,15 +1,16 @@
 //! Checks a backup location, so that a backup that reports success can also be restored.
 
-use crate::begun::{self, Begun, Part};
+use crate::begun::{Begun, Part};
 use crate::keep::BackupFolder;
+use crate::layout::TOKEN;
 use crate::manifest::Backup;
-use crate::piece;
 use crate::place::{Error, Place};
+use crate::{piece, start};
 
 /// The most bytes that are read to check a new backup.
 const READ_BACK_BYTES: u64 = 8 << 20;
 
-/// Begins a backup as [`begun::begin`] does, and returns the location to use for it. If the store rejects the first upload,
+/// Begins a backup as [`start::begin`] does, and returns the location to use for it. If the store rejects the first upload,
 /// the upload is retried with a checksum, because a bucket with object lock requires one.
 pub(crate) async fn begin(
     place: &Place,
@@ -17,20 +18,20 @@ pub(crate) async fn begin(
     cluster_id: &str,
     scope: &str,
 ) -> Result<(Place, Begun, Vec<Part>), Error> {
-    let rejection = match begun::begin(place, all, cluster_id, scope).await {
+    let rejection = match start::begin(place, all, cluster_id, scope).await {
         Ok((begun, parts)) => return Ok((place.clone(), begun, parts)),
         Err(rejection @ Error::Place(_)) => rejection,
         Err(other) => return Err(other),
     };
     let Some(place) = place.with_checksums() else { return Err(rejection) };
     let (begun, parts) =
-        begun::begin(&place, all, cluster_id, scope).await.map_err(|_| rejection)?;
+        start::begin(&place, all, cluster_id, scope).await.map_err(|_| rejection)?;
     Ok((place, begun, parts))
 }
 
 /// Fails if the store does not serve range requests, which a restore depends on. This runs before any rows are uploaded.
 pub(crate) async fn check_ranges(place: &Place, begun: &Begun) -> Result<(), Error> {
-    let name = Backup::path(&begun.name, begun::TOKEN);
+    let name = Backup::path(&begun.name, TOKEN);
     let content = place.read(&name).await?;
     let problem = match place.range(&name, 1..3).await {
         Ok(bytes) if content.get(1..3) == Some(&bytes[..]) => return Ok(()),

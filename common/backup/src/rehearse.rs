@@ -13,13 +13,13 @@ use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::schema::{Options, Table};
 
-use crate::create::{BackupProgress, HISTORY};
+use crate::create::BackupProgress;
 use crate::manifest::{Backup, TableBackup};
 use crate::noted::Proven;
 use crate::piece::Piece;
 use crate::place::{Error, Place};
 use crate::restore::{Coming, begin};
-use crate::source;
+use crate::source::{self, HISTORY};
 use crate::tablets::{Tablets, passes, waits};
 
 /// How long a tablet may be away.

@@ -22,13 +22,15 @@ use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
 use stela_types::schema::{Index, Table, Ttl};
 
-use crate::create::{BackupProgress, HISTORY, SCHEDULE};
+use crate::create::BackupProgress;
 use crate::keep::{self, BackupFolder};
 use crate::manifest::{Backup, PartitionBackup, TableBackup};
 use crate::moment::{self, Moment, without_unfilled};
 use crate::place::{Error, Place};
+pub use crate::selection::Wanted;
+use crate::source::{self, HISTORY, SCHEDULE};
 use crate::tablets::{Tablets, passes, waits};
-use crate::{source, users};
+use crate::users;
 
 /// How long a tablet may be away before the others go on without it.
 const AWAY_LIMIT: Duration = Duration::from_secs(30);
@@ -37,29 +39,6 @@ const AGAIN: Duration = Duration::from_millis(200);
 const AT_ONCE: usize = 64;
 /// How often the end is tried again, if tablets were restarted meanwhile.
 const ENDS: usize = 5;
-
-/// What to restore, and to which moment.
-#[derive(Clone, Debug, Default)]
-pub struct Wanted {
-    /// The backup; empty: the newest one, or the first that has the moment.
-    pub backup: String,
-    /// The moment, ms since 1970; `None`: the time of the backup.
-    pub at: Option<u64>,
-    /// Only this database; `None`: all.
-    pub db: Option<String>,
-    /// Only this table of the database.
-    pub table: Option<String>,
-    /// The new database of the tables.
-    pub new_db: Option<String>,
-    /// The new name of the one table.
-    pub new_name: Option<String>,
-    /// The number of replicas; `None`: as many as there were.
-    pub replicas: Option<u32>,
-    /// No row expires, also if it is older than the table's time to live.
-    pub keep_expired: bool,
-    /// The cluster goes on with the schedule of backups.
-    pub schedule: bool,
-}
 
 /// The qualified name of a table.
 #[derive(Clone, PartialEq, Eq, Debug)]

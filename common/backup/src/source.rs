@@ -11,6 +11,12 @@ use stela_types::schema::{Hidden, Table};
 
 use crate::place::Error;
 
+/// The setting with the schedule of backups.
+pub(crate) const SCHEDULE: &str = "backup_schedule";
+
+/// From this level on, tables say how they were defined before, and dropped ones are saved.
+pub(crate) const HISTORY: Level = Level(3);
+
 /// The setting with the identity of a cluster.
 const IDENTITY: &str = "backup_id";
 /// How long a cluster may be without a leading nameserver.

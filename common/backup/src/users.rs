@@ -6,7 +6,7 @@ use stela_client::Client;
 use stela_common::guard::Access;
 use stela_types::code::Code;
 
-use crate::create::ACCESS;
+use crate::layout::ACCESS;
 use crate::manifest::Backup;
 use crate::place::{Error, Place};
 

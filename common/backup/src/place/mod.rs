@@ -39,7 +39,7 @@ use url::Url;
 
 pub use self::settings::Settings;
 pub(crate) use self::upload::Upload;
-use crate::create::PRIVATE;
+use crate::layout::PRIVATE;
 
 /// How long a place may be away that has not answered yet: its address may be wrong.
 const AT_FIRST: Duration = Duration::from_secs(10);

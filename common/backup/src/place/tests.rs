@@ -9,7 +9,7 @@ use super::mock::{Mock, Rules};
 use super::*;
 use crate::manifest::tests::backup;
 use crate::piece::Writer;
-use crate::{begun, keep, probe};
+use crate::{begun, keep, probe, start};
 
 const NAME: &str = "20261220T060000Z-aaaa";
 
@@ -109,7 +109,7 @@ async fn a_store_that_keeps_everything_takes_backups_and_refuses_only_to_delete_
     let store = Mock::start().await;
     store.behaves(Rules { keeps: true, ..Rules::default() });
     let place = store.place();
-    let (first, _) = begun::begin(&place, &[], "c", "").await.unwrap();
+    let (first, _) = start::begin(&place, &[], "c", "").await.unwrap();
     // The one that made it was on another machine, and ended long ago: the store has old dates.
     let elsewhere = begun::Begun {
         by: begun::ProcessId { machine: "elsewhere".into(), pid: 1 },
@@ -117,7 +117,7 @@ async fn a_store_that_keeps_everything_takes_backups_and_refuses_only_to_delete_
     };
     elsewhere.write(&place).await.unwrap();
     let all = keep::list(&place).await.unwrap();
-    let refused = begun::begin(&place, &all, "c", "").await.unwrap_err().to_string();
+    let refused = start::begin(&place, &all, "c", "").await.unwrap_err().to_string();
     assert!(refused.contains("is being made"), "its date is that of the store: {refused}");
     backup(&first.name, &[]).write(&place).await.unwrap();
     let refused = keep::delete(&place, &[first.name]).await.unwrap_err().to_string();
