@@ -37,7 +37,8 @@ use stela_rest::Gateway;
 use crate::group::Group;
 use crate::http;
 use crate::identity::{self, Identity, Keeper};
-use crate::raft::node::{LOG, RaftNode};
+use crate::raft::node::RaftNode;
+use crate::raft::stored::LOG;
 use crate::raft::{self, snapshot};
 use crate::service::{self, NameserverService};
 

@@ -90,7 +90,7 @@ pub fn refusal_of_write(refusal: &Refusal, leader: &str, epoch: Epoch) -> pb::Pu
     }
 }
 
-impl stela_shard::writes::Waiter for Waiter {
+impl stela_shard::waiting::Waiter for Waiter {
     fn level(&self) -> Ack {
         self.level
     }

@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 
 use crate::assignments;
 use crate::disk::Fences;
-use crate::heartbeat::{Ended, Outcast};
+use crate::error::{Ended, Outcast};
 use crate::level::RaiseError;
 use crate::node::Node;
 use crate::told::Told;

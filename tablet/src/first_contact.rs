@@ -18,8 +18,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::{Endpoint, Server};
 
 use crate::config::Config;
-use crate::heartbeat::{self, Outcast};
-use crate::start::StartError;
+use crate::error::{Outcast, StartError};
+use crate::heartbeat;
 
 /// At a usual start, connections wait until the tablet serves them. After this time they get an answer meanwhile.
 const ANSWERS_AFTER: Duration = Duration::from_secs(3);

@@ -33,6 +33,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Endpoint;
 
 use crate::decisions::{Decisions, set_fences};
+use crate::error::{Ended, Outcast};
 use crate::node::Node;
 use crate::report;
 use crate::told::Definitions;
@@ -54,34 +55,8 @@ const MAX_MESSAGE: usize = 64 << 20;
 /// heartbeats.
 const PROPOSALS: usize = 128;
 
-/// Why a tablet cannot be part of its cluster.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum Outcast {
-    /// The nameservers belong to another cluster.
-    #[error("{0}")]
-    WrongCluster(String),
-    /// The registration was refused permanently.
-    #[error("the nameservers refuse this tablet: {0}")]
-    Refused(String),
-}
-
 /// The nameserver that leads, as far as this tablet knows.
 type Leader = RegistryClient<Channel>;
-
-/// Why a stream has ended.
-pub(crate) enum Ended {
-    /// Try another nameserver, or the one that is named.
-    Elsewhere(String),
-    /// It does not know this run: register, with this nameserver if it leads.
-    Unknown,
-    Outcast(Outcast),
-}
-
-impl From<tonic::Status> for Ended {
-    fn from(_: tonic::Status) -> Self {
-        Self::Elsewhere(String::new())
-    }
-}
 
 /// Registers, and sends heartbeats until the node stops or is refused. `ready` becomes true when the tablet is
 /// registered and has received the list of its replicas.

@@ -28,6 +28,7 @@ pub mod checksummed_file;
 pub mod config;
 mod decisions;
 pub mod disk;
+pub mod error;
 pub mod expiry;
 mod first_contact;
 #[cfg(any(test, feature = "fuzz"))]
@@ -42,6 +43,7 @@ pub mod maintenance;
 mod metrics;
 pub mod node;
 pub mod pins;
+mod read_latency;
 pub mod reaper;
 pub mod rebuild;
 #[cfg(test)]
@@ -63,4 +65,5 @@ mod workers;
 pub mod write;
 
 pub use config::Config;
-pub use start::{StartError, run, run_on};
+pub use error::StartError;
+pub use start::{run, run_on};

@@ -30,9 +30,10 @@ use tonic::transport::Server;
 
 use crate::config::Config;
 use crate::disk::{Files, Identity};
+use crate::error::{Outcast, StartError};
 use crate::expiry;
 use crate::first_contact::{await_cluster, refused_by};
-use crate::heartbeat::{self, Outcast};
+use crate::heartbeat;
 use crate::http;
 use crate::leaderless;
 use crate::level::Marked;
@@ -49,67 +50,6 @@ use crate::snapshot::files::{self as snapshots, FoundSnapshots};
 use crate::store::checkpoint;
 use crate::store::recover;
 use crate::write::{self, Inbox};
-
-/// Why a tablet does not start, or has to end: the cause and the remedy in one line.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The address is invalid, or not one of this machine.
-    #[error(
-        "cannot listen on {endpoint}: {source}; give --endpoint (or --listen) an address of this machine with a free port (ss -ltnp shows who has it)"
-    )]
-    Listen {
-        /// The address.
-        endpoint: String,
-        /// The cause.
-        source: io::Error,
-    },
-    /// The directory cannot be used.
-    #[error("cannot use directory {}: {why}", dir.display())]
-    Directory {
-        /// The directory.
-        dir: PathBuf,
-        /// The cause, and what to do.
-        why: String,
-    },
-    /// The directory cannot be written, or another process uses it.
-    #[error(transparent)]
-    Lock(#[from] fs::LockError),
-    /// The directory belongs to another cluster or tablet.
-    #[error(
-        "directory {} belongs to tablet {endpoint} of cluster {cluster}; start it with that endpoint and cluster, or give another --db_root_path",
-        dir.display()
-    )]
-    Foreign {
-        /// The directory.
-        dir: PathBuf,
-        /// The tablet that it belongs to.
-        endpoint: String,
-        /// The cluster that it belongs to.
-        cluster: String,
-    },
-    /// The directory was written by a newer version.
-    #[error("directory {} has format {found}, newer than {}: start it with the version that wrote it", dir.display(), Level::KNOWN)]
-    Newer {
-        /// The directory.
-        dir: PathBuf,
-        /// Its format.
-        found: u32,
-    },
-    /// The log cannot be opened.
-    #[error("{0}")]
-    Log(#[from] log::OpenError),
-    /// The nameservers refuse the tablet.
-    #[error("{0}")]
-    Outcast(#[from] Outcast),
-    /// The server ended.
-    #[error("the server at {endpoint} ended: {why}")]
-    Serve {
-        /// The address.
-        endpoint: String,
-        /// The cause.
-        why: String,
-    },
-}
 
 /// Runs a tablet until `stop` is cancelled; `ready` is called when it is registered and serves.
 ///

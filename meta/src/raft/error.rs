@@ -1,5 +1,6 @@
-//! The reasons why a proposal or a confirmed read failed, and whether it may still take effect.
+//! The errors of proposals, confirmed reads and snapshot files. A failed proposal states whether it may still take effect.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use stela_types::code::{Code, Refusal};
@@ -62,4 +63,39 @@ impl From<NotLeading> for Refusal {
     fn from(_: NotLeading) -> Self {
         Code::NotLeader.into()
     }
+}
+
+/// The reason why a snapshot could not be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    /// An I/O error.
+    #[error("snapshot {}: {source}", path.display())]
+    Io {
+        /// The file.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: std::io::Error,
+    },
+    /// The file is damaged.
+    #[error("snapshot {} is damaged: {what}", path.display())]
+    Damaged {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong.
+        what: &'static str,
+    },
+    /// It was written by a newer version.
+    #[error("snapshot {} has format {found}", path.display())]
+    Newer {
+        /// The file.
+        path: PathBuf,
+        /// Its format.
+        found: u32,
+    },
+    /// A newer snapshot has replaced it.
+    #[error("snapshot {} was replaced by a newer one", path.display())]
+    Replaced {
+        /// The file.
+        path: PathBuf,
+    },
 }

@@ -490,7 +490,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
     /// The library asks for the snapshot each time it tries to reach an absent member, so it is not read here.
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
-        let image = Image::stored(self.snapshots.clone());
+        let image = self.snapshots.lazy_image();
         Ok(self.snapshots.meta().map(|meta| Snapshot { meta, snapshot: Box::new(image) }))
     }
 }

@@ -33,9 +33,9 @@ use tonic::{Code, Request, Status};
 use super::addresses::Addresses;
 use super::channels::{Channels, Lane};
 use super::codec;
+use super::error::ReadError;
 use super::levels::{Levels, Said};
 use super::machine::Store;
-use super::snapshot::ReadError;
 use super::types::{Peer, Snapshot, StorageError, TypeConfig, Vote};
 
 /// The pause after a member could not be reached.
@@ -266,7 +266,7 @@ mod tests {
     use stela_common::fs::Disk;
 
     use super::super::snapshot::Snapshots;
-    use super::super::types::{Image, SnapshotMeta};
+    use super::super::types::SnapshotMeta;
     use super::*;
     use crate::config::RaftConfig;
     use crate::raft::applied::Applied;
@@ -315,7 +315,7 @@ mod tests {
         let peer = Peer { endpoint: endpoint.clone(), dir_uuid: "v".into() };
         let mut line = Line { network, target: 2, peer };
         let mut send = async || {
-            let image = Box::new(Image::stored(snapshots.clone()));
+            let image = Box::new(snapshots.lazy_image());
             let snapshot = Snapshot { meta: SnapshotMeta::default(), snapshot: image };
             let option = RPCOption::new(Duration::from_secs(10));
             line.full_snapshot(Vote::new(1, 1), snapshot, std::future::pending(), option).await

@@ -53,9 +53,6 @@ use crate::config::{Config, RaftConfig};
 use crate::error::StartError;
 use crate::identity::Keeper;
 
-/// The directory of the log.
-pub const LOG: &str = "log";
-
 /// This process as a member of the group.
 pub struct RaftNode {
     config: Config,

@@ -23,6 +23,7 @@ use stela_proto::raft as pb;
 use tokio::sync::watch;
 
 use super::codec;
+use super::error::ReadError;
 use super::types::{Image, LogId, SnapshotMeta};
 use crate::error::StartError;
 
@@ -60,41 +61,6 @@ impl WeakSnapshots {
         let Self { disk, path, current, covered } = self.clone();
         Some(Snapshots { disk, path, current, covered: covered.upgrade()? })
     }
-}
-
-/// The reason why a snapshot could not be read.
-#[derive(Debug, thiserror::Error)]
-pub enum ReadError {
-    /// An I/O error.
-    #[error("snapshot {}: {source}", path.display())]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// The error of the operating system.
-        source: std::io::Error,
-    },
-    /// The file is damaged.
-    #[error("snapshot {} is damaged: {what}", path.display())]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        what: &'static str,
-    },
-    /// It was written by a newer version.
-    #[error("snapshot {} has format {found}", path.display())]
-    Newer {
-        /// The file.
-        path: PathBuf,
-        /// Its format.
-        found: u32,
-    },
-    /// A newer snapshot has replaced it.
-    #[error("snapshot {} was replaced by a newer one", path.display())]
-    Replaced {
-        /// The file.
-        path: PathBuf,
-    },
 }
 
 impl Snapshots {
@@ -178,6 +144,13 @@ impl Snapshots {
         *current = Some(meta.clone());
         self.covered.send_replace(meta.last_log_id);
         Ok(())
+    }
+
+    /// Returns an image of the snapshot on disk, whose bytes are loaded on demand.
+    #[must_use]
+    pub fn lazy_image(&self) -> Image {
+        let snapshots = self.clone();
+        Image::lazy(Arc::new(move |meta| snapshots.load(meta)))
     }
 
     /// Reads that snapshot from disk.

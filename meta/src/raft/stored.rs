@@ -10,10 +10,12 @@ use stela_common::fs::Disk;
 
 use super::log::LogStore;
 use super::machine::Machine;
-use super::node::LOG;
 use super::snapshot::{self, Snapshots};
 use crate::error::StartError;
 use crate::identity::Keeper;
+
+/// The directory of the log.
+pub const LOG: &str = "log";
 
 /// Opens the directory `dir`, which belongs to `owner`. `on_fatal` is called when a sync fails. `keep` lives as long as
 /// anything writes there.

@@ -11,7 +11,7 @@ use stela_meta_state::command::{Batch, Command, Reply};
 use stela_meta_state::state::State;
 use stela_types::level::Level;
 
-use super::snapshot::{ReadError, Snapshots};
+use super::error::ReadError;
 
 openraft::declare_raft_types!(
     /// The instantiation of the Raft library.
@@ -200,10 +200,9 @@ impl From<Bytes> for Image {
 }
 
 impl Image {
-    /// The image of the snapshot on disk.
-    #[must_use]
-    pub fn stored(snapshots: Snapshots) -> Self {
-        Self { stored: Some(Arc::new(move |meta| snapshots.load(meta))), ..Self::default() }
+    /// Creates an image whose bytes are loaded by `reader` on demand.
+    pub(super) fn lazy(reader: Reader) -> Self {
+        Self { stored: Some(reader), ..Self::default() }
     }
 
     /// The same image with its bytes. `meta` names the snapshot. Blocks if they are on disk.

@@ -3,7 +3,8 @@
 //!
 //! * [`shard`](mod@shard), [`replica`], [`health`], [`dedup`]: the state. [`host`]: what the tablet and the simulation provide.
 //! * [`step`](mod@step): critical sections. [`batch`]: what one writes. [`outputs`]: carrying out what the cores decide.
-//! * [`writes`]: the admission of writes, and who waits for them. [`restart`]: suspending and resuming replicas.
+//! * [`writes`]: the admission of writes. [`waiting`]: the callers that wait for them.
+//!   [`restart`]: suspending and resuming replicas.
 //! * [`streams`]: connections to other tablets. [`outbox`], [`wire`]: the messages. [`frame`]: how they are sent.
 
 pub mod batch;
@@ -20,5 +21,6 @@ pub mod restart;
 pub mod shard;
 pub mod step;
 pub mod streams;
+pub mod waiting;
 pub mod wire;
 pub mod writes;

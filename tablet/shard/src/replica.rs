@@ -12,7 +12,7 @@ use super::core::Core;
 use super::dedup::Dedup;
 use super::health::Health;
 use super::outbox::{FollowerBox, LeaderBox};
-use super::writes::{Waiter, Waiting};
+use super::waiting::{Waiter, Waiting};
 
 /// How many committed entries may wait to be applied. Beyond that nothing else is done meanwhile.
 const MOST_BEHIND: u64 = 1 << 20;

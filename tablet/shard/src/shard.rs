@@ -142,7 +142,7 @@ impl<R: Replica> Shard<R> {
     /// Someone waits for a write.
     pub fn wait(&mut self, key: PartitionKey, offset: Offset, waiter: R::Waiter) {
         let Some(p) = self.partitions.get_mut(&key) else { return };
-        if super::writes::Waiter::level(&waiter) == stela_types::schema::Ack::Leader {
+        if super::waiting::Waiter::level(&waiter) == stela_types::schema::Ack::Leader {
             self.early.insert(key);
         }
         p.waiting.add(offset, waiter);

@@ -24,8 +24,8 @@ use tokio::sync::futures::OwnedNotified;
 use tokio::time::Instant;
 
 use super::read::{self, About, InSession, Read, key_of, split};
-use crate::metrics::ReadKind;
 use crate::node::Node;
+use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
 use crate::store::entry::{Content, Entry, Row, When};
 use crate::store::values::Damaged;

@@ -9,8 +9,8 @@ use stela_shard::replica::ReadPosition;
 use stela_types::code::Refusal;
 
 use super::read::{self, About, Read};
-use crate::metrics::ReadKind;
 use crate::node::Node;
+use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
 use crate::store::values::Damaged;
 

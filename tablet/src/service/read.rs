@@ -21,8 +21,8 @@ use stela_types::wire;
 use stela_types::{route, schema};
 use tokio::sync::futures::OwnedNotified;
 
-use crate::metrics::ReadKind;
 use crate::node::{Node, Shard};
+use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
 use crate::store::values::Damaged;
 use crate::workers::Turn;

@@ -9,8 +9,8 @@ use stela_types::ids::Offset;
 use stela_types::wire::{self, Malformed};
 
 use super::read::{About, InSession, Read, check_key, split};
-use crate::metrics::ReadKind;
 use crate::node::Node;
+use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
 use crate::store::aggregate::{Asked, FoundForQuestion};
 use crate::store::query::{Filter, FoundRows, Get, Match, Range, Rest};

@@ -20,8 +20,8 @@ use super::read::{self, About, InSession, Read as _};
 use super::{WATCHING, new_rows};
 use crate::batch_queue::BatchQueue;
 use crate::callers::{Answers, Caller, refusal_of_write};
-use crate::metrics::{KINDS, ReadKind};
 use crate::node::Node;
+use crate::read_latency::{KINDS, ReadKind};
 use crate::write::{Inbox, Request};
 
 /// The memory that a waiting read takes besides its request.

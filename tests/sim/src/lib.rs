@@ -37,6 +37,7 @@ pub mod mistake;
 mod nameserver;
 mod operator;
 pub mod oracle;
+mod pace;
 mod passes;
 mod point;
 pub mod profile;

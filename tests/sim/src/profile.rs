@@ -1,7 +1,7 @@
 //! The profiles of runs: which faults happen how often, and at which points of the protocol they are triggered.
 
-use super::context::Pace;
 use super::fault::Fault;
+use super::pace::Pace;
 use super::point::{Ambush, Point, Whom};
 
 /// A profile.

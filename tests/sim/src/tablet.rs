@@ -22,9 +22,10 @@ use stela_types::wire::View;
 
 use super::client::Request;
 use super::clock::{Clock, Moment};
-use super::context::{Context, Pace};
+use super::context::Context;
 use super::disk::{Disk, Entry, Id, Log};
 use super::images::Image;
+use super::pace::Pace;
 
 /// The beginning of a read.
 #[derive(Clone, Copy, Debug)]
@@ -63,7 +64,7 @@ pub struct Waiter {
     pub table: Ack,
 }
 
-impl stela_shard::writes::Waiter for Waiter {
+impl stela_shard::waiting::Waiter for Waiter {
     fn level(&self) -> Ack {
         self.level
     }

@@ -11,24 +11,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::hook::{self, Hook, Synced};
-use super::record::{Handle, Op, Recorder};
-
-/// The purpose of a sync. It has no effect on a real disk; a test can leave out one sync by its purpose.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
-    /// The log syncs appended records before it reports them.
-    Commit,
-    /// The log syncs a full segment, or the directory, when it continues in a new one.
-    Roll,
-    /// Recovery syncs what it has rewritten or cut.
-    Recover,
-    /// A segment is freed.
-    Purge,
-    /// A spare segment is prepared.
-    Prepare,
-    /// A file replaces another.
-    Replace,
-}
+use super::operation::{Handle, Op, Why};
+use super::record::Recorder;
 
 /// A disk: the file system, with an optional hook that sees each operation.
 #[derive(Clone, Default)]

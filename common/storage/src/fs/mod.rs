@@ -14,21 +14,23 @@
 mod disk;
 mod hook;
 mod lock;
+mod operation;
 mod plain;
 mod record;
 mod space;
 mod steady;
 mod uncached;
 
-pub use disk::{Disk, File, Why};
+pub use disk::{Disk, File};
 pub use hook::{Hook, Synced, install_hook};
 pub use lock::{DirLock, LockError, check_writable, lock_dir};
+pub use operation::{Handle, Op, Why};
 pub use plain::{
     LOST_AND_FOUND, append_line, canonicalize, create, create_dir_all, exists, free_bytes,
     keep_private, mode, open_append, open_read, read, read_dir, read_to_string, remove,
     remove_dir_all, remove_file, rename, replace, set_mode, share_owner, sync_dir, write,
 };
-pub use record::{Handle, Op, Recorder, Skip};
+pub use record::{Recorder, Skip};
 pub use space::DiskSpace;
 
 #[cfg(test)]

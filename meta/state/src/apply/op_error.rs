@@ -5,8 +5,6 @@
 
 use stela_types::code::{Code, Refusal};
 
-use super::switch::Ineligible;
-
 /// A precondition of an operation that does not hold.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OpError {
@@ -37,5 +35,33 @@ pub(super) enum OpError {
 impl From<Code> for OpError {
     fn from(code: Code) -> Self {
         Self::Rejected(Refusal::new(code, code.text()))
+    }
+}
+
+/// Why a tablet cannot take over the leadership by a planned switch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Ineligible {
+    NoReplica,
+    Held,
+    Offline,
+}
+
+impl Ineligible {
+    /// As the answer to a command.
+    pub(super) fn refusal(self) -> Refusal {
+        match self {
+            Self::NoReplica => Code::PidNotFound.into(),
+            Self::Held => Refusal::new(Code::InvalidParameter, "candidate is held"),
+            Self::Offline => Code::TabletNotHealthy.into(),
+        }
+    }
+
+    /// As the reason of an operation that failed.
+    pub(super) fn why(self) -> &'static str {
+        match self {
+            Self::NoReplica => "the candidate has no replica",
+            Self::Held => "the candidate is held",
+            Self::Offline => "the candidate is offline",
+        }
     }
 }

@@ -7,39 +7,12 @@
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{OpId, PartitionKey, TabletId};
 
+use super::op_error::Ineligible;
 use super::ops::About;
 use super::{Outcome, Step, stale};
 use crate::command::Reply;
 use crate::op::{OpKind, OpStatus};
 use crate::state::{Partition, Switch};
-
-/// Why a tablet cannot take over the leadership by a planned switch.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Ineligible {
-    NoReplica,
-    Held,
-    Offline,
-}
-
-impl Ineligible {
-    /// As the answer to a command.
-    fn refusal(self) -> Refusal {
-        match self {
-            Self::NoReplica => Code::PidNotFound.into(),
-            Self::Held => Refusal::new(Code::InvalidParameter, "candidate is held"),
-            Self::Offline => Code::TabletNotHealthy.into(),
-        }
-    }
-
-    /// As the reason of an operation that failed.
-    pub(super) fn why(self) -> &'static str {
-        match self {
-            Self::NoReplica => "the candidate has no replica",
-            Self::Held => "the candidate is held",
-            Self::Offline => "the candidate is offline",
-        }
-    }
-}
 
 impl Step<'_> {
     /// Checks the target of a planned switch, both when the switch is ordered and when its operation begins. The target

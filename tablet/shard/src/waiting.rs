@@ -1,0 +1,116 @@
+//! The callers that wait for their writes to be acknowledged.
+
+use std::collections::BTreeMap;
+
+use stela_types::ids::Offset;
+use stela_types::schema::Ack;
+
+/// Someone who waits for a write.
+pub trait Waiter {
+    /// The replicas that must have the write.
+    fn level(&self) -> Ack;
+}
+
+/// Those who wait for writes of one replica, by offset.
+///
+/// **Invariant**: they wait for an entry that is in the log, or is being written in the same critical section.
+#[derive(Debug)]
+pub struct Waiting<W>(BTreeMap<Offset, Vec<W>>);
+
+impl<W> Default for Waiting<W> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<W: Waiter> Waiting<W> {
+    /// How many writes are waited for.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether nobody waits.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// How many wait for the write at an offset: the first caller, and repetitions.
+    #[must_use]
+    pub fn count(&self, offset: Offset) -> usize {
+        self.0.get(&offset).map_or(0, Vec::len)
+    }
+
+    /// Someone waits for the write at an offset.
+    pub fn add(&mut self, offset: Offset, waiter: W) {
+        self.0.entry(offset).or_default().push(waiter);
+    }
+
+    /// Takes out those who wait for a write.
+    pub fn remove(&mut self, offset: Offset) -> Vec<W> {
+        self.0.remove(&offset).unwrap_or_default()
+    }
+
+    /// Takes out all.
+    pub fn take(&mut self) -> impl Iterator<Item = W> + use<W> {
+        std::mem::take(&mut self.0).into_values().flatten()
+    }
+
+    /// Takes out the writes up to `to`, with those who wait for them.
+    #[must_use]
+    pub fn take_up_to(&mut self, to: Offset) -> Vec<(Offset, Vec<W>)> {
+        let mut taken = Vec::new();
+        while let Some(first) = self.0.first_entry().filter(|first| *first.key() <= to) {
+            taken.push(first.remove_entry());
+        }
+        taken
+    }
+
+    /// Whether someone waits for the leader alone (R34).
+    #[must_use]
+    pub fn any_early(&self) -> bool {
+        self.0.values().flatten().any(|waiter| waiter.level() == Ack::Leader)
+    }
+
+    /// Takes out those who wait for the leader alone, for writes up to `to` (R34).
+    #[must_use]
+    pub fn take_early(&mut self, to: Offset) -> Vec<(Offset, Vec<W>)> {
+        let early = |waiter: &mut W| waiter.level() == Ack::Leader;
+        let waiting = self.0.range_mut(..=to);
+        let taken = waiting.map(|(offset, all)| (*offset, all.extract_if(.., early).collect()));
+        let taken = taken.filter(|(_, early): &(_, Vec<W>)| !early.is_empty()).collect();
+        self.0.retain(|_, waiters| !waiters.is_empty());
+        taken
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Waiter for (Ack, u8) {
+        fn level(&self) -> Ack {
+            self.0
+        }
+    }
+
+    #[test]
+    fn those_who_wait_are_answered_in_order_and_once() {
+        let mut waiting = Waiting::default();
+        for (offset, level, caller) in
+            [(2, Ack::All, 1), (1, Ack::Leader, 2), (2, Ack::Leader, 3), (3, Ack::All, 4)]
+        {
+            waiting.add(Offset(offset), (level, caller));
+        }
+        assert_eq!((waiting.len(), waiting.count(Offset(2))), (3, 2));
+        let early = waiting.take_early(Offset(2));
+        let of = |offset, level, caller| (Offset(offset), vec![(level, caller)]);
+        assert_eq!(early, [of(1, Ack::Leader, 2), of(2, Ack::Leader, 3)]);
+        assert!(!waiting.any_early());
+        assert_eq!(waiting.take_up_to(Offset(2)), [of(2, Ack::All, 1)]);
+        assert_eq!(waiting.take_up_to(Offset(2)), []);
+        assert_eq!(waiting.take().map(|(_, caller)| caller).collect::<Vec<_>>(), [4]);
+        assert!(waiting.is_empty());
+    }
+}
