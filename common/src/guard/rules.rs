@@ -1,7 +1,7 @@
 //! How sure a server is of the rules: who has confirmed them, and when.
 //!
 //! A nameserver asks its group, and a tablet hears its nameservers. One that is cut off from them goes on with the rules
-//! that it knows, for as long as `--rules_max_age` allows.
+//! that it knows, for as long as `--access_policy_max_age` allows.
 //!
 //! **Invariants**
 //! * The stored rules of a nameserver that was away are in force at once if they close the cluster. If they leave it open,
@@ -105,7 +105,7 @@ impl Rules {
         }
         (most > 0 && passed > most).then(|| {
             format!(
-                "this server has not heard from the nameservers for {} s, longer than --rules_max_age",
+                "this server has not heard from the nameservers for {} s, longer than --access_policy_max_age",
                 age.as_secs()
             )
         })
