@@ -12,14 +12,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptor.bin"), set.encode_to_vec())?;
     let has_transport = std::env::var_os("CARGO_FEATURE_TRANSPORT").is_some();
-    // Allows test services that implement only some calls. Tests on real processes cover each call of the servers.
-    // The frames of sessions are types of this crate (`src/session.rs`).
+    // Default stubs let test services implement only some calls. Tests with real processes cover every call of the
+    // servers. Session frames use hand-written types (`src/session.rs`).
     tonic_prost_build::configure()
         .build_client(has_transport)
         .build_server(has_transport)
         .generate_default_stubs(true)
         .bytes(".")
-        // These are large and rare, and every call of a session is as large as the largest.
+        // Box these large, rarely used fields, because every session call takes as much memory as its largest variant.
         .boxed(".stela.tablet.AggregateRequest.question")
         .boxed(".stela.tablet.ScanRequest.filter")
         .boxed(".stela.tablet.TraverseRequest.filter")

@@ -1,7 +1,7 @@
 //! Stela's network messages and services, generated from the protobuf files at build time.
 //!
 //! Invariant: this crate only encodes and decodes. No other crate keeps these types in its state; they are converted to
-//! the types of `stela_common` on arrival.
+//! the types of `stela_types` on arrival.
 #![allow(missing_docs, clippy::all)]
 
 mod session;
@@ -28,8 +28,8 @@ package!(
 );
 package!(raft, "stela.raft");
 
-/// With this header, a session gets answers with the id 0 while a large frame of the client is arriving.
+/// If a session has this header, the tablet sends progress answers with id 0 while it receives a large frame.
 pub const PROGRESS_HEADER: &str = "stela-progress";
 
-/// The descriptions of all protobuf files: a `FileDescriptorSet`.
+/// The encoded `FileDescriptorSet` of all protobuf files.
 pub const DESCRIPTOR: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptor.bin"));

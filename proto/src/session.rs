@@ -1,5 +1,5 @@
-//! The frames of the session stream. A frame that is sent has its contents encoded already: each is encoded once, when
-//! it is ready, from the values where they are, and copied only as bytes after that. On the wire nothing is special.
+//! The frames of the session stream. An outgoing frame holds pre-encoded items. Each item is encoded once, directly
+//! from its source values, and is then only copied as bytes. The wire format is ordinary protobuf.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{
@@ -15,24 +15,24 @@ macro_rules! frame {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Debug, Default)]
         pub struct $name {
-            /// Items that were received, or that are sent.
+            /// Items that were received, or that are encoded when the frame is sent.
             pub $items: Vec<$item>,
-            /// Items that are sent before them, encoded.
+            /// Pre-encoded items, which are sent first.
             encoded: Vec<u8>,
         }
 
         impl $name {
-            /// Adds an item, encoded.
+            /// Encodes an item and adds it to the frame.
             pub fn push(&mut self, item: &$item) {
                 message::encode(ITEM, item, &mut self.encoded);
             }
 
-            /// Whether there is nothing to send.
+            /// Returns whether there is nothing to send.
             pub fn is_empty(&self) -> bool {
                 self.encoded.is_empty() && self.$items.is_empty()
             }
 
-            /// The bytes of the encoded items.
+            /// Returns the size of the pre-encoded items in bytes.
             pub fn bytes(&self) -> usize {
                 self.encoded.len()
             }
@@ -79,23 +79,23 @@ macro_rules! frame {
     };
 }
 
-/// The number of the repeated field.
+/// The field number of the repeated items.
 const ITEM: u32 = 1;
 
 frame! {
-    /// Calls of a client.
+    /// A batch of calls from a client.
     SessionFrame { calls: Call }, Call::decode
 }
 frame! {
-    /// Answers of a tablet.
+    /// A batch of answers from a tablet.
     SessionAnswer { answers: Answer }, answer
 }
 
-/// The rows of an answer to a scan, encoded.
+/// The pre-encoded rows of a scan reply.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct EncodedRows(Vec<u8>);
 
-/// The numbers of the fields of `ScanReply`, `ScanRow` and `Answer` that are written here.
+/// The field numbers of `ScanReply`, `ScanRow` and `Answer` that this module encodes by hand.
 const ROWS: u32 = 2;
 const ROW_TS: u32 = 1;
 const ROW_VALUE: u32 = 2;
@@ -104,7 +104,7 @@ const ANSWER_PUT: u32 = 2;
 const ANSWER_SCAN: u32 = 4;
 
 impl EncodedRows {
-    /// Room for that many rows with values of that many bytes in total.
+    /// Allocates space for `rows` rows whose values total `values` bytes.
     pub fn with_room(rows: usize, values: usize) -> Self {
         Self(Vec::with_capacity(values + rows * 20))
     }
@@ -128,21 +128,21 @@ impl EncodedRows {
         self.0.extend_from_slice(value);
     }
 
-    /// Their bytes.
+    /// Returns the encoded size in bytes.
     pub fn bytes(&self) -> usize {
         self.0.len()
     }
 
-    /// Adds them to a reply.
+    /// Decodes the rows and appends them to `reply`.
     ///
     /// # Errors
-    /// None: they were encoded here.
+    /// Never fails in practice, because this type encoded the rows itself.
     pub fn decode_into(self, reply: &mut ScanReply) -> Result<(), DecodeError> {
         reply.merge(Bytes::from(self.0))
     }
 }
 
-/// Keys and numbers, encoded: at most two of each. It is written often, and this takes a third of the time of a vector.
+/// A stack buffer for up to two field keys and two varints. On this hot path it takes a third of the time of a `Vec`.
 #[derive(Default)]
 struct Short {
     encoded: [u8; 22],
@@ -150,7 +150,7 @@ struct Short {
 }
 
 impl Short {
-    /// The key of a field with a tag below 16.
+    /// Appends the key of a field whose tag is below 16.
     #[allow(clippy::cast_possible_truncation)]
     fn key(&mut self, tag: u32, wire_type: WireType) {
         self.push((tag << 3) as u8 | wire_type as u8);
@@ -181,12 +181,12 @@ impl SessionAnswer {
         self.push_parts(id, ANSWER_PUT, reply, &[]);
     }
 
-    /// Adds the answer to a scan: `reply`, and these rows besides.
+    /// Adds the answer to a scan, which consists of `reply` and the pre-encoded `rows`.
     pub fn push_scan(&mut self, id: u64, reply: &ScanReply, rows: &EncodedRows) {
         self.push_parts(id, ANSWER_SCAN, reply, &rows.0);
     }
 
-    /// Adds an answer of the kind that has this number. `more` are further fields of the reply, encoded.
+    /// Adds an answer whose reply has the field number `kind`. `more` holds further pre-encoded fields of the reply.
     fn push_parts(&mut self, id: u64, kind: u32, reply: &impl Message, more: &[u8]) {
         let len = reply.encoded_len() + more.len();
         let id_len = if id == 0 { 0 } else { uint64::encoded_len(ANSWER_ID, &id) };
@@ -204,7 +204,8 @@ impl SessionAnswer {
     }
 }
 
-/// Decodes an answer. Those to scans have many rows, and prost takes several times longer for each.
+/// Decodes an answer. Scan answers take a fast path, because they have many rows and prost takes several times longer
+/// per row.
 fn answer(bytes: Bytes) -> Result<Answer, DecodeError> {
     match scan_answer(&bytes) {
         Some(answer) => Ok(answer),
@@ -212,7 +213,7 @@ fn answer(bytes: Bytes) -> Result<Answer, DecodeError> {
     }
 }
 
-/// The answer to a scan; `None`: it is something else, or must be decoded with all rules.
+/// Decodes a scan answer. Returns `None` for any other answer or an unusual encoding, which prost must decode.
 fn scan_answer(bytes: &Bytes) -> Option<Answer> {
     let mut rest = &bytes[..];
     let mut id = 0;
@@ -254,11 +255,11 @@ fn scan_answer(bytes: &Bytes) -> Option<Answer> {
     Some(Answer { id, kind: Some(answer::Kind::Scan(reply)) })
 }
 
-/// The keys of fields: a number with tag 1, and bytes with tags 2 and 4.
+/// Encoded field keys: a varint with tag 1, and length-delimited fields with tags 2 and 4.
 const VARINT_1: u8 = 1 << 3;
 const BYTES_2: u8 = 2 << 3 | 2;
 const BYTES_4: u8 = 4 << 3 | 2;
-/// The most rows for which room is made before they are seen.
+/// The maximum number of rows to preallocate.
 const MANY: usize = 16_384;
 
 fn varint(rest: &mut &[u8]) -> Option<u64> {
@@ -271,7 +272,7 @@ fn varint(rest: &mut &[u8]) -> Option<u64> {
     }
 }
 
-/// The contents of a field with a length.
+/// Consumes a length-delimited field and returns its contents.
 fn field<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = usize::try_from(varint(rest)?).ok()?;
     let (field, after) = rest.split_at_checked(len)?;
@@ -284,7 +285,7 @@ mod tests {
     use super::*;
     use crate::common::Status;
 
-    /// Whatever was encoded early is received as if it had been encoded at once.
+    /// Pre-encoded items decode exactly like items that were encoded normally.
     #[test]
     fn a_frame_is_received_as_its_parts() {
         let status = Some(Status { code: 0, msg: "ok".into() });
@@ -324,7 +325,7 @@ mod tests {
         assert_eq!(SessionAnswer::decode(&bytes[..]).unwrap().answers, expected);
     }
 
-    /// Whatever the bytes are, an answer is what prost makes of them.
+    /// For any input, the fast path agrees with prost.
     #[test]
     fn damaged_and_unusual_answers_are_decoded_by_the_rules() {
         let row = |ts| ScanRow { ts, value: Bytes::from_static(b"value") };
@@ -334,7 +335,7 @@ mod tests {
             leader: "a:1".into(),
             ..Default::default()
         };
-        let whole = Answer { id: 200, kind: Some(answer::Kind::Scan(reply)) }.encode_to_vec();
+        let intact = Answer { id: 200, kind: Some(answer::Kind::Scan(reply)) }.encode_to_vec();
         let same = |bytes: Vec<u8>| {
             let bytes = Bytes::from(bytes);
             assert_eq!(
@@ -343,15 +344,15 @@ mod tests {
                 "{bytes:?}"
             );
         };
-        for at in 0..whole.len() {
-            same(whole[..at].to_vec());
+        for at in 0..intact.len() {
+            same(intact[..at].to_vec());
             for byte in 0..=255 {
-                let mut other = whole.clone();
+                let mut other = intact.clone();
                 other[at] = byte;
                 same(other);
             }
         }
-        same([&whole[..], &whole[..]].concat());
+        same([&intact[..], &intact[..]].concat());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Makes one answer of the parts that tablets have gathered.
+//! Merges the partial aggregates of tablets into the result of a query.
 
 use stela_types::code::{Code, Refusal};
 use stela_types::row::Value;
@@ -10,12 +10,12 @@ use super::part::Part;
 use super::window::{Sliding, Window};
 use super::{Question, QuestionText};
 
-/// The most buckets of an answer, of all groups together.
+/// The maximum number of buckets in a result, across all groups.
 const MOST_BUCKETS: usize = 100_000;
-/// About how much memory a field of a row takes in a map, besides its name and its value.
+/// The approximate memory overhead of a field in a result row, in addition to its name and value.
 const FIELD_BYTES: usize = 48;
 
-/// The answer to a question, made of the parts of all rows.
+/// The result of a query, built by merging partial aggregates.
 #[derive(Debug)]
 pub struct Answer<'a> {
     question: &'a Question,
@@ -25,16 +25,16 @@ pub struct Answer<'a> {
 }
 
 impl<'a> Answer<'a> {
-    /// Without any rows yet.
+    /// Creates an empty result for a query over rows with these columns.
     #[must_use]
-    pub fn new(question: &'a Question, columns: &'a [Column]) -> Self {
-        Self { question, columns, parts: Parts::default(), window: None }
+    pub fn new(query: &'a Question, columns: &'a [Column]) -> Self {
+        Self { question: query, columns, parts: Parts::default(), window: None }
     }
 
-    /// Adds the parts of further rows.
+    /// Merges the partial aggregates of more rows.
     ///
     /// # Errors
-    /// The answer is too large.
+    /// The result exceeds the bucket or memory limit.
     pub fn merge(&mut self, parts: Parts) -> Result<(), Refusal> {
         for (id, more) in parts.buckets {
             let parts = match self.parts.take(&id) {
@@ -57,11 +57,11 @@ impl<'a> Answer<'a> {
         check_memory(self.parts.bytes)
     }
 
-    /// Adds the empty buckets and sets the window that a question asks for, once the parts of all rows in the range
-    /// `[start, end)` are there.
+    /// Adds empty buckets and sets the sliding window, as far as the query requests them. Call this after all rows in
+    /// `[start, end)` have been merged.
     ///
     /// # Errors
-    /// The answer is too large.
+    /// The result exceeds the bucket or memory limit, or the window is invalid.
     pub fn complete(
         &mut self,
         text: &QuestionText,
@@ -80,7 +80,8 @@ impl<'a> Answer<'a> {
         Ok(())
     }
 
-    /// Gives each group all buckets of a range. Where that is open, it ends with the first or last bucket of any group.
+    /// Adds the missing buckets in a time range to every group. An open bound defaults to the first or last bucket of
+    /// any group.
     fn fill(&mut self, start: Option<u64>, end: Option<u64>) -> Result<(), Refusal> {
         let starts = || self.parts.buckets.keys().map(|(_, start)| *start);
         let first = start.or_else(|| starts().min());
@@ -109,26 +110,26 @@ impl<'a> Answer<'a> {
         Ok(())
     }
 
-    /// The approximate memory that the parts take, in bytes.
+    /// Returns the approximate memory usage of the partial aggregates in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.parts.bytes
     }
 
-    /// What the rows say that were added so far.
+    /// Returns the partial aggregates merged so far.
     #[must_use]
     pub fn into_parts(self) -> Parts {
         self.parts
     }
 
-    /// The columns of the answer.
+    /// Returns the result columns.
     #[must_use]
     pub fn columns(&self) -> &'a [Column] {
         &self.question.answer
     }
 
-    /// The first time and the values of each bucket: group by group, the oldest first. It fails if a sum or the
-    /// answer is too large.
+    /// Yields the start time and values of each bucket, ordered by group and then by time. Yields an error if a sum
+    /// overflows or the result exceeds the memory limit.
     pub fn rows(self) -> impl Iterator<Item = Result<(u64, Vec<Value>), Refusal>> + 'a {
         let Self { question, columns, parts, window } = self;
         let names: usize =

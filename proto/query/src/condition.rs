@@ -1,7 +1,7 @@
-//! Conditions on the values of a row.
+//! Predicates on the values of a row.
 //!
-//! As in SQL, a comparison with a null is not true. There is no negation of whole conditions, so nothing else is needed
-//! for that.
+//! As in SQL, a comparison with null is never true. Compound predicates cannot be negated, so three-valued logic is not
+//! needed.
 
 use std::cmp::Ordering;
 
@@ -10,35 +10,35 @@ use stela_types::row::{Field, Value};
 
 use super::wrong;
 
-/// The most comparisons of a condition, and values in its lists.
+/// Limits on the number of comparisons in a predicate, and on the total number of values in its `in` lists.
 const MOST_COMPARISONS: usize = 100;
 const MOST_VALUES: usize = 10_000;
 
-/// A condition on a row.
+/// A predicate on a row.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Condition {
-    /// All of them hold.
+    /// True if all operands are true (`and`).
     All(Vec<Condition>),
-    /// At least one of them holds.
+    /// True if at least one operand is true (`or`).
     Any(Vec<Condition>),
-    /// The value of a column, by its number, passes a test.
+    /// A predicate on the column with this index.
     Column(usize, Test),
 }
 
-/// What the value of a column is compared with.
+/// A predicate on the value of one column.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Test {
-    /// It compares with a value in this way.
+    /// A comparison with a constant.
     Is(Comparison, Value),
-    /// It is one of these values, which are in order, or (`false`) none of them.
+    /// `in` (`true`) or `not in` (`false`). The values must be sorted.
     In(bool, Vec<Value>),
-    /// It is null, or (`false`) not.
+    /// `is null` (`true`) or `is not null` (`false`).
     Null(bool),
-    /// It is a text that begins like this.
+    /// A prefix match on a string.
     Begins(String),
 }
 
-/// A way in which a value compares with another.
+/// A comparison operator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Comparison {
     /// `=`
@@ -55,11 +55,11 @@ pub enum Comparison {
     GreaterOrEqual,
 }
 
-/// Compares two values of one column. NaN is equal to itself, and greater than any other number. `None`: one of them is
-/// null.
+/// Compares two values of the same column, or returns `None` if either is null. NaN is equal to itself and greater than
+/// any other number.
 #[must_use]
-pub fn compare(one: Field<'_>, other: Field<'_>) -> Option<Ordering> {
-    match (one, other) {
+pub fn compare(left: Field<'_>, right: Field<'_>) -> Option<Ordering> {
+    match (left, right) {
         (Field::Bool(a), Field::Bool(b)) => Some(a.cmp(&b)),
         (Field::Whole(a), Field::Whole(b)) => Some(a.cmp(&b)),
         (Field::Text(a), Field::Text(b)) => Some(a.cmp(b)),
@@ -71,11 +71,11 @@ pub fn compare(one: Field<'_>, other: Field<'_>) -> Option<Ordering> {
 }
 
 impl Test {
-    /// The test for one of several values.
+    /// Creates an `in` predicate, or `not in` if `is_in` is `false`.
     #[must_use]
-    pub fn one_of(is: bool, mut values: Vec<Value>) -> Self {
+    pub fn one_of(is_in: bool, mut values: Vec<Value>) -> Self {
         values.sort_by(|a, b| compare(a.into(), b.into()).unwrap_or(Ordering::Equal));
-        Self::In(is, values)
+        Self::In(is_in, values)
     }
 
     fn passes(&self, field: Field<'_>) -> bool {
@@ -117,7 +117,7 @@ pub(crate) struct FilterSize {
 }
 
 impl Condition {
-    /// Whether it holds for a row with these fields.
+    /// Evaluates the predicate on a row with these fields.
     #[must_use]
     pub fn holds(&self, fields: &[Field<'_>]) -> bool {
         match self {
@@ -143,7 +143,7 @@ impl Condition {
         }
     }
 
-    /// Both conditions, as far as they exist.
+    /// Combines two optional predicates with `and`.
     #[must_use]
     pub fn both(one: Option<Self>, other: Option<Self>) -> Option<Self> {
         match (one, other) {
@@ -152,12 +152,13 @@ impl Condition {
         }
     }
 
-    /// The columns that it looks at. Refuses a condition that takes too long for each row.
+    /// Returns the columns that the predicate reads. Rejects a predicate that is too expensive to evaluate for each
+    /// row.
     pub(crate) fn checked_columns(&self) -> Result<Vec<usize>, Refusal> {
         let FilterSize { comparisons, list_values: values } = self.size();
         if comparisons > MOST_COMPARISONS || values > MOST_VALUES {
             return Err(wrong(format!(
-                "a condition has at most {MOST_COMPARISONS} comparisons, and {MOST_VALUES} values in lists"
+                "a condition must have at most {MOST_COMPARISONS} comparisons, and {MOST_VALUES} values in lists"
             )));
         }
         Ok(self.columns())

@@ -1,4 +1,4 @@
-//! The number of different values: exact while they are few, and estimated by HyperLogLog after that.
+//! Distinct counts, which are exact for few values and estimated with HyperLogLog for many.
 
 use std::collections::BTreeSet;
 
@@ -10,25 +10,25 @@ use stela_types::wire::Malformed;
 
 use super::EXACT_VALUES;
 
-/// 2^14 registers: 16 KiB, and a standard error of 0.8 %.
+/// 2^14 registers take 16 KiB and give a standard error of 0.8 %.
 const REGISTERS_LOG2: u8 = 14;
 
-/// The different values of some rows.
+/// The accumulator of a distinct count.
 #[derive(Clone, Debug)]
 pub(crate) enum Distinct {
-    /// The fingerprint of each.
+    /// The fingerprint of each distinct value.
     Exact(BTreeSet<u64>),
     Sketch(Box<HllUnion>),
 }
 
-/// A number that equal values of a column share. Tablets of all versions must agree on it.
+/// Hashes a column value. Tablets of all versions must compute the same fingerprint.
 fn fingerprint(field: Field<'_>) -> u64 {
     match field {
         Field::Null => 0,
         Field::Bool(truth) => truth.into(),
         Field::Whole(whole) => whole.cast_unsigned(),
         Field::Real(real) if real.is_nan() => u64::MAX,
-        // The sum makes 0 of -0.
+        // Adding 0 normalizes -0 to 0.
         Field::Real(real) => (real + 0.0).to_bits(),
         Field::Text(text) => murmur64(text.as_bytes(), 0),
     }
@@ -78,7 +78,8 @@ impl Distinct {
     pub(crate) fn count(&self) -> u64 {
         match self {
             Self::Exact(all) => all.len() as u64,
-            // This estimator does not depend on the order of the values. An estimate never looks like an exact count.
+            // This estimator does not depend on the order of the values. The lower bound keeps an estimate from being
+            // mistaken for an exact count.
             Self::Sketch(sketch) => {
                 (sketch.composite_estimate().round() as u64).max(EXACT_VALUES as u64 + 1)
             }

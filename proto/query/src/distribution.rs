@@ -1,4 +1,4 @@
-//! Percentiles: exact while the values are few, and estimated by DDSketch after that.
+//! Percentiles, which are exact for few values and estimated with DDSketch for many.
 
 use datasketches::ddsketch::{DdSketch, DdSketchBuilder, StoreKind};
 use stela_proto::tablet as pb;
@@ -7,13 +7,13 @@ use stela_types::wire::Malformed;
 use super::EXACT_VALUES;
 use super::function::MILLION;
 
-/// How far a value from a sketch may be from the true one, as a part of it.
+/// The maximum relative error of a value from a sketch.
 const RELATIVE_ERROR: f64 = 0.001;
 
-/// The numbers of some rows. Their order is: minus infinity, finite numbers, infinity, NaN.
+/// The accumulator of a percentile. Values are ordered as minus infinity, finite numbers, infinity, NaN.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Distribution {
-    /// The finite numbers, while there is no sketch.
+    /// The finite numbers, until a sketch replaces them.
     exact: Vec<f64>,
     sketch: Option<Box<DdSketch<u64>>>,
     minus_infinities: u64,
@@ -34,7 +34,7 @@ impl Distribution {
         }
     }
 
-    /// The sketch, which has all finite numbers from now on.
+    /// Returns the sketch, creating it from the exact values if necessary.
     fn sketched(&mut self) -> &mut DdSketch<u64> {
         self.sketch.get_or_insert_with(|| {
             // The other kinds of stores lose accuracy or grow if a few values are far from the rest.
@@ -56,24 +56,25 @@ impl Distribution {
         }
     }
 
-    /// The number that so many millionths of the others are below, interpolated between its two neighbours. `None`: there are
-    /// no numbers.
+    /// Returns a percentile, given in millionths, by linear interpolation between the two nearest values. Returns
+    /// `None` if there are no values.
     pub(crate) fn percentile(mut self, millionths: u32) -> Option<f64> {
         self.exact.sort_unstable_by(f64::total_cmp);
         let all = self.minus_infinities + self.finite() + self.infinities + self.nans;
-        let place = u128::from(all.checked_sub(1)?) * u128::from(millionths);
-        let (rank, beyond) = ((place / u128::from(MILLION)) as u64, place % u128::from(MILLION));
+        let scaled_rank = u128::from(all.checked_sub(1)?) * u128::from(millionths);
+        let (rank, remainder) =
+            ((scaled_rank / u128::from(MILLION)) as u64, scaled_rank % u128::from(MILLION));
         let low = self.at(rank)?;
-        let high = if beyond == 0 { low } else { self.at(rank + 1)? };
-        let part = beyond as f64 / f64::from(MILLION);
-        Some(if low == high { low } else { low * (1.0 - part) + high * part })
+        let high = if remainder == 0 { low } else { self.at(rank + 1)? };
+        let fraction = remainder as f64 / f64::from(MILLION);
+        Some(if low == high { low } else { low * (1.0 - fraction) + high * fraction })
     }
 
     fn finite(&self) -> u64 {
         self.sketch.as_ref().map_or(self.exact.len() as u64, |sketch| sketch.total_weight())
     }
 
-    /// The number that has so many before it.
+    /// Returns the value with this 0-based rank.
     fn at(&self, rank: u64) -> Option<f64> {
         let Some(rank) = rank.checked_sub(self.minus_infinities) else {
             return Some(f64::NEG_INFINITY);
@@ -105,12 +106,12 @@ impl Distribution {
 
     pub(crate) fn read(part: &pb::Part) -> Result<Self, Malformed> {
         let pb::Part { minus_infinities, infinities, nans, .. } = *part;
-        let mut read = Self { minus_infinities, infinities, nans, ..Self::default() };
+        let mut decoded = Self { minus_infinities, infinities, nans, ..Self::default() };
         if !part.sketch.is_empty() {
             let sketch = DdSketch::deserialize_compat(&part.sketch, StoreKind::Sparse);
-            read.sketch = Some(Box::new(sketch.map_err(|_| Malformed("sketch"))?));
+            decoded.sketch = Some(Box::new(sketch.map_err(|_| Malformed("sketch"))?));
         }
-        part.numbers.iter().for_each(|number| read.add(*number));
-        Ok(read)
+        part.numbers.iter().for_each(|number| decoded.add(*number));
+        Ok(decoded)
     }
 }

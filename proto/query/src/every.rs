@@ -1,4 +1,4 @@
-//! Buckets of time.
+//! Divides time into buckets.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -10,21 +10,22 @@ use super::wrong;
 use super::zone_rules::ZoneRules;
 
 pub(crate) const DAY_MS: u64 = 86_400_000;
-/// From the year 10000 on, all times are in one bucket.
+/// The start of the year 10000. Calendar buckets put all later times into one bucket.
 const LAST: u64 = 253_402_300_800_000;
 
-/// How times are divided into buckets. Those of days, weeks, months and years follow the calendar of a time zone with its
-/// clock changes, and so do shorter ones whose length divides a day. Others are counted from 1970 on.
+/// A division of time into buckets. Buckets of days, weeks, months and years follow the calendar of a time zone,
+/// including daylight saving time, and so do shorter buckets whose length divides a day. All others are aligned
+/// to 1970.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Every {
     pub(crate) length: Length,
-    /// `None`: UTC.
+    /// The time zone, or `None` for UTC.
     pub(crate) zone: Option<Arc<ZoneRules>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Length {
-    /// One bucket has all times.
+    /// A single bucket for all times.
     Whole,
     Millis(u64),
     Days(u32),
@@ -38,10 +39,10 @@ impl Default for Every {
 }
 
 impl Every {
-    /// Parses a length such as `15m`.
+    /// Parses a bucket length such as `15m`.
     ///
     /// # Errors
-    /// It is none.
+    /// The text is not a valid length.
     pub fn parse(text: &str) -> Result<Self, Refusal> {
         let length = length(text).ok_or_else(|| {
             wrong(format!(
@@ -51,7 +52,7 @@ impl Every {
         Ok(Self { length, zone: None })
     }
 
-    /// The same in a time zone such as `Europe/Lisbon`, or at a fixed offset such as `-04:00`.
+    /// Sets the time zone, which is a name such as `Europe/Lisbon` or a fixed offset such as `-04:00`.
     ///
     /// # Errors
     /// There is no such time zone.
@@ -63,7 +64,7 @@ impl Every {
         Ok(Self { zone, ..self })
     }
 
-    /// The first and the last time of the bucket that has this time, in ms since 1970.
+    /// Returns the time range of the bucket that contains `time`, in ms since 1970.
     #[must_use]
     pub fn around(&self, time: u64) -> RangeInclusive<u64> {
         let fixed = |length: u64| {
@@ -84,7 +85,7 @@ impl Every {
             }
             Length::Days(days) => {
                 let (days, day) = (i64::from(days), i64::from(self.date(time).num_days_from_ce()));
-                // Weeks begin with a Monday, as the first day does; others are counted from 1970 on.
+                // Weeks start on Monday, like day 1 of the calendar. Other lengths are aligned to 1970-01-01.
                 let origin = if days % 7 == 0 { 1 } else { 719_163 };
                 let first = origin + (day - origin).div_euclid(days) * days;
                 self.between(from_ce(first), from_ce(first + days))
@@ -97,13 +98,13 @@ impl Every {
         }
     }
 
-    /// The first time of the bucket that is so many before the one that begins at `start`; 0 if that is before 1970.
+    /// Returns the start of the bucket that is `buckets` before the one at `start`, or 0 if that is before 1970.
     pub(crate) fn back(&self, start: u64, buckets: u64) -> u64 {
         let times =
             |length: u32| i64::try_from(buckets.saturating_mul(length.into())).unwrap_or(i64::MAX);
         match self.length {
             Length::Whole => 0,
-            // Around a clock change a bucket is shorter: the border counts that is nearest to the full length.
+            // A bucket can be shorter around a clock change, so use the boundary that is nearest to the nominal length.
             Length::Millis(length) => {
                 let end = self.around(start).end().saturating_add(1);
                 let exact = end.saturating_sub((buckets + 1).saturating_mul(length));
@@ -128,7 +129,8 @@ impl Every {
         start..=self.begin(next).max(start + 1) - 1
     }
 
-    /// The day of a time. A day that has begun lasts, also if clocks are put back across midnight.
+    /// Returns the local date of a time. Once a day has started, it continues even if clocks are set back across
+    /// midnight.
     fn date(&self, time: u64) -> NaiveDate {
         let seconds = (time.min(LAST) / 1000).cast_signed();
         let local = seconds + self.zone.as_ref().map_or(0, |zone| zone.offset(seconds));
@@ -136,7 +138,7 @@ impl Every {
         Some(after(date, 1)).filter(|next| self.begin(*next) <= time).unwrap_or(date)
     }
 
-    /// When a day begins: later than at midnight if clocks are put forward then. 0 if that is before 1970.
+    /// Returns the start of a day, or 0 if that is before 1970. It is later than midnight if clocks skip midnight.
     fn begin(&self, date: NaiveDate) -> u64 {
         let midnight = date.and_time(NaiveTime::MIN).and_utc().timestamp();
         let first = self.zone.as_ref().map_or(Some(midnight), |zone| {
@@ -167,18 +169,18 @@ fn after(date: NaiveDate, days: i64) -> NaiveDate {
     from_ce(i64::from(date.num_days_from_ce()) + days)
 }
 
-/// A day by its number from 0001-01-01 on, which is a Monday and has the number 1.
+/// Converts a day number to a date. Day 1 is 0001-01-01, a Monday.
 fn from_ce(day: i64) -> NaiveDate {
     let day = i32::try_from(day.max(1)).ok().and_then(NaiveDate::from_num_days_from_ce_opt);
     day.unwrap_or(NaiveDate::MAX)
 }
 
-/// The month of a day, counted from the year 0 on.
+/// Returns the month of a date, counted from the year 0.
 fn month_of(date: NaiveDate) -> i64 {
     i64::from(date.year()) * 12 + i64::from(date.month0())
 }
 
-/// The first day of a month, counted from the year 0 on.
+/// Returns the first day of a month, counted from the year 0.
 fn of_month(month: i64) -> NaiveDate {
     let year = i32::try_from(month / 12).ok();
     let number = u32::try_from(month % 12 + 1).unwrap_or(1);
@@ -225,7 +227,7 @@ mod tests {
                 "2026-05-29T10:30:00Z",
                 "2026-05-29T11:30:00Z",
             ),
-            // The last of the day, which has 25 hours.
+            // The last bucket of a day with 25 hours.
             (
                 "6h",
                 "Europe/Berlin",

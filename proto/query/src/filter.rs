@@ -1,4 +1,4 @@
-//! A condition as it is applied to the bytes of rows.
+//! Evaluates a predicate on encoded rows.
 
 use std::sync::Arc;
 
@@ -9,17 +9,17 @@ use stela_types::schema::{Column, Table};
 
 use super::{Condition, wrong};
 
-/// The first fields of a row. Mostly they need no allocation.
+/// The leading fields of a decoded row. Up to 16 need no allocation.
 pub(crate) type Fields<'a> = SmallVec<[Field<'a>; 16]>;
 
-/// For each column up to the last of these, whether it is one of them.
-pub(crate) fn wanted(numbers: &[usize], columns: &[Column]) -> Result<Vec<bool>, Refusal> {
-    let Some(last) = numbers.iter().max() else { return Ok(Vec::new()) };
+/// Returns a mask of the columns with these indexes. The mask ends at the last selected column.
+pub(crate) fn wanted(indexes: &[usize], columns: &[Column]) -> Result<Vec<bool>, Refusal> {
+    let Some(last) = indexes.iter().max() else { return Ok(Vec::new()) };
     if *last >= columns.len() {
         return Err(wrong(format!("there is no column {last}")));
     }
     let mut wanted = vec![false; last + 1];
-    numbers.iter().for_each(|at| wanted[*at] = true);
+    indexes.iter().for_each(|at| wanted[*at] = true);
     Ok(wanted)
 }
 
@@ -32,16 +32,16 @@ pub struct RowFilter {
 }
 
 impl RowFilter {
-    /// The rows of this table that meet a condition.
+    /// Creates a filter for the rows of `table` that satisfy `condition`.
     ///
     /// # Errors
-    /// The condition does not fit the table, or is too large.
+    /// The predicate refers to an unknown column, or is too large.
     pub fn new(condition: Condition, table: Arc<Table>) -> Result<Self, Refusal> {
         let wanted = wanted(&condition.checked_columns()?, &table.columns)?;
         Ok(Self { condition, table, wanted })
     }
 
-    /// Whether a row is selected. Bytes that are not a row pass, so that their reader reports them.
+    /// Returns whether a row matches. A malformed row matches, so that its reader reports the error.
     #[must_use]
     pub fn passes(&self, row: &[u8]) -> bool {
         let mut fields = Fields::new();

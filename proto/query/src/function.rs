@@ -186,7 +186,7 @@ functions! {
 }
 
 impl Function {
-    /// The function with a name such as `avg`, `p95`, `p99.9` or `p99_9`.
+    /// Returns the function with a name such as `avg`, `p95`, `p99.9` or `p99_9`.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         if let Some(function) = Self::ALL.iter().find(|function| function.definition().name == name)
@@ -198,7 +198,7 @@ impl Function {
         percent.parse().ok().filter(|_| is_decimal).map(Self::percentile)
     }
 
-    /// A percentile from 0 to 100. A question with any other is refused.
+    /// Creates a percentile from 0 to 100. A query with a percentile outside this range is rejected.
     #[must_use]
     pub fn percentile(percent: f64) -> Self {
         let millionths = (percent * f64::from(PERCENT)).round();
@@ -224,7 +224,7 @@ impl Function {
     }
 }
 
-/// Its name in answers.
+/// Formats the name that is used in result columns.
 impl fmt::Display for Function {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.definition().name)?;
@@ -236,20 +236,20 @@ impl fmt::Display for Function {
     }
 }
 
-/// A function of a column, by its number.
+/// An aggregate function applied to a column.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Aggregate {
     /// The function.
     pub function: Function,
-    /// The column; `None`: rows are counted.
+    /// The index of the column, or `None` to count rows.
     pub column: Option<usize>,
 }
 
 impl Aggregate {
-    /// The column of the answer. It is called `avg_celsius`, or `count`.
+    /// Returns the result column, which has a name such as `avg_celsius` or `count`.
     ///
     /// # Errors
-    /// There is no such column, or the function does not fit its type.
+    /// The column does not exist, or the function does not support its type.
     pub fn answer(self, columns: &[Column]) -> Result<Column, Refusal> {
         let function = self.function;
         let (name, kind) = match self.column {

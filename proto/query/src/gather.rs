@@ -1,4 +1,4 @@
-//! Gathers what rows say about a question.
+//! Computes the partial aggregates of a query over a tablet's rows.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use super::memory::check_memory;
 use super::part::{self, Part, TimedRow};
 use super::{Aggregate, Question};
 
-/// The values that rows have in the columns by which they are grouped. Null comes last.
+/// The values of the group-by columns. Nulls sort last.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Group(pub(crate) Vec<Value>);
 
@@ -43,25 +43,25 @@ impl PartialEq for Group {
 
 impl Eq for Group {}
 
-/// About how many bytes these values have.
+/// Returns the approximate memory usage of these values in bytes.
 pub(crate) fn bytes(values: &[Value]) -> usize {
     let text = |value: &Value| if let Value::Varchar(text) = value { text.len() } else { 0 };
     values.iter().map(|value| size_of::<Value>() + text(value)).sum()
 }
 
-/// A group, and the first time of one of its buckets.
+/// A group and the start time of one of its buckets.
 pub(crate) type BucketId = (Group, u64);
 
-/// What some rows say: the parts of each bucket.
+/// The partial aggregates of each bucket, over a subset of the rows.
 #[derive(Debug, Default)]
 pub struct Parts {
     pub(crate) buckets: BTreeMap<BucketId, Vec<Part>>,
-    /// About how many bytes they have.
+    /// The approximate memory usage of `buckets` in bytes.
     pub(crate) bytes: usize,
 }
 
 impl Parts {
-    /// Takes a bucket out, to be changed and put back.
+    /// Removes a bucket, so that the caller can update and reinsert it.
     pub(crate) fn take(&mut self, id: &BucketId) -> Option<Vec<Part>> {
         let parts = self.buckets.remove(id)?;
         self.bytes -= bytes(&id.0.0) + part::bytes(&parts);
@@ -74,16 +74,16 @@ impl Parts {
     }
 }
 
-/// The bucket of the last row. The next one is mostly there, too.
+/// The bucket of the previous row, cached because the next row usually belongs to it too.
 struct OpenBucket {
     group: Group,
-    /// The start of the bucket in ms, and its times in the unit of the index.
+    /// The start of the bucket in ms, and its time range in the unit of the index.
     start: u64,
     times: RangeInclusive<u64>,
     parts: Vec<Part>,
 }
 
-/// Gathers the parts of rows.
+/// Accumulates rows into partial aggregates.
 pub struct Gathering<'a> {
     question: &'a Question,
     columns: &'a [Column],
@@ -94,24 +94,25 @@ pub struct Gathering<'a> {
 }
 
 impl<'a> Gathering<'a> {
-    /// Of rows with these columns.
+    /// Creates an aggregator for rows with these columns.
     #[must_use]
-    pub fn new(question: &'a Question, columns: &'a [Column]) -> Self {
+    pub fn new(query: &'a Question, columns: &'a [Column]) -> Self {
         let locator = |aggregate: &Aggregate| aggregate.column.map(|at| Locator::new(columns, at));
-        let locators = question.aggregates.iter().map(locator).collect();
-        Self { question, columns, locators, open: None, others: Parts::default() }
+        let locators = query.aggregates.iter().map(locator).collect();
+        Self { question: query, columns, locators, open: None, others: Parts::default() }
     }
 
-    /// Adds rows. Of rows with the same key and time, the newest insert comes first.
+    /// Adds rows. Among rows with the same key and time, the newest insert must come first.
     ///
     /// # Errors
-    /// The bytes of one are not a row.
+    /// A row is malformed.
     pub fn add(&mut self, mut rows: &[TimedRow<'_>]) -> Result<(), RowError> {
-        let question = self.question;
-        if question.condition.is_some() || !question.by.is_empty() {
+        let query = self.question;
+        if query.condition.is_some() || !query.by.is_empty() {
             return rows.iter().try_for_each(|(time, bytes)| self.add_row(*time, bytes));
         }
-        // The time alone tells where a row counts, so those of a bucket are added column by column.
+        // Without a filter or grouping, the time alone determines a row's bucket, so each bucket's rows are added
+        // column by column.
         while let Some((time, _)) = rows.first() {
             if !self.open.as_ref().is_some_and(|open| open.times.contains(time)) {
                 self.open(*time, &[]);
@@ -136,22 +137,22 @@ impl<'a> Gathering<'a> {
         Ok(())
     }
 
-    /// Adds a row to a question that [is about times](Question::is_about_times).
+    /// Adds a row by its time alone, for a query that [needs no column values](Question::is_about_times).
     pub fn add_time(&mut self, time: u64) {
         self.count(time, &[]);
     }
 
     #[inline]
     fn count(&mut self, time: u64, fields: &[Field<'_>]) {
-        let Self { question, columns, .. } = *self;
+        let Self { question: query, columns, .. } = *self;
         let is_in = |Group(values): &Group| {
-            values.iter().zip(&question.by).all(|(one, at)| order(one.into(), fields[*at]).is_eq())
+            values.iter().zip(&query.by).all(|(one, at)| order(one.into(), fields[*at]).is_eq())
         };
         let open = match &mut self.open {
             Some(open) if open.times.contains(&time) && is_in(&open.group) => open,
             _ => self.open(time, fields),
         };
-        for (part, aggregate) in open.parts.iter_mut().zip(&question.aggregates) {
+        for (part, aggregate) in open.parts.iter_mut().zip(&query.aggregates) {
             let (field, kind) = match aggregate.column {
                 Some(at) => (fields[at], columns[at].kind),
                 None => (Field::Bool(true), ColumnType::Bool),
@@ -175,24 +176,24 @@ impl<'a> Gathering<'a> {
         self.open.insert(OpenBucket { group: id.0, start, times, parts })
     }
 
-    /// Returns the start and the times of the bucket that was open.
+    /// Closes the open bucket and returns its start and time range.
     fn close(&mut self) -> Option<(u64, RangeInclusive<u64>)> {
         let OpenBucket { group, start, times, parts } = self.open.take()?;
         self.others.put((group, start), parts);
         Some((start, times))
     }
 
-    /// About how many bytes the parts have, without those of the last row's bucket.
+    /// Returns the approximate memory usage of the partial aggregates in bytes, excluding the open bucket.
     #[must_use]
     #[inline]
     pub fn bytes(&self) -> usize {
         self.others.bytes
     }
 
-    /// What all rows say.
+    /// Returns the partial aggregates of all added rows.
     ///
     /// # Errors
-    /// It is too large for an answer.
+    /// The result exceeds the memory limit.
     pub fn parts(mut self) -> Result<Parts, Refusal> {
         self.close();
         check_memory(self.others.bytes).map(|()| self.others)

@@ -1,10 +1,12 @@
-//! Questions about rows that are answered where the rows are.
+//! Filters and aggregate queries. Each tablet computes partial aggregates over its own rows, and the client merges
+//! them.
 //!
-//! A [`Question`] names aggregates, buckets of time and a condition; users write it as a [`QuestionText`]. Each tablet
-//! [gathers](Gathering) what its rows say about it. The client merges these parts into one [`Answer`], whose rows have
-//! columns of their own. A [`RowFilter`] is a condition for reads that return the rows themselves.
+//! A [`Question`] specifies aggregates, time buckets, grouping and a filter, like
+//! `SELECT avg(celsius) .. WHERE .. GROUP BY ..` in SQL. Users write it as a [`QuestionText`]. Each tablet feeds its
+//! rows to an [aggregator](Gathering). The client merges the partial results into one [`Answer`], which has its own
+//! result columns. A [`RowFilter`] applies a predicate to reads that return the rows themselves.
 //!
-//! Apart from [`zones`], this crate only computes: it reads neither files nor clocks.
+//! Apart from [`zones`], this crate is pure: it reads neither files nor clocks.
 
 mod answer;
 mod condition;
@@ -38,7 +40,7 @@ pub use part::TimedRow;
 pub use question::Question;
 pub use text::QuestionText;
 
-/// Percentiles of at most so many values are exact, and so is a number of different values that is not greater.
+/// Percentiles and distinct counts are exact up to this many values, and estimated beyond that.
 const EXACT_VALUES: usize = 2000;
 
 fn wrong(text: impl Into<String>) -> Refusal {

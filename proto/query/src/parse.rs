@@ -1,4 +1,4 @@
-//! Conditions as users write them: `celsius > 20 and (room in ('hall', 'attic') or note is null)`.
+//! Parses SQL-like predicates such as `celsius > 20 and (room in ('hall', 'attic') or note is null)`.
 
 use chrono::DateTime;
 use stela_types::code::Refusal;
@@ -9,7 +9,7 @@ use stela_types::time_unit;
 use super::condition::{Comparison, Condition, Test};
 use super::wrong;
 
-/// How deep parentheses may be.
+/// The maximum nesting depth of parentheses.
 const DEPTH: usize = 32;
 
 #[derive(Clone, PartialEq, Debug)]
@@ -18,21 +18,21 @@ enum Token {
     Word(String),
     /// A name in double quotes.
     Name(String),
-    /// A text in single quotes.
+    /// A string literal in single quotes.
     Text(String),
     /// An operator, a parenthesis or a comma.
     Sign(&'static str),
 }
 
-/// Longer ones come first.
+/// Longer symbols come first, so that they match before their prefixes.
 const SIGNS: [&str; 12] = ["<=", ">=", "!=", "<>", "==", "<", ">", "=", "(", ")", ",", ";"];
 
 fn tokens(text: &str) -> Result<Vec<Token>, Refusal> {
     let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
     while let Some(first) = rest.chars().next() {
-        if let Some(sign) = SIGNS.into_iter().find(|sign| rest.starts_with(sign)) {
-            tokens.push(Token::Sign(sign));
-            rest = &rest[sign.len()..];
+        if let Some(symbol) = SIGNS.into_iter().find(|symbol| rest.starts_with(symbol)) {
+            tokens.push(Token::Sign(symbol));
+            rest = &rest[symbol.len()..];
         } else if matches!(first, '\'' | '"') {
             let (quoted, after) = quoted(&rest[1..], first).ok_or_else(|| {
                 wrong(format!("the condition has an open quote before {}", &rest[1..]))
@@ -51,7 +51,8 @@ fn tokens(text: &str) -> Result<Vec<Token>, Refusal> {
     Ok(tokens)
 }
 
-/// The text up to the next quote, and what follows it. Two quotes stand for one.
+/// Splits `text` at the closing quote into the unescaped contents and the remainder. A doubled quote is an escaped
+/// quote.
 fn quoted(text: &str, quote: char) -> Option<(String, &str)> {
     let (mut found, mut rest) = (String::new(), text);
     loop {
@@ -74,10 +75,10 @@ struct Parser<'a> {
 }
 
 impl Condition {
-    /// Parses a condition on the rows of a table.
+    /// Parses a predicate on rows with these columns.
     ///
     /// # Errors
-    /// The refusal says what is wrong.
+    /// The text has a syntax error, an unknown column, or a value of the wrong type.
     pub fn parse(text: &str, columns: &[Column]) -> Result<Self, Refusal> {
         let tokens = tokens(text)?.into_iter().peekable();
         let mut parser = Parser { columns, tokens, depth: 0 };
@@ -88,10 +89,10 @@ impl Condition {
         }
     }
 
-    /// Parses conditions that must all hold; `None`: there are none.
+    /// Parses several predicates and combines them with `and`. Returns `None` if there are none.
     ///
     /// # Errors
-    /// The same as [`parse`](Self::parse).
+    /// See [`parse`](Self::parse).
     pub fn parse_all(texts: &[String], columns: &[Column]) -> Result<Option<Self>, Refusal> {
         let all = texts.iter().map(|text| Self::parse(text, columns));
         let mut all = all.collect::<Result<Vec<_>, _>>()?;
@@ -109,7 +110,7 @@ fn shown(token: &Token) -> String {
 }
 
 impl Parser<'_> {
-    /// Takes the next token if it is this keyword.
+    /// Consumes the next token if it is this keyword.
     fn word(&mut self, keyword: &str) -> bool {
         let is = |token: &Token| matches!(token, Token::Word(word) if word.eq_ignore_ascii_case(keyword));
         self.tokens.next_if(is).is_some()
@@ -139,7 +140,7 @@ impl Parser<'_> {
         if self.sign("(") {
             self.depth += 1;
             if self.depth > DEPTH {
-                return Err(wrong(format!("more than {DEPTH} parentheses are open at once")));
+                return Err(wrong(format!("more than {DEPTH} parentheses are nested")));
             }
             let inner = self.any()?;
             self.depth -= 1;
@@ -158,27 +159,27 @@ impl Parser<'_> {
 
     fn test(&mut self, column: &Column) -> Result<Test, Refusal> {
         if self.word("is") {
-            let is = !self.word("not");
+            let is_positive = !self.word("not");
             return if self.word("null") {
-                Ok(Test::Null(is))
+                Ok(Test::Null(is_positive))
             } else {
                 Err(wrong(format!("'null' must follow '{} is'", column.name)))
             };
         }
-        let is = !self.word("not");
+        let is_positive = !self.word("not");
         if self.word("in") {
-            return self.list(column, is);
+            return self.list(column, is_positive);
         }
-        if is && self.word("like") {
+        if is_positive && self.word("like") {
             return self.pattern(column);
         }
         let comparison = match self.tokens.next() {
-            Some(Token::Sign("=" | "==")) if is => Comparison::Equal,
-            Some(Token::Sign("!=" | "<>")) if is => Comparison::Unequal,
-            Some(Token::Sign("<")) if is => Comparison::Less,
-            Some(Token::Sign("<=")) if is => Comparison::LessOrEqual,
-            Some(Token::Sign(">")) if is => Comparison::Greater,
-            Some(Token::Sign(">=")) if is => Comparison::GreaterOrEqual,
+            Some(Token::Sign("=" | "==")) if is_positive => Comparison::Equal,
+            Some(Token::Sign("!=" | "<>")) if is_positive => Comparison::Unequal,
+            Some(Token::Sign("<")) if is_positive => Comparison::Less,
+            Some(Token::Sign("<=")) if is_positive => Comparison::LessOrEqual,
+            Some(Token::Sign(">")) if is_positive => Comparison::Greater,
+            Some(Token::Sign(">=")) if is_positive => Comparison::GreaterOrEqual,
             _ => {
                 let text = "=, !=, <, <=, >, >=, in, not in, like, is null or is not null";
                 return Err(wrong(format!("column {} must be followed by {text}", column.name)));
@@ -187,7 +188,7 @@ impl Parser<'_> {
         Ok(Test::Is(comparison, self.value(column)?))
     }
 
-    fn list(&mut self, column: &Column, is: bool) -> Result<Test, Refusal> {
+    fn list(&mut self, column: &Column, is_in: bool) -> Result<Test, Refusal> {
         let mut values = Vec::new();
         if !self.sign("(") {
             return Err(wrong(format!("a list such as (1, 2) must follow '{} in'", column.name)));
@@ -195,7 +196,7 @@ impl Parser<'_> {
         loop {
             values.push(self.value(column)?);
             if self.sign(")") {
-                return Ok(Test::one_of(is, values));
+                return Ok(Test::one_of(is_in, values));
             }
             if !self.sign(",") {
                 return Err(wrong("a ',' or a ')' is missing in a list"));
@@ -245,25 +246,25 @@ impl Parser<'_> {
     }
 }
 
-/// A value of a column of times, in ms since 1970.
+/// Parses the value of a timestamp column into ms since 1970.
 fn time(text: &str) -> Result<i64, Refusal> {
-    let refuse = |why: &str| {
-        wrong(format!("'{text}' {why}: write '2026-12-24T18:00:00Z', or ms since 1970"))
+    let reject = |reason: &str| {
+        wrong(format!("'{text}' {reason}: write '2026-12-24T18:00:00Z', or ms since 1970"))
     };
     if let Ok(time) = DateTime::parse_from_rfc3339(text) {
-        let is_whole = time.timestamp_subsec_nanos().is_multiple_of(1_000_000);
-        return if is_whole {
+        let is_whole_ms = time.timestamp_subsec_nanos().is_multiple_of(1_000_000);
+        return if is_whole_ms {
             Ok(time.timestamp_millis())
         } else {
-            Err(refuse("has a fraction of a ms"))
+            Err(reject("has a fraction of a ms"))
         };
     }
-    let ms: i64 = text.parse().map_err(|_| refuse("is not a valid time"))?;
+    let ms: i64 = text.parse().map_err(|_| reject("is not a valid time"))?;
     let unit = u64::try_from(ms).ok().and_then(time_unit::of_bound);
-    unit.map_or(Ok(ms), |unit| Err(refuse(&format!("seems to be in {unit}"))))
+    unit.map_or(Ok(ms), |unit| Err(reject(&format!("seems to be in {unit}"))))
 }
 
-/// The text with which everything begins that is like a pattern; `None`: the pattern asks for something else.
+/// Returns the literal prefix of a `like` pattern, or `None` if the pattern is not a simple prefix match.
 fn prefix_of(pattern: &str) -> Option<String> {
     let (mut prefix, mut rest) = (String::new(), pattern.strip_suffix('%')?.chars());
     while let Some(next) = rest.next() {
@@ -276,7 +277,7 @@ fn prefix_of(pattern: &str) -> Option<String> {
     Some(prefix)
 }
 
-/// The number of the column with this name.
+/// Returns the index of the column with this name.
 pub(crate) fn column_number(name: &str, columns: &[Column]) -> Result<usize, Refusal> {
     columns.iter().position(|column| column.name == name).ok_or_else(|| {
         let names: Vec<&str> = columns.iter().map(|column| column.name.as_str()).collect();
@@ -333,7 +334,7 @@ mod tests {
             ("room like '%'", [true, true]),
             ("\"odd>name\" = true", [true, false]),
             ("day >= '2026-02-03' and day < 2026-02-04", [true, false]),
-            // `and` binds closer than `or`.
+            // `and` has higher precedence than `or`.
             ("n = 7 or n = 8 and x > 100", [true, false]),
             ("(n = 7 or n = 8) and x > 100", [false, false]),
         ] {

@@ -1,4 +1,5 @@
-//! What is known of an aggregate from some of the rows. Parts of other rows can be merged into it.
+//! Partial aggregates: the state of an aggregate over a subset of the rows, which can be merged with that of other
+//! subsets.
 
 use std::cmp::Ordering;
 
@@ -13,23 +14,23 @@ use super::distribution::Distribution;
 use super::function::{Accumulator, Selection};
 use super::{Aggregate, Function, wrong};
 
-/// The time and the bytes of a row.
+/// A row's time and encoded bytes.
 pub type TimedRow<'a> = (u64, &'a [u8]);
 
-/// What is known of an aggregate from some of the rows.
+/// The state of one aggregate over a subset of the rows.
 #[derive(Clone, Debug)]
 pub(crate) enum Part {
-    /// How many there are.
+    /// The number of values.
     Count(u64),
-    /// Their sum and number.
+    /// The sum and the number of the values.
     Sum(Sum),
-    /// One of the values, with the time of its row.
+    /// The selected value and the time of its row.
     One(Selection, Option<(u64, Value)>),
     Distinct(Distinct),
     Distribution(Distribution),
 }
 
-/// A sum that loses nothing: of numbers with a fraction, it keeps what rounding has cut off (Neumaier).
+/// A sum that is exact for integers, and uses Neumaier's compensated summation for floating-point numbers.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub(crate) struct Sum {
     pub(crate) count: u64,
@@ -42,35 +43,36 @@ impl Sum {
     #[inline]
     fn add(&mut self, number: f64) {
         let sum = self.real + number;
-        // If the sum is not finite, it stays so, and what is lost does not count.
+        // A sum that is not finite stays so, and its compensation is then ignored.
         let is_larger = self.real.abs() >= number.abs();
         let (large, small) = if is_larger { (self.real, number) } else { (number, self.real) };
         self.lost += (large - sum) + small;
         self.real = sum;
     }
 
-    /// Adds a column of numbers, up to the first row that takes more work. Returns how many rows that were.
+    /// The fast path for a numeric column. Adds rows up to the first that needs full decoding, and returns how many it
+    /// added.
     fn add_column(&mut self, column: &Locator<'_>, rows: &[TimedRow<'_>]) -> usize {
-        let real = |sum: &mut Self, number| sum.add(number);
-        let whole = |sum: &mut Self, number: i64| sum.whole += i128::from(number);
+        let add_float = |sum: &mut Self, number| sum.add(number);
+        let add_integer = |sum: &mut Self, number: i64| sum.whole += i128::from(number);
         match column.kind() {
             ColumnType::Double => {
-                self.add_each(column, rows, |s, n| real(s, f64::from_le_bytes(n)))
+                self.add_each(column, rows, |s, n| add_float(s, f64::from_le_bytes(n)))
             }
             ColumnType::Float => {
-                self.add_each(column, rows, |s, n| real(s, f32::from_le_bytes(n).into()))
+                self.add_each(column, rows, |s, n| add_float(s, f32::from_le_bytes(n).into()))
             }
             ColumnType::BigInt => {
-                self.add_each(column, rows, |s, n| whole(s, i64::from_le_bytes(n)))
+                self.add_each(column, rows, |s, n| add_integer(s, i64::from_le_bytes(n)))
             }
             ColumnType::Int => {
-                self.add_each(column, rows, |s, n| whole(s, i32::from_le_bytes(n).into()))
+                self.add_each(column, rows, |s, n| add_integer(s, i32::from_le_bytes(n).into()))
             }
             _ => 0,
         }
     }
 
-    /// Each type gets a loop of its own, in which the sum stays in registers.
+    /// Monomorphized for each type, so that the sum stays in registers.
     #[inline(never)]
     fn add_each<const BYTES: usize>(
         &mut self,
@@ -94,7 +96,7 @@ impl Sum {
 }
 
 impl Part {
-    /// Of no rows.
+    /// Returns the initial state for `function`, which covers no rows.
     pub(crate) fn of(function: Function) -> Self {
         match function.definition().accumulator {
             Accumulator::Count => Self::Count(0),
@@ -105,7 +107,7 @@ impl Part {
         }
     }
 
-    /// About how many bytes it has.
+    /// Returns the approximate memory usage in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let heap = match self {
             Self::One(_, Some((_, Value::Varchar(text)))) => text.len(),
@@ -116,7 +118,7 @@ impl Part {
         size_of::<Self>() + heap
     }
 
-    /// Adds a value. Of rows with the same time, the newest insert comes first.
+    /// Adds a value. Among rows with the same time, the newest insert must come first.
     #[inline]
     pub(crate) fn add(&mut self, time: u64, field: Field<'_>, kind: ColumnType) {
         match (self, field) {
@@ -134,15 +136,15 @@ impl Part {
             (Self::Distribution(numbers), Field::Whole(number)) => numbers.add(number as f64),
             (Self::Distribution(numbers), Field::Real(number)) => numbers.add(number),
             (Self::Sum(_) | Self::Distribution(_), _) => {}
-            (Self::One(selection, one), field) => {
-                if one.as_ref().is_none_or(|old| replaces(*selection, old, time, field)) {
-                    *one = field.value(kind).map(|value| (time, value));
+            (Self::One(selection, selected), field) => {
+                if selected.as_ref().is_none_or(|old| replaces(*selection, old, time, field)) {
+                    *selected = field.value(kind).map(|value| (time, value));
                 }
             }
         }
     }
 
-    /// Adds a column of some rows, or without one the rows themselves.
+    /// Adds the values of a column, or the rows themselves if `column` is `None`.
     pub(crate) fn add_column(
         &mut self,
         column: Option<&Locator<'_>>,
@@ -161,7 +163,7 @@ impl Part {
         }
     }
 
-    /// Adds what other rows have given. Of rows with the same time, those of this part are newer inserts.
+    /// Merges the state of other rows. Among rows with the same time, those in `self` count as newer inserts.
     pub(crate) fn merge(&mut self, other: &Self) -> Result<(), Malformed> {
         match (self, other) {
             (Self::Count(count), Self::Count(more)) => *count += more,
@@ -171,16 +173,16 @@ impl Part {
                 sum.add(more.real);
                 sum.lost += more.lost;
             }
-            (Self::One(selection, one), Self::One(_, Some((time, value))))
-                if one
+            (Self::One(selection, selected), Self::One(_, Some((time, value))))
+                if selected
                     .as_ref()
                     .is_none_or(|old| replaces(*selection, old, *time, value.into())) =>
             {
-                *one = Some((*time, value.clone()));
+                *selected = Some((*time, value.clone()));
             }
             (Self::Distinct(distinct), Self::Distinct(more)) => distinct.merge(more),
             (Self::Distribution(numbers), Self::Distribution(more)) => numbers.merge(more)?,
-            // The accumulators are named so that a new one cannot be omitted above.
+            // The variants are listed so that a new one fails to compile until it is handled above.
             (
                 Self::Count(_)
                 | Self::Sum(_)
@@ -193,30 +195,30 @@ impl Part {
         Ok(())
     }
 
-    /// The value of the aggregate.
+    /// Computes the final value of the aggregate.
     ///
     /// # Errors
-    /// A sum does not fit into 64 bits.
+    /// An integer sum does not fit into 64 bits.
     pub(crate) fn value(
         self,
         aggregate: Aggregate,
         column: Option<&Column>,
     ) -> Result<Value, Refusal> {
-        let reals = column.is_some_and(|column| is_real(column.kind));
+        let is_float = column.is_some_and(|column| is_real(column.kind));
         Ok(match self {
             Self::Count(count) => Value::BigInt(i64::try_from(count).unwrap_or(i64::MAX)),
             Self::Sum(sum) if sum.count == 0 => Value::Null,
             #[allow(clippy::cast_precision_loss)]
             Self::Sum(sum) if aggregate.function.definition().accumulator == Accumulator::Mean => {
-                let total = if reals { sum.total() } else { sum.whole as f64 };
+                let total = if is_float { sum.total() } else { sum.whole as f64 };
                 Value::Double(total / sum.count as f64)
             }
-            Self::Sum(sum) if reals => Value::Double(sum.total()),
+            Self::Sum(sum) if is_float => Value::Double(sum.total()),
             Self::Sum(sum) => Value::BigInt(i64::try_from(sum.whole).map_err(|_| {
                 let name = column.map_or("", |column| &column.name);
                 wrong(format!("the sum of {name} does not fit into 64 bits: ask for its average"))
             })?),
-            Self::One(_, one) => one.map_or(Value::Null, |(_, value)| value),
+            Self::One(_, selected) => selected.map_or(Value::Null, |(_, value)| value),
             Self::Distinct(distinct) => Self::Count(distinct.count()).value(aggregate, column)?,
             Self::Distribution(numbers) => {
                 let millionths = aggregate.function.millionths();
@@ -226,7 +228,7 @@ impl Part {
     }
 }
 
-/// Whether another value takes the place of the one that is kept.
+/// Returns whether `new` replaces the currently selected value.
 fn replaces(
     selection: Selection,
     (old_time, old): &(u64, Value),
@@ -245,7 +247,7 @@ fn is_real(kind: ColumnType) -> bool {
     matches!(kind, ColumnType::Float | ColumnType::Double)
 }
 
-/// About how many bytes the parts of a bucket have.
+/// Returns the approximate memory usage of a bucket's partial aggregates in bytes.
 pub(crate) fn bytes(parts: &[Part]) -> usize {
     parts.iter().map(Part::bytes).sum()
 }

@@ -1,4 +1,4 @@
-//! What is asked.
+//! An aggregate query, validated against a table's columns.
 
 use stela_types::code::Refusal;
 use stela_types::schema::{Column, TimeUnit};
@@ -9,31 +9,31 @@ use super::filter::wanted;
 use super::part::Part;
 use super::{Aggregate, Condition, Every, wrong};
 
-/// The most aggregates of a question, and columns by which it groups rows.
+/// Limits on the number of aggregates and of group-by columns in a query.
 const MOST_AGGREGATES: usize = 64;
 const MOST_GROUP_COLUMNS: usize = 8;
 
-/// Aggregates over the rows that meet a condition, for each group and each bucket of time.
+/// A query that computes aggregates over the rows that match a predicate, for each group and time bucket.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Question {
     pub(crate) aggregates: Vec<Aggregate>,
-    /// The columns whose values make a group.
+    /// The indexes of the group-by columns.
     pub(crate) by: Vec<usize>,
     pub(crate) every: Every,
-    /// The unit of the rows' times. Buckets are in ms whatever it is.
+    /// The unit of the rows' times. Buckets are always in ms.
     pub(crate) unit: TimeUnit,
     pub(crate) condition: Option<Condition>,
-    /// Which of the first columns it is about.
+    /// A mask of the columns that the query reads.
     pub(crate) wanted: Vec<bool>,
-    /// The columns of the answer: those of the group, and the aggregates.
+    /// The result columns: first the group-by columns, then the aggregates.
     pub(crate) answer: Vec<Column>,
 }
 
 impl Question {
-    /// A question about rows with these columns.
+    /// Creates a query over rows with these columns.
     ///
     /// # Errors
-    /// It does not fit them, or is too large.
+    /// The query refers to an unknown column, applies a function to an unsupported type, or is too large.
     pub fn new(
         columns: &[Column],
         aggregates: Vec<Aggregate>,
@@ -43,7 +43,7 @@ impl Question {
     ) -> Result<Self, Refusal> {
         if aggregates.is_empty() || aggregates.len() > MOST_AGGREGATES {
             return Err(wrong(format!(
-                "a question must have 1 to {MOST_AGGREGATES} aggregates, such as count or avg"
+                "a query must have 1 to {MOST_AGGREGATES} aggregates, such as count or avg"
             )));
         }
         if by.len() > MOST_GROUP_COLUMNS {
@@ -59,38 +59,38 @@ impl Question {
         Ok(Self { aggregates, by, every, unit: TimeUnit::default(), condition, wanted, answer })
     }
 
-    /// The same query on an index whose times are in this unit.
+    /// Sets the time unit of the index that the query runs on.
     #[must_use]
     pub fn in_unit(self, unit: TimeUnit) -> Self {
         Self { unit, ..self }
     }
 
-    /// Whether it groups rows by time.
+    /// Returns whether the query groups rows by time.
     #[must_use]
     pub fn has_buckets(&self) -> bool {
         self.every.length != Length::Whole
     }
 
-    /// Whether it is about times alone, so that no value has to be read.
+    /// Returns whether the query needs only the times of rows, so that no values have to be read.
     #[must_use]
     #[inline]
     pub fn is_about_times(&self) -> bool {
         self.wanted.is_empty()
     }
 
-    /// How many aggregates and comparisons each row takes; at least 1.
+    /// Returns the cost per row as the number of result columns and comparisons, which is at least 1.
     #[must_use]
     pub fn steps_per_row(&self) -> usize {
         self.answer.len()
             + self.condition.as_ref().map_or(0, |condition| condition.size().comparisons)
     }
 
-    /// What no rows say.
+    /// Returns the initial partial aggregates of a bucket.
     pub(crate) fn none(&self) -> Vec<Part> {
         self.aggregates.iter().map(|aggregate| Part::of(aggregate.function)).collect()
     }
 
-    /// Adds what other rows say to the parts of a bucket.
+    /// Merges `more` into the partial aggregates of a bucket.
     pub(crate) fn merge(&self, parts: &mut [Part], more: &[Part]) -> Result<(), Malformed> {
         parts.iter_mut().zip(more).try_for_each(|(part, more)| part.merge(more))
     }

@@ -1,4 +1,4 @@
-//! Answers agree with the definition of each aggregate, however the rows are divided among tablets and requests.
+//! Checks that results match the definition of each aggregate, however the rows are divided among tablets and requests.
 
 use super::{Aggregate, Answer, Function, Gathering, Question, QuestionText};
 use proptest::prelude::*;
@@ -33,13 +33,13 @@ fn rows() -> impl Strategy<Value = Vec<Row>> {
         prop::option::weighted(0.8, "[a-c]{0,2}"),
     );
     prop::collection::vec(row, 0..60).prop_map(|mut rows| {
-        // As in an index: the newest first, and of rows with the same time, the newest insert.
+        // Sort as an index does: by time descending, then by newest insert.
         rows.sort_by_key(|row| std::cmp::Reverse(row.0));
         rows
     })
 }
 
-/// A question with these words, separated by `&`.
+/// Parses a query from `name=value` pairs separated by `&`.
 fn text(words: &str) -> QuestionText {
     let mut text = QuestionText::default();
     for (word, value) in words.split('&').filter_map(|pair| pair.split_once('=')) {
@@ -58,35 +58,36 @@ fn every_aggregate() -> String {
 
 fn percentile(mut numbers: Vec<f64>, part: f64) -> f64 {
     numbers.sort_by(f64::total_cmp);
-    let place = part * (numbers.len() - 1) as f64;
-    let (low, high) = (numbers[place as usize], numbers[place.ceil() as usize]);
-    low + (high - low) * place.fract()
+    let rank = part * (numbers.len() - 1) as f64;
+    let (low, high) = (numbers[rank as usize], numbers[rank.ceil() as usize]);
+    low + (high - low) * rank.fract()
 }
 
-/// Asks as a client does: so many rows for each request, with question and parts as messages.
-fn ask(words: &str, rows: &[Row], at_once: usize) -> Result<Vec<(u64, Vec<Value>)>, String> {
+/// Runs a query as a client does, with `batch_size` rows per request, and passes the query and the partial aggregates
+/// through their wire encoding.
+fn ask(words: &str, rows: &[Row], batch_size: usize) -> Result<Vec<(u64, Vec<Value>)>, String> {
     let (columns, text) = (columns(), text(words));
-    let asked = || {
-        let question = text.question(&columns, None)?;
-        let sent = Question::read(&pb::Question::from(&question), &columns).unwrap();
-        let mut answer = Answer::new(&question, &columns);
-        for some in rows.chunks(at_once) {
-            let mut gathering = Gathering::new(&sent, &columns);
+    let run = || {
+        let query = text.question(&columns, None)?;
+        let sent = Question::read(&pb::Question::from(&query), &columns).unwrap();
+        let mut answer = Answer::new(&query, &columns);
+        for some in rows.chunks(batch_size) {
+            let mut aggregator = Gathering::new(&sent, &columns);
             let bytes: Vec<_> =
                 some.iter().map(|row| encode(&columns, &values(row)).unwrap()).collect();
             let timed: Vec<_> =
                 some.iter().zip(&bytes).map(|(row, bytes)| (row.0, &bytes[..])).collect();
-            gathering.add(&timed).unwrap();
-            let buckets = Question::write_parts(gathering.parts().unwrap()).unwrap();
-            answer.merge(question.read_parts(&buckets, &columns).unwrap())?;
+            aggregator.add(&timed).unwrap();
+            let buckets = Question::write_parts(aggregator.parts().unwrap()).unwrap();
+            answer.merge(query.read_parts(&buckets, &columns).unwrap())?;
         }
         answer.complete(&text, None, None)?;
         answer.rows().collect::<Result<_, _>>()
     };
-    asked().map_err(|refusal| refusal.text)
+    run().map_err(|refusal| refusal.text)
 }
 
-/// The value of an aggregate by its definition, from the rows of a bucket.
+/// Computes an aggregate over the rows of a bucket directly from its definition.
 fn expected(aggregate: Aggregate, rows: &[&Row]) -> Value {
     let Some(at) = aggregate.column else { return Value::BigInt(rows.len() as i64) };
     let values: Vec<Value> =
@@ -200,10 +201,10 @@ proptest! {
     }
 }
 
-/// The answer about these values of the column `x`.
-fn about(words: &str, numbers: &[f64], at_once: usize) -> Vec<f64> {
+/// Runs a query over these values of the column `x`.
+fn about(words: &str, numbers: &[f64], batch_size: usize) -> Vec<f64> {
     let rows: Vec<Row> = numbers.iter().map(|x| (1, None, Some(*x), None)).collect();
-    let values = ask(words, &rows, at_once).unwrap().remove(0).1;
+    let values = ask(words, &rows, batch_size).unwrap().remove(0).1;
     values.iter().map(|value| value.text().parse().unwrap()).collect()
 }
 
@@ -219,7 +220,7 @@ fn numbers_that_are_not_finite_follow_a_rule() {
         "[NaN, 0.0, NaN, inf, 3.0]"
     );
     assert_eq!(about(&[f64::NEG_INFINITY, 2.0, 4.0, 8.0]), "[-inf, -inf, 8.0, 3.0, 4.0]");
-    // What rounding cuts off is kept.
+    // Compensated summation preserves the small term.
     assert_eq!(about(&[1e17, 1.0, -1e17]), "[1.0, -1e17, 1e17, 1.0, 3.0]");
 }
 
@@ -241,8 +242,8 @@ fn sketches_keep_their_error_however_rows_are_divided() {
                 "{part} of {count}: {found}, not {exact}"
             );
         }
-        for at_once in [700, 4500] {
-            assert_eq!(about(words, &numbers, at_once), found);
+        for batch_size in [700, 4500] {
+            assert_eq!(about(words, &numbers, batch_size), found);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A question as users write it. HTTP, Python and `ns_client` share these words.
+//! The textual form of a query, whose parameters are shared by HTTP, Python and `ns_client`.
 
 use stela_types::code::Refusal;
 use stela_types::schema::Column;
@@ -7,46 +7,46 @@ use super::parse::column_number;
 use super::window::Window;
 use super::{Aggregate, Condition, Every, Function, Question, wrong};
 
-/// The words that do not name a function.
+/// The parameters that are not function names.
 const OPTIONS: [&str; 6] = ["by", "every", "window", "zone", "where", "fill"];
 
-/// A question whose columns are names, and whose other parts are text.
+/// An aggregate query as a user writes it, with column names and unparsed options.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct QuestionText {
-    /// The functions, each with its column; `None`: rows are counted.
+    /// The functions, each with its column. A column of `None` counts rows.
     pub aggregates: Vec<(Function, Option<String>)>,
-    /// The columns whose values make a group.
+    /// The columns to group by.
     pub by: Vec<String>,
     /// The length of a bucket.
     pub every: Option<String>,
-    /// How far back from the end of its bucket each answer looks.
+    /// The length of a sliding window that ends with each bucket.
     pub window: Option<String>,
     /// The time zone of the calendar.
     pub zone: Option<String>,
-    /// Conditions, all of which a row must meet.
+    /// Predicates that a row must all satisfy.
     pub conditions: Vec<String>,
-    /// Buckets without rows have an answer as well.
+    /// Whether the result includes empty buckets.
     pub fill: bool,
 }
 
 impl QuestionText {
-    /// Whether [`set`](Self::set) takes this word.
+    /// Returns whether [`set`](Self::set) accepts this parameter name.
     #[must_use]
-    pub fn takes(word: &str) -> bool {
-        OPTIONS.contains(&word) || Function::named(word).is_some()
+    pub fn takes(name: &str) -> bool {
+        OPTIONS.contains(&name) || Function::named(name).is_some()
     }
 
-    /// Adds a word with its value, such as `avg` and `celsius`, `every` and `1h`, or `count` and `true`.
+    /// Sets a parameter, such as `avg` to `celsius`, `every` to `1h`, or `count` to `true`.
     ///
     /// # Errors
-    /// There is no such word, or the value does not fit it.
-    pub fn set(&mut self, word: &str, value: &str) -> Result<(), Refusal> {
+    /// The parameter is unknown, has an invalid value, or may be given only once.
+    pub fn set(&mut self, name: &str, value: &str) -> Result<(), Refusal> {
         let once = |option: &mut Option<String>| match option.replace(value.into()) {
-            Some(_) => Err(wrong(format!("{word} is given twice"))),
+            Some(_) => Err(wrong(format!("{name} is given twice"))),
             None => Ok(()),
         };
-        match (word, value) {
+        match (name, value) {
             ("every", _) => once(&mut self.every)?,
             ("window", _) => once(&mut self.window)?,
             ("zone", _) => once(&mut self.zone)?,
@@ -56,21 +56,21 @@ impl QuestionText {
             ("fill", _) => return Err(wrong(format!("fill={value} is neither true nor false"))),
             ("count", "true") => self.aggregates.push((Function::Count, None)),
             _ => {
-                let function = Function::named(word).ok_or_else(|| unknown_word_error(word))?;
+                let function = Function::named(name).ok_or_else(|| unknown_word_error(name))?;
                 self.aggregates.push((function, Some(value.into())));
             }
         }
         Ok(())
     }
 
-    /// The question about rows with these columns, which must meet a `further` condition as well.
+    /// Builds the query for rows with these columns. Rows must also satisfy `extra_condition`.
     ///
     /// # Errors
-    /// It does not fit them, or a text cannot be read.
+    /// The query does not match the columns, or one of its options cannot be parsed.
     pub fn question(
         &self,
         columns: &[Column],
-        further: Option<Condition>,
+        extra_condition: Option<Condition>,
     ) -> Result<Question, Refusal> {
         let number = |name: &String| column_number(name, columns);
         let aggregates = self.aggregates.iter().map(|(function, column)| {
@@ -83,16 +83,17 @@ impl QuestionText {
             every = every.zone(zone)?;
         }
         self.window(&every)?;
-        let condition = Condition::both(further, Condition::parse_all(&self.conditions, columns)?);
-        let question = Question::new(columns, aggregates, by, every, condition)?;
+        let condition =
+            Condition::both(extra_condition, Condition::parse_all(&self.conditions, columns)?);
+        let query = Question::new(columns, aggregates, by, every, condition)?;
         let mut fields = vec!["time"];
-        for Column { name, .. } in &question.answer {
+        for Column { name, .. } in &query.answer {
             if fields.contains(&name.as_str()) {
                 return Err(wrong(format!("the answer would have the field {name} twice")));
             }
             fields.push(name);
         }
-        Ok(question)
+        Ok(query)
     }
 
     pub(crate) fn window(&self, every: &Every) -> Result<Option<Window>, Refusal> {
@@ -104,6 +105,6 @@ fn unknown_word_error(word: &str) -> Refusal {
     let functions: Vec<_> = Function::ALL.iter().map(ToString::to_string).collect();
     let (functions, options) = (functions.join(", "), OPTIONS.join(", "));
     wrong(format!(
-        "a question has no '{word}': it has {functions}, percentiles such as p95, and {options}"
+        "unknown aggregate function '{word}'; supported: {functions}, percentiles such as p95, and the options {options}"
     ))
 }

@@ -1,8 +1,9 @@
-//! Sliding windows: each answer is about its own bucket and some before it.
+//! Sliding windows, in which each result covers its own bucket and some preceding ones.
 //!
-//! Parts can be merged, but not taken apart. So a window is a queue of two stacks, and each bucket is merged four times,
-//! however long the window is. A merged sketch is much larger than the values of one bucket, so the older stack is divided
-//! into blocks, and only the oldest block has a merged part for each bucket: about 2 √n of them for n buckets.
+//! Partial aggregates can be merged but not subtracted. A window is therefore a queue made of two stacks, and each
+//! bucket is merged four times regardless of the window length. A merged sketch is much larger than the values of one
+//! bucket, so the older stack is divided into blocks, and only the oldest block has a merged partial aggregate for each
+//! bucket. This keeps about 2 √n merged aggregates for n buckets.
 
 use stela_types::code::Refusal;
 
@@ -38,41 +39,41 @@ impl Window {
     }
 }
 
-/// A window that moves over the buckets of one group, from the oldest on.
+/// A window that slides over the buckets of one group, from oldest to newest.
 pub(crate) struct Sliding<'a> {
     question: &'a Question,
     window: Window,
-    /// The buckets of the oldest block by their first time, the oldest last. Each is merged with all newer ones that are not in
-    /// `newer`.
+    /// The buckets of the oldest block with their start times, oldest last. Each is merged with all newer buckets that
+    /// are not in `newer`.
     older: Vec<(u64, Vec<Part>)>,
     /// The blocks between `older` and `newer`, the oldest last.
     blocks: Vec<Block>,
-    /// The newer buckets, and all of them merged.
+    /// The newer buckets, and their merged aggregates in `all_newer`.
     newer: Vec<(u64, Vec<Part>)>,
     all_newer: Vec<Part>,
 }
 
 /// Consecutive buckets that have not been merged yet.
 struct Block {
-    /// The oldest last.
+    /// The buckets, oldest last.
     buckets: Vec<(u64, Vec<Part>)>,
     /// The buckets of all newer blocks, merged.
     later: Vec<Part>,
 }
 
 impl<'a> Sliding<'a> {
-    pub(crate) fn new(question: &'a Question, window: Window) -> Self {
+    pub(crate) fn new(query: &'a Question, window: Window) -> Self {
         Self {
-            question,
+            question: query,
             window,
             older: Vec::new(),
             blocks: Vec::new(),
             newer: Vec::new(),
-            all_newer: question.none(),
+            all_newer: query.none(),
         }
     }
 
-    /// Moves the end of the window to this bucket, and returns what all rows in the window say.
+    /// Advances the end of the window to this bucket, and returns the merged aggregates of the window.
     pub(crate) fn advance(&mut self, start: u64, parts: Vec<Part>) -> Result<Vec<Part>, Refusal> {
         let first = self.question.every.back(start, self.window.0 - 1);
         if self.newer.first().is_some_and(|(start, _)| *start < first) {
@@ -105,7 +106,7 @@ impl<'a> Sliding<'a> {
         Ok(())
     }
 
-    /// Divides the newer buckets from this time on into blocks. All other buckets have left the window.
+    /// Divides the newer buckets that start at or after `first` into blocks. All other buckets have left the window.
     fn turn_over(&mut self, first: u64) -> Result<(), Refusal> {
         self.older.clear();
         self.blocks.clear();
@@ -146,12 +147,12 @@ mod tests {
         let columns = [Column { name: "v".into(), kind: ColumnType::Double, not_null: false }];
         let aggregates = [Function::Median, Function::Count]
             .map(|function| Aggregate { function, column: Some(0) });
-        let question =
+        let query =
             Question::new(&columns, aggregates.into(), vec![], Every::parse("1s").unwrap(), None)
                 .unwrap();
-        let mut sliding = Sliding::new(&question, Window(BUCKETS));
+        let mut sliding = Sliding::new(&query, Window(BUCKETS));
         for bucket in 0..3 * BUCKETS {
-            let mut parts = question.none();
+            let mut parts = query.none();
             for part in &mut parts {
                 part.add(0, Field::Real(bucket as f64), ColumnType::Double);
             }

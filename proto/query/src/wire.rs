@@ -1,4 +1,4 @@
-//! Questions and answers on the wire. What comes from there is checked.
+//! Converts queries and partial aggregates to and from protobuf. All received messages are validated.
 
 use std::sync::Arc;
 
@@ -97,7 +97,7 @@ impl From<&Condition> for pb::Condition {
     }
 }
 
-/// The condition in a message. Messages are not nested deeply: more than a hundred are not decoded.
+/// Decodes a predicate. The recursion is bounded, because prost rejects messages nested more than 100 deep.
 fn condition(message: &pb::Condition, columns: &[Column]) -> Result<Condition, Malformed> {
     let parts = |parts: &[pb::Condition]| {
         parts.iter().map(|part| condition(part, columns)).collect::<Result<Vec<_>, _>>()
@@ -131,16 +131,16 @@ fn condition(message: &pb::Condition, columns: &[Column]) -> Result<Condition, M
 }
 
 impl RowFilter {
-    /// The filter in a message, for rows of this table.
+    /// Decodes a filter for rows of `table`.
     ///
     /// # Errors
-    /// It does not fit the table, or the message is malformed.
+    /// The filter does not match the table, or the message is malformed.
     pub fn read(message: &pb::RowFilter, table: Arc<Table>) -> Result<Self, Refusal> {
         let sent = message.condition.as_ref().ok_or(Malformed("condition"))?;
         Self::new(condition(sent, &table.columns)?, table)
     }
 
-    /// The filter as a field of a request.
+    /// Encodes the filter as a field of a request.
     #[must_use]
     pub fn write(&self) -> Box<pb::RowFilter> {
         let (condition, columns) =
@@ -158,17 +158,17 @@ impl From<&Aggregate> for pb::Aggregate {
 }
 
 impl From<&Question> for pb::Question {
-    fn from(question: &Question) -> Self {
-        let zone = question.every.zone.as_deref();
+    fn from(query: &Question) -> Self {
+        let zone = query.every.zone.as_deref();
         let mut message = Self {
-            aggregates: question.aggregates.iter().map(Into::into).collect(),
-            by: question.by.iter().copied().map(number).collect(),
-            condition: question.condition.as_ref().map(Into::into),
+            aggregates: query.aggregates.iter().map(Into::into).collect(),
+            by: query.by.iter().copied().map(number).collect(),
+            condition: query.condition.as_ref().map(Into::into),
             zone: zone.map_or("UTC", |zone| &zone.name).into(),
             zone_rules: zone.map(ZoneRules::write),
             ..Self::default()
         };
-        match question.every.length {
+        match query.every.length {
             Length::Whole => {}
             Length::Millis(length) => message.every_ms = length,
             Length::Days(length) => message.every_days = length,
@@ -179,10 +179,10 @@ impl From<&Question> for pb::Question {
 }
 
 impl Question {
-    /// The question in a message, about rows with these columns.
+    /// Decodes a query over rows with these columns.
     ///
     /// # Errors
-    /// It does not fit them, or the message is malformed.
+    /// The query does not match the columns, or the message is malformed.
     pub fn read(message: &pb::Question, columns: &[Column]) -> Result<Self, Refusal> {
         let aggregates = message.aggregates.iter().map(|aggregate| {
             let function = Function::from_wire(aggregate).ok_or(Malformed("function"))?;
@@ -208,10 +208,10 @@ impl Question {
         Self::new(columns, aggregates.collect::<Result<_, Malformed>>()?, by, every, condition)
     }
 
-    /// Parts as a message.
+    /// Encodes partial aggregates.
     ///
     /// # Errors
-    /// A sketch has more values than its format counts.
+    /// A sketch has more values than its format can count.
     pub fn write_parts(parts: Parts) -> Result<Vec<pb::Bucket>, Malformed> {
         let bucket = |((Group(values), start), parts): (BucketId, Vec<Part>)| {
             let parts = parts.into_iter().map(write_part).collect::<Result<_, _>>()?;
@@ -220,16 +220,16 @@ impl Question {
         parts.buckets.into_iter().map(bucket).collect()
     }
 
-    /// The parts in a message, of rows with these columns.
+    /// Decodes the partial aggregates of rows with these columns.
     ///
     /// # Errors
-    /// They are no parts of an answer to this question.
+    /// The buckets do not match this query.
     pub fn read_parts(
         &self,
         buckets: &[pb::Bucket],
         columns: &[Column],
     ) -> Result<Parts, Malformed> {
-        let mut read = Parts::default();
+        let mut decoded = Parts::default();
         for bucket in buckets {
             if (bucket.parts.len(), bucket.group.len()) != (self.aggregates.len(), self.by.len()) {
                 return Err(Malformed("parts"));
@@ -238,9 +238,9 @@ impl Question {
             let id = (Group(group.collect::<Result<_, _>>()?), bucket.start);
             let parts = self.aggregates.iter().zip(&bucket.parts);
             let parts = parts.map(|(aggregate, part)| read_part(*aggregate, part, columns));
-            read.put(id, parts.collect::<Result<_, _>>()?);
+            decoded.put(id, parts.collect::<Result<_, _>>()?);
         }
-        Ok(read)
+        Ok(decoded)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The UTC offsets of one time zone, as a table that travels with a query.
+//! The UTC offsets of one time zone, as a table that is sent with a query.
 //!
 //! The client looks the zone up and sends the table to the tablets. A query therefore has one result even if the machines
 //! have different versions of the time zone database.
@@ -11,7 +11,7 @@ use stela_types::wire::Malformed;
 use super::zones;
 
 const DAY_SECONDS: i64 = 86_400;
-/// The table ends with the year 2099. A later year uses the last year before it that has the same calendar.
+/// The table ends with the year 2099. A later year uses the last year in the table that has the same calendar.
 const END_YEAR: i32 = 2100;
 const END_SECONDS: i64 = 4_102_444_800;
 const MAX_TRANSITIONS: usize = 2000;
@@ -27,7 +27,7 @@ pub(crate) struct ZoneRules {
 }
 
 impl ZoneRules {
-    /// The rules that this machine has for a zone.
+    /// Looks up a zone in this machine's time zone database.
     pub(crate) fn find(name: &str) -> Option<Self> {
         let zone = zones::find(name)?;
         let first = Timestamp::UNIX_EPOCH;
@@ -41,13 +41,13 @@ impl ZoneRules {
         Some(Self { name: zone.iana_name().unwrap_or(name).to_owned(), transitions, offsets })
     }
 
-    /// The offset from UTC at a time.
+    /// Returns the UTC offset at `time`.
     pub(crate) fn offset(&self, time: i64) -> i64 {
         let time = if time < END_SECONDS { time } else { in_equivalent_year(time).unwrap_or(time) };
         self.offsets[self.transitions.partition_point(|change| *change <= time)].into()
     }
 
-    /// The first time at which clocks show `local`, or `None` if they skip it.
+    /// Returns the earliest time at which local clocks show `local`, or `None` if they skip it.
     pub(crate) fn earliest(&self, local: i64) -> Option<i64> {
         let candidates =
             [-DAY_SECONDS, 0, DAY_SECONDS].map(|shift| local - self.offset(local + shift));
@@ -73,7 +73,7 @@ impl ZoneRules {
     }
 }
 
-/// The same time of the same day in a year of the table whose days fall on the same weekdays.
+/// Maps a time to the same date and time in a year of the table that has the same calendar.
 fn in_equivalent_year(time: i64) -> Option<i64> {
     let new_year = DateTime::from_timestamp(time, 0)?.date_naive().with_ordinal(1)?;
     let mut years = (END_YEAR - 28..END_YEAR).filter_map(|year| NaiveDate::from_yo_opt(year, 1));

@@ -34,19 +34,19 @@ pub fn find(name: &str) -> Option<TimeZone> {
     DATABASES.iter().find_map(|database| database.get(name).ok()).filter(|zone| !zone.is_unknown())
 }
 
-/// Every named zone.
+/// Returns all named zones.
 pub fn all() -> impl Iterator<Item = TimeZone> {
     DATABASES[1].available().chain(DATABASES[0].available()).filter_map(|name| find(name.as_str()))
 }
 
-/// The zone of this machine, or the one that `TZ` names.
+/// Returns the zone of this machine, or the zone that `TZ` names.
 #[must_use]
 pub fn local() -> TimeZone {
     let system = TimeZone::system();
     system.iana_name().and_then(find).unwrap_or(system)
 }
 
-/// A time in ms since 1970, as the clock of this machine shows it.
+/// Converts a time in ms since 1970 to local time.
 #[must_use]
 pub fn local_time(millis: i64) -> Option<DateTime<FixedOffset>> {
     let offset = local().to_offset(Timestamp::from_millisecond(millis).ok()?);
@@ -54,14 +54,15 @@ pub fn local_time(millis: i64) -> Option<DateTime<FixedOffset>> {
     Some(DateTime::from_timestamp_millis(millis)?.with_timezone(&offset))
 }
 
-/// The present, as the clock of this machine shows it.
+/// Returns the current local time.
 #[must_use]
 pub fn local_now() -> DateTime<FixedOffset> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(now.as_millis()).ok().and_then(local_time).unwrap_or_default()
 }
 
-/// Parses `+HH`, `+HHMM` or `+HH:MM`, optionally after `UTC` or `GMT`. A space counts as `+`, which a URL turns into one.
+/// Parses `+HH`, `+HHMM` or `+HH:MM`, optionally after `UTC` or `GMT`. A space counts as `+`, because URL decoding
+/// turns `+` into a space.
 fn fixed_offset(text: &str) -> Option<Offset> {
     let has_prefix = text.get(..3).is_some_and(|prefix| {
         ["UTC", "GMT"].iter().any(|known| prefix.eq_ignore_ascii_case(known))

@@ -1,31 +1,31 @@
-//! Who may do what, as the metadata has it.
+//! The access policy as stored in the metadata: users, roles and tokens.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// In the place of a database: all of them, and the cluster itself.
+/// The wildcard database name, which stands for all databases and the cluster itself.
 pub const ALL: &str = "*";
 
-/// What a user may do. Each role has the rights of those before it.
+/// A level of permissions. Each role includes the permissions of those before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Reads rows.
+    /// May read rows.
     Reader,
-    /// Stores and deletes rows.
+    /// May store and delete rows.
     Writer,
-    /// Creates, changes and drops tables. With a role for all databases: operates the cluster.
+    /// May create, alter and drop tables. If granted for all databases, may also operate the cluster.
     Operator,
-    /// Changes users. Only for all databases.
+    /// May manage users. This role can be granted only for all databases.
     Admin,
 }
 
 impl Role {
-    /// All of them.
+    /// All roles, from the least to the most privileged.
     pub const ALL: [Self; 4] = [Self::Reader, Self::Writer, Self::Operator, Self::Admin];
 
-    /// Its name.
+    /// Returns the name of the role.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -36,38 +36,38 @@ impl Role {
         }
     }
 
-    /// The role with that name.
+    /// Returns the role with this name, if there is one.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|role| role.name() == name)
     }
 }
 
-/// A token of a program.
+/// An access token for an application.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Token {
-    /// Its SHA-256, in hexadecimal.
+    /// The SHA-256 hash of the token, in hexadecimal.
     pub hash: String,
-    /// When it was made, ms since 1970.
+    /// The creation time in ms since 1970.
     pub made: u64,
-    /// When it ends; 0: never.
+    /// The expiry time in ms since 1970, or 0 if the token never expires.
     pub until: u64,
 }
 
 impl Token {
-    /// Whether it has not ended.
+    /// Returns whether the token has not expired at `now`.
     #[must_use]
     pub fn is_valid(&self, now: u64) -> bool {
         self.until == 0 || now < self.until
     }
 }
 
-/// A user.
+/// A user's credentials and roles.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct User {
-    /// The hash of the password (Argon2id, as a PHC string); empty: there is none.
+    /// The password hash (Argon2id, as a PHC string), or empty if the user has no password.
     pub password: String,
     /// The roles by database, or for [`ALL`].
     pub roles: BTreeMap<String, Role>,
@@ -76,20 +76,20 @@ pub struct User {
 }
 
 impl User {
-    /// Whether it may do what a role allows, in a database, or without one in the whole cluster.
+    /// Returns whether the user has at least `role` in `db`, or in the whole cluster if `db` is `None`.
     #[must_use]
     pub fn may(&self, role: Role, db: Option<&str>) -> bool {
         let has = |db: &str| self.roles.get(db).is_some_and(|has| *has >= role);
         has(ALL) || db.is_some_and(has)
     }
 
-    /// Whether it may do that in some database.
+    /// Returns whether the user has at least `role` in any database.
     #[must_use]
     pub fn may_somewhere(&self, role: Role) -> bool {
         self.roles.values().any(|has| *has >= role)
     }
 
-    /// Whether it can change users, and log in to do so at that time, in ms since 1970.
+    /// Returns whether the user is an admin who can log in at `now`, in ms since 1970.
     #[must_use]
     pub fn is_admin(&self, now: u64) -> bool {
         let logs_in = !self.password.is_empty() || self.tokens.values().any(|t| t.is_valid(now));
@@ -97,15 +97,16 @@ impl User {
     }
 }
 
-/// Who may do what.
+/// The access policy of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Access {
-    /// Everybody has to log in. Otherwise anybody may do anything.
+    /// Whether authentication is required. If not, every request is allowed.
     pub on: bool,
-    /// Connections have to be encrypted.
+    /// Whether all connections must use TLS.
     pub tls: bool,
-    /// Servers talk to each other with TLS only: all of them did when logins were turned on. From level 3 on.
+    /// Whether connections between servers must use TLS. It is set if all servers used TLS when authentication was
+    /// enabled. Requires format level 3.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub servers_tls: bool,
     /// The users by name.
@@ -113,13 +114,13 @@ pub struct Access {
 }
 
 impl Access {
-    /// Whether servers talk to each other with TLS only.
+    /// Returns whether connections between servers must use TLS.
     #[must_use]
     pub fn needs_tls(&self) -> bool {
         self.tls || self.servers_tls
     }
 
-    /// The same without what proves who somebody is.
+    /// Returns the policy without password hashes and tokens.
     #[must_use]
     pub fn without_passwords(mut self) -> Self {
         for user in self.users.values_mut() {
@@ -129,7 +130,7 @@ impl Access {
         self
     }
 
-    /// Whether nothing was ever set.
+    /// Returns whether the policy has its default value.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -156,6 +157,6 @@ mod tests {
         assert!(!user(&[(ALL, Role::Admin)]).is_admin(0), "it cannot log in");
         let token = Token { until: 5, ..Token::default() };
         let admin = User { tokens: [("t".into(), token)].into(), ..user(&[(ALL, Role::Admin)]) };
-        assert!(admin.is_admin(4) && !admin.is_admin(5), "its only token has ended");
+        assert!(admin.is_admin(4) && !admin.is_admin(5), "its only token has expired");
     }
 }

@@ -1,4 +1,4 @@
-//! Addresses of servers as people write them: `host:port`, with an IPv6 address in brackets.
+//! Validation of server addresses of the form `host:port`. An IPv6 host is written in brackets.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -9,11 +9,11 @@ pub enum EndpointError {
     #[error("'{0}' is not ip:port")]
     Malformed(String),
     /// The address is a URL.
-    #[error("'{0}' is not ip:port: leave out what stands before the host")]
+    #[error("'{0}' is not ip:port: leave out the URL scheme")]
     HasScheme(String),
     /// The host is an IPv6 address without brackets.
     #[error(
-        "'{host}:{port}' is not ip:port: an IPv6 address is written in brackets, as [{host}]:{port}"
+        "'{host}:{port}' is not ip:port: an IPv6 address must be in brackets, as [{host}]:{port}"
     )]
     MissingBrackets {
         /// The part before the last colon.
@@ -23,41 +23,41 @@ pub enum EndpointError {
     },
     /// The host is `0.0.0.0` or `[::]`, to which other machines cannot connect.
     #[error(
-        "'{0}' means every address of a machine, and others cannot connect to it: give the address at which they reach the server, and --listen={0}"
+        "'{0}' is a wildcard address, which other machines cannot connect to: specify a reachable address of the server, and set --listen={0}"
     )]
     Unspecified(String),
 }
 
-/// Checks an address at which a server listens.
+/// Validates an address on which a server listens.
 ///
 /// # Errors
-/// What is wrong, and how it is written.
+/// Fails if the address is not of the form `host:port`.
 pub fn check_listen(text: &str) -> Result<(), EndpointError> {
-    let wrong = || Err(EndpointError::Malformed(text.into()));
+    let malformed = || Err(EndpointError::Malformed(text.into()));
     if text.contains("://") {
         return Err(EndpointError::HasScheme(text.into()));
     }
-    let Some((host, port)) = text.rsplit_once(':') else { return wrong() };
+    let Some((host, port)) = text.rsplit_once(':') else { return malformed() };
     if !port.parse::<u16>().is_ok_and(|port| port != 0) {
-        return wrong();
+        return malformed();
     }
     if let Some(inner) = host.strip_prefix('[') {
         return match inner.strip_suffix(']').map(str::parse::<Ipv6Addr>) {
             Some(Ok(_)) => Ok(()),
-            _ => wrong(),
+            _ => malformed(),
         };
     }
     if host.contains(':') {
         return Err(EndpointError::MissingBrackets { host: host.into(), port: port.into() });
     }
-    let good = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
-    if host.is_empty() || !host.chars().all(good) { wrong() } else { Ok(()) }
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+    if host.is_empty() || !host.chars().all(is_allowed) { malformed() } else { Ok(()) }
 }
 
-/// Checks the address under which others reach a server.
+/// Validates the address that a server advertises to clients and other servers.
 ///
 /// # Errors
-/// What is wrong, and how it is written.
+/// Fails if the address is not of the form `host:port`, or is a wildcard address.
 pub fn check(text: &str) -> Result<(), EndpointError> {
     check_listen(text)?;
     if is_unspecified(text) {
@@ -91,16 +91,16 @@ mod tests {
         let all = "|x|10.0.0.1|:1|a:0|a:65536|a b:1|a/b:1|[::1:5|[x]:5|a!}:95|a%41:1|b\u{fc}ro:1";
         for bad in all.split('|') {
             assert!(
-                check(bad).is_err_and(|why| why.to_string().contains("is not ip:port")),
+                check(bad).is_err_and(|error| error.to_string().contains("is not ip:port")),
                 "{bad}"
             );
         }
         assert!(check("::1:6527").unwrap_err().to_string().ends_with("as [::1]:6527"));
         assert!(check("fe80::2:9527").unwrap_err().to_string().ends_with("as [fe80::2]:9527"));
         assert!(check("http://a:1").unwrap_err().to_string().contains("leave out"));
-        for every in ["0.0.0.0:6527", "[::]:6527"] {
-            let why = check(every).unwrap_err().to_string();
-            assert!(why.to_string().contains(&format!("--listen={every}")), "{why}");
+        for wildcard in ["0.0.0.0:6527", "[::]:6527"] {
+            let error = check(wildcard).unwrap_err().to_string();
+            assert!(error.to_string().contains(&format!("--listen={wildcard}")), "{error}");
         }
     }
 }

@@ -1,13 +1,13 @@
-//! A histogram of durations, as monitoring systems read it.
+//! A histogram of durations that is exported in the Prometheus format.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
-/// The upper limits of the buckets, in µs.
+/// The inclusive upper bounds of the buckets, in µs.
 const LIMITS: [u64; 10] =
     [10, 100, 1_000, 2_500, 5_000, 10_000, 25_000, 100_000, 250_000, 1_000_000];
 
-/// How many durations there were of which length.
+/// A histogram of durations with fixed buckets.
 #[derive(Clone, Default, Debug)]
 pub struct Histogram {
     buckets: [u64; LIMITS.len() + 1],
@@ -15,40 +15,41 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// Adds a duration.
-    pub fn add(&mut self, took: Duration) {
-        self.add_many(took, 1);
+    /// Records a duration.
+    pub fn add(&mut self, duration: Duration) {
+        self.add_many(duration, 1);
     }
 
-    /// Adds a duration that many times.
-    pub fn add_many(&mut self, took: Duration, times: u32) {
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+    /// Records the same duration `count` times.
+    pub fn add_many(&mut self, duration: Duration, count: u32) {
+        let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let bucket = LIMITS.iter().take_while(|limit| micros > **limit).count();
-        self.buckets[bucket] += u64::from(times);
-        self.sum += took * times;
+        self.buckets[bucket] += u64::from(count);
+        self.sum += duration * count;
     }
 
-    /// Adds everything that another one has.
+    /// Adds all samples of `other` to this histogram.
     pub fn merge(&mut self, other: &Self) {
-        self.buckets.iter_mut().zip(other.buckets).for_each(|(mine, more)| *mine += more);
+        self.buckets.iter_mut().zip(other.buckets).for_each(|(count, added)| *count += added);
         self.sum += other.sum;
     }
 
-    /// Writes its lines in the text format of Prometheus, in seconds. `label` is empty or one like `kind="put"`.
-    pub fn write(&self, name: &str, label: &str, to: &mut String) {
+    /// Appends the histogram to `out` in the Prometheus text format, in seconds. `label` is either empty or a single
+    /// label such as `kind="put"`.
+    pub fn write(&self, name: &str, label: &str, out: &mut String) {
         let limits = LIMITS.iter().map(|limit| (*limit as f64 / 1e6).to_string());
-        let (more, alone) = match label {
+        let (label_prefix, label_set) = match label {
             "" => (String::new(), String::new()),
             label => (format!("{label},"), format!("{{{label}}}")),
         };
         let mut count = 0;
-        for (limit, in_it) in limits.chain(["+Inf".into()]).zip(self.buckets) {
-            count += in_it;
-            // Writing to a string does not fail.
-            let _ = writeln!(to, "{name}_bucket{{{more}le=\"{limit}\"}} {count}");
+        for (limit, samples) in limits.chain(["+Inf".into()]).zip(self.buckets) {
+            count += samples;
+            // Writing to a string cannot fail.
+            let _ = writeln!(out, "{name}_bucket{{{label_prefix}le=\"{limit}\"}} {count}");
         }
         let sum = self.sum.as_secs_f64();
-        let _ = writeln!(to, "{name}_sum{alone} {sum}\n{name}_count{alone} {count}");
+        let _ = writeln!(out, "{name}_sum{label_set} {sum}\n{name}_count{label_set} {count}");
     }
 }
 

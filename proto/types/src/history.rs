@@ -1,41 +1,42 @@
-//! How a table was defined at an earlier time, so that a backup can bring it back as it was then.
+//! The earlier definitions of a table, which let a point-in-time restore recreate the table as it was.
 //!
-//! Invariant: columns and indexes are only added at the end, and a deleted index keeps its place. So each definition is
-//! the beginning of all later ones, with other times to live and other marks at its indexes.
+//! Invariant: columns and indexes are only appended, and a deleted index keeps its position. Each definition is
+//! therefore a prefix of all later ones, apart from the TTLs and flags of its indexes.
 
 use serde::{Deserialize, Serialize};
 
 use crate::schema::{Hidden, Table, Ttl};
 
-/// The clocks of servers may differ by that much, ms. A column that came just after a moment is left, since a row with more
-/// columns than its table cannot be read.
+/// The tolerated clock skew between servers. A column that was added this soon after the requested time is kept,
+/// because a row with more columns than its table cannot be read.
 const CLOCKS: u64 = 1000;
-/// The most indexes in all earlier definitions of a table. The oldest definitions are forgotten first.
+/// The maximum total number of indexes in the earlier definitions of a table. The oldest definitions are dropped first.
 const INDEXES: usize = 1000;
 
 /// An earlier definition of a table.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Before {
-    /// It was changed then, wall time in ms.
+    /// The wall-clock time at which this definition was replaced, in ms.
     pub until: u64,
-    /// Its name.
+    /// The name of the table.
     pub name: String,
-    /// The table had been dropped at that time, until it was brought back; 0: it was there.
+    /// The time at which the table was dropped, in ms, if it was later undropped. The value is 0 if the table was not
+    /// dropped.
     pub dropped: u64,
     /// The number of columns.
     pub columns: u32,
-    /// What was different at the indexes, in order.
+    /// The mutable state of each index, in index order.
     pub indexes: Vec<IndexBefore>,
 }
 
 /// An index in an earlier definition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct IndexBefore {
-    /// When its records expired.
+    /// The TTL of the index.
     pub ttl: Ttl,
-    /// It was deleted already.
+    /// Whether the index had already been deleted.
     pub deleted: bool,
-    /// Existing rows were still being added.
+    /// Whether the index was still being backfilled.
     pub filling: bool,
 }
 
@@ -60,7 +61,7 @@ impl Before {
 }
 
 impl Table {
-    /// Notes that this definition has replaced `old` at a time, ms since 1970.
+    /// Records that this definition replaced `old` at `now`, in ms since the Unix epoch.
     pub fn replaces(&mut self, old: &Self, now: u64) {
         let before = Before::of(old, now);
         if before == Before::of(self, now) {
@@ -73,7 +74,7 @@ impl Table {
         }
     }
 
-    /// The table as users saw it at a time, ms since 1970; `None`: there was none.
+    /// Returns the table as users saw it at `time`, in ms since the Unix epoch, or `None` if it was not visible then.
     #[must_use]
     pub fn at(&self, time: u64) -> Option<Self> {
         let then = self.before.iter().find(|before| before.until > time);

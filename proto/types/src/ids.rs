@@ -1,7 +1,7 @@
-//! Identifiers, each with a type of its own, so that an offset cannot be mistaken for an epoch.
+//! Identifier newtypes, which prevent mistakes such as passing an offset as an epoch.
 //!
-//! All are plain numbers that grow. The meta group assigns ids and epochs, and the log assigns offsets. The exception
-//! is [`Incarnation`], a random number that a process chooses when it starts.
+//! All identifiers are increasing integers. The meta group assigns IDs and epochs, and the log assigns offsets. The
+//! exception is [`Incarnation`], a random number that a process chooses when it starts.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -36,39 +36,40 @@ macro_rules! id {
 }
 
 id! {
-    /// A table. The number is unique in the cluster and never reused (R37).
+    /// The ID of a table. It is unique in the cluster and never reused (R37).
     TableId(u32)
 }
 id! {
-    /// A partition of a table, counted from 0.
+    /// The number of a partition within its table, starting at 0.
     PartitionId(u32)
 }
 id! {
-    /// A member of the meta group, counted from 1.
+    /// The ID of a Raft member in the meta group, starting at 1.
     NodeId(u64)
 }
 id! {
-    /// A tablet in the metadata, counted from 1. It belongs for ever to the endpoint that the tablet registered first.
+    /// The ID of a tablet in the metadata, starting at 1. It is permanently bound to the endpoint that the tablet first
+    /// registered with.
     TabletId(u32)
 }
 id! {
-    /// One run of a tablet process: a random number, never 0 (R14).
+    /// Identifies a tablet process from start to exit (R14). The value is random and never 0.
     Incarnation(u64)
 }
 id! {
-    /// One term of leadership of one partition, counted from 1. 0 means "before the first" (R1).
+    /// A leadership term of one partition (R1). Epochs start at 1, and 0 precedes the first epoch.
     Epoch(u64)
 }
 id! {
-    /// The index of an entry in one partition, counted from 1 without gaps. 0 means "before the first".
+    /// The index of an entry in its partition. Offsets start at 1 and have no gaps, and 0 precedes the first entry.
     Offset(u64)
 }
 id! {
-    /// A recorded operation.
+    /// The ID of a recorded operation.
     OpId(u64)
 }
 id! {
-    /// A job over many partitions, such as a scale-out.
+    /// The ID of a job that spans many partitions, such as a scale-out.
     JobId(u64)
 }
 id! {
@@ -77,7 +78,7 @@ id! {
 }
 
 impl Offset {
-    /// The next offset.
+    /// Returns the next offset.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0 + 1)
@@ -85,7 +86,7 @@ impl Offset {
 }
 
 impl Epoch {
-    /// The next epoch.
+    /// Returns the next epoch.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0 + 1)
@@ -102,13 +103,13 @@ pub struct PartitionKey {
 }
 
 impl PartitionKey {
-    /// The partition `pid` of table `tid`.
+    /// Creates the key of partition `pid` of table `tid`.
     #[must_use]
     pub const fn new(tid: u32, pid: u32) -> Self {
         Self { tid: TableId(tid), pid: PartitionId(pid) }
     }
 
-    /// All partitions that a table can have.
+    /// Returns the range that covers all possible partitions of a table.
     #[must_use]
     pub const fn all_of(tid: TableId) -> RangeInclusive<Self> {
         Self { tid, pid: PartitionId(0) }..=Self { tid, pid: PartitionId(u32::MAX) }

@@ -1,13 +1,14 @@
-//! Keys: the values of the columns of an index, as one text.
+//! Index keys, which encode the values of an index's key columns as one string.
 //!
-//! As in OpenMLDB they are joined by `|`, and null is `-`. So `("a", "b|c")` and `("a|b", "c")` have the same key, and
-//! the text `-` has that of null. An index that [is escaped](Index::escaped) tells them apart with a `\`.
+//! As in OpenMLDB, the values are joined by `|`, and null is written as `-`. This is ambiguous: `("a", "b|c")` and
+//! `("a|b", "c")` have the same key, and the string `-` has the same key as null. An [escaped](Index::escaped) index
+//! distinguishes them with `\` escapes.
 //!
-//! **Invariants** of an index that is escaped:
-//! * Rows with other key columns have other keys.
-//! * A key without `|`, `\` and the text `-` in its columns has the bytes that it would have without escapes. So clients
-//!   that know of none go on working with such keys.
-//! * A key is not empty. Without escapes, the only column of a key may not be an empty text.
+//! **Invariants** of an escaped index:
+//! * Rows that differ in their key columns have different keys.
+//! * If no column contains `|` or `\` or equals `-`, the key is the same as without escapes. Clients that do not
+//!   support escapes therefore keep working with such keys.
+//! * A key is never empty. Without escapes, the value of a single-column key must not be an empty string.
 
 use std::borrow::Cow;
 
@@ -17,18 +18,18 @@ use crate::code::{Code, Refusal};
 use crate::row::Value;
 use crate::schema::{ColumnType, Index, Table};
 
-/// The text of a null value in a key.
+/// The representation of null in a key.
 pub const NULL: &[u8] = b"-";
 
-/// The texts that need escapes in a column of a key.
+/// The escaping mode, which determines the values that must be escaped in a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Escapes {
-    /// None.
+    /// Nothing is escaped.
     Off,
-    /// In the only column, the empty text and what could be taken for null: `-`, and what both become. A key is never
-    /// empty.
+    /// For single-column keys. Escapes the empty string (a key is never empty), the string `-` (which would read as
+    /// null), and strings that look like an escaped form of either.
     Null,
-    /// In one of several columns, `-` and texts with `|` or `\`.
+    /// For multi-column keys. Escapes the string `-` and strings that contain `|` or `\`.
     All,
 }
 
@@ -61,7 +62,7 @@ impl Escapes {
         }
     }
 
-    /// The key of columns with these texts. `None`: the column is null.
+    /// Joins column values into a key. A value of `None` is null.
     fn join<T: AsRef<[u8]>>(self, texts: impl Iterator<Item = Option<T>>) -> Bytes {
         let mut key = Vec::new();
         for (at, text) in texts.enumerate() {
@@ -77,7 +78,7 @@ impl Escapes {
     }
 }
 
-/// The key of columns with these texts in an index without escapes. `None`: the column is null.
+/// Joins column values into the key of an unescaped index. A value of `None` is null.
 pub fn join<T: AsRef<[u8]>>(texts: impl IntoIterator<Item = Option<T>>) -> Bytes {
     Escapes::Off.join(texts.into_iter())
 }
@@ -95,7 +96,8 @@ impl Index {
         if self.escaped { Escapes::of(self.columns.len()) } else { Escapes::Off }
     }
 
-    /// Whether a key may be another one than that of the same columns without escapes. It is certain only for the row.
+    /// Returns whether the escaped and unescaped keys of these column values may differ. The key alone is ambiguous, so
+    /// only the row gives a definite answer.
     #[must_use]
     pub fn may_have_escapes(&self, key: &[u8]) -> bool {
         match self.escapes() {
@@ -112,30 +114,31 @@ impl Index {
         }
     }
 
-    /// The key whose columns have the text `-` where this one has null; `None`: it has none, or they are the same.
+    /// Returns this key with each null replaced by the string `-`, or `None` if it contains no null or the index does
+    /// not distinguish the two.
     #[must_use]
     pub fn with_dashes(&self, key: &[u8]) -> Option<Bytes> {
         if !self.may_have_escapes(key) {
             return None;
         }
-        let (mut dashes, mut begins) = (Vec::with_capacity(key.len() + 1), true);
+        let (mut dashes, mut at_column_start) = (Vec::with_capacity(key.len() + 1), true);
         let mut bytes = key.iter().peekable();
         while let Some(byte) = bytes.next() {
-            let ends = bytes.peek().is_none_or(|next| **next == b'|');
-            if begins && ends && *byte == b'-' {
+            let at_column_end = bytes.peek().is_none_or(|next| **next == b'|');
+            if at_column_start && at_column_end && *byte == b'-' {
                 dashes.push(b'\\');
             }
             dashes.push(*byte);
             dashes.extend(bytes.next_if(|_| *byte == b'\\'));
-            begins = *byte == b'|';
+            at_column_start = *byte == b'|';
         }
         (dashes != key).then(|| dashes.into())
     }
 
-    /// Refuses a key that no row can have. Clients that do not know of escapes send such keys.
+    /// Rejects a key that no row can have. Clients that do not support escapes send such keys.
     ///
     /// # Errors
-    /// How the key is written.
+    /// Fails with a message that explains the escape syntax.
     pub fn check_key(&self, key: &[u8]) -> Result<(), Refusal> {
         if self.escapes() != Escapes::All
             || !self.may_have_escapes(key)
@@ -153,38 +156,40 @@ impl Index {
     }
 }
 
-/// The number of columns of a key with escapes; `None`: one of them is none.
+/// Returns the number of columns in an escaped key, or `None` if the key contains an invalid escape sequence.
 fn columns_of(key: &[u8]) -> Option<usize> {
-    let (mut columns, mut begins, mut bytes) = (1, true, key.iter().peekable());
+    let (mut columns, mut at_column_start, mut bytes) = (1, true, key.iter().peekable());
     while let Some(byte) = bytes.next() {
         match byte {
             b'|' => columns += 1,
             b'\\' => match bytes.next() {
                 Some(b'|' | b'\\') => {}
-                Some(b'-') if begins && bytes.peek().is_none_or(|next| **next == b'|') => {}
+                Some(b'-') if at_column_start && bytes.peek().is_none_or(|next| **next == b'|') => {
+                }
                 _ => return None,
             },
             _ => {}
         }
-        begins = *byte == b'|';
+        at_column_start = *byte == b'|';
     }
     Some(columns)
 }
 
 impl Table {
-    /// The key of a row in an index.
+    /// Returns the key of a row in an index.
     #[must_use]
     pub fn key(&self, index: &Index, values: &[Value]) -> Bytes {
         index.escapes().join(self.key_columns(index, values).map(text))
     }
 
-    /// The key of a row with escapes, also if the index has none: rows with other key columns have another one.
+    /// Returns the escaped key of a row, even if the index is unescaped. Rows that differ in their key columns never
+    /// share this key.
     #[must_use]
     pub fn exact_key(&self, index: &Index, values: &[Value]) -> Bytes {
         Escapes::of(index.columns.len()).join(self.key_columns(index, values).map(text))
     }
 
-    /// Whether the row has another key in the index than it would have without escapes.
+    /// Returns whether the row's key in this index differs from its unescaped key.
     #[must_use]
     pub fn needs_escapes(&self, index: &Index, values: &[Value]) -> bool {
         let escapes = index.escapes();
@@ -195,8 +200,8 @@ impl Table {
         escapes != Escapes::Off && self.key_columns(index, values).any(needs)
     }
 
-    /// The key of rows whose key columns have these texts; `None`: null. If rows with other columns can have it too,
-    /// also the [exact](Self::exact_key) one, which tells them apart.
+    /// Returns the key for these column values, where `None` is null. If rows with different values can have the same
+    /// key, also returns the [exact](Self::exact_key) key, which distinguishes them.
     pub fn key_of<T: AsRef<[u8]>>(
         &self,
         index: &Index,
@@ -206,21 +211,23 @@ impl Table {
             self.column(column).is_some_and(|at| self.columns[at].kind == ColumnType::Varchar)
         };
         let are_text: Vec<bool> = index.columns.iter().map(is_text).collect();
-        // Where no text can be, `-` is null.
+        // In a column that is not a string, `-` means null.
         let texts = || {
             let given = texts.iter().map(|text| text.as_ref().map(AsRef::as_ref));
-            given.zip(&are_text).map(|(text, is)| text.filter(|text| *is || *text != NULL))
+            given
+                .zip(&are_text)
+                .map(|(text, is_string)| text.filter(|text| *is_string || *text != NULL))
         };
-        let several = are_text.iter().filter(|is| **is).count() > 1;
-        let shared = |(text, is): (Option<&[u8]>, &bool)| {
-            *is && text.is_none_or(|text| text == NULL || (several && text.contains(&b'|')))
+        let several = are_text.iter().filter(|is_string| **is_string).count() > 1;
+        let shared = |(text, is_string): (Option<&[u8]>, &bool)| {
+            *is_string && text.is_none_or(|text| text == NULL || (several && text.contains(&b'|')))
         };
         let shared = !index.escaped && texts().zip(&are_text).any(shared);
         let exact = shared.then(|| Escapes::of(index.columns.len()).join(texts()));
         (index.escapes().join(texts()), exact)
     }
 
-    /// The texts of a row's key columns in an index; `None`: null.
+    /// Returns the values of a row's key columns as strings, with `None` for null.
     #[must_use]
     pub fn key_texts<'a>(
         &'a self,
@@ -246,7 +253,7 @@ mod tests {
     use super::*;
     use crate::schema::Column;
 
-    /// A table with an index of all these columns.
+    /// Creates a table with one index over all of these columns.
     fn table(kinds: &[ColumnType], escaped: bool) -> Table {
         let names: Vec<String> = (0..kinds.len()).map(|at| format!("c{at}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -280,7 +287,7 @@ mod tests {
         assert_eq!(keys(&[Some("a|b"), Some("c")]), ["a|b|c", r"a\|b|c"]);
         assert_eq!(keys(&[Some("-"), None]), ["-|-", r"\-|-"]);
         assert_eq!(keys(&[Some(r"\"), Some("-7")]), [r"\|-7", r"\\|-7"]);
-        // In an index of one column, only null has to be told apart.
+        // In a single-column index, only null must be distinguished.
         assert_eq!(keys(&[Some(r"C:\a|b-")]), [r"C:\a|b-", r"C:\a|b-"]);
         assert_eq!(keys(&[Some("-")]), ["-", r"\-"]);
         assert_eq!(keys(&[Some(r"\-")]), [r"\-", r"\\-"]);
@@ -333,7 +340,7 @@ mod tests {
         };
         assert_eq!(exact(&[text, text], &[Some("a|b"), Some("c")]), Some(r"a\|b|c".into()));
         assert_eq!(exact(&[text, text], &[Some(r"C:\a"), Some("c")]), None);
-        // The bars of the text are all that do not belong to the numbers.
+        // Integers contain no `|`, so any additional `|` must belong to the only string.
         assert_eq!(exact(&[text, int], &[Some("a|b"), Some("7")]), None);
         assert_eq!(exact(&[text, int], &[Some("a"), None]), None);
         assert_eq!(exact(&[text, int], &[Some("a"), Some("-")]), None);
@@ -341,7 +348,7 @@ mod tests {
         assert_eq!(exact(&[text], &[Some("-")]), Some(r"\-".into()));
     }
 
-    /// Columns, and two rows of them that are often alike.
+    /// Generates column types and two rows that are often similar.
     fn rows() -> impl Strategy<Value = (Vec<ColumnType>, [Vec<Value>; 2])> {
         let text = || r"[-|\\a]{0,3}".prop_map(Value::Varchar);
         let number = || prop_oneof![Just(Value::Null), (-2..2i32).prop_map(Value::Int)];
@@ -368,14 +375,14 @@ mod tests {
             prop_assert_eq!(key == new.key(index, &other), one == other);
             prop_assert_eq!(old.exact_key(old_index, &one), key.clone());
             prop_assert_eq!(new.needs_escapes(index, &one), key != plain);
-            // Ordinary keys keep their bytes, and servers see which are not.
+            // Ordinary keys are unchanged, and servers can recognize the others.
             let escapes = |text: &str| text == "-" || text.contains(['|', '\\']) && kinds.len() > 1;
             let special = one.iter().any(|v| matches!(v, Value::Varchar(text) if escapes(text)));
             prop_assert!(!key.is_empty());
             prop_assert!(special || key == plain || kinds.len() == 1);
             prop_assert!(key == plain || index.may_have_escapes(&plain) && index.may_have_escapes(&key));
             prop_assert_eq!(index.check_key(&key), Ok(()));
-            // Without escapes, whoever shares a key knows it.
+            // In an unescaped index, every collision is detected.
             let texts = |row: &[Value]| -> Vec<Option<String>> {
                 row.iter().map(|v| (*v != Value::Null).then(|| v.text())).collect()
             };

@@ -1,9 +1,9 @@
-//! The format level: the features that every process of a cluster understands.
+//! The format level, which is the set of features that every process in a cluster supports.
 //!
-//! Processes of different versions work side by side during an upgrade. A command or field of the metadata, a rule for
-//! applying commands, a record or a message belongs to a new level if an older process would not understand it, or
-//! would silently drop it. The level *in force* is part of the metadata. It rises when every process supports the next
-//! level, and never falls. Features of a higher level are neither written nor requested before.
+//! Processes of different versions run side by side during an upgrade. A metadata command or field, a rule for applying
+//! commands, a record or a message belongs to a new level if an older process would not understand it or would silently
+//! drop it. The *active* level is part of the metadata. It increases when every process supports the next level, and
+//! never decreases. Features above the active level are neither written nor requested.
 
 use std::fmt;
 
@@ -14,30 +14,30 @@ use serde::{Deserialize, Serialize};
 #[serde(from = "u32")]
 pub struct Level(pub u32);
 
-/// From this level on servers prove that they know a secret of the cluster, and never send it.
+/// The level from which servers prove that they know a cluster secret instead of sending it.
 pub const PROOFS: Level = Level(3);
 
 impl Level {
-    /// The level of the first release, whose messages do not name a level.
+    /// The level of the first release, whose messages contain no level.
     pub const FIRST: Self = Self(1);
     /// The highest level that this version supports.
     pub const KNOWN: Self = Self(4);
 
-    /// The level in a message. A process that sends none is of the first release.
+    /// Decodes the level in a message. A process that sends no level (0) runs the first release.
     #[must_use]
-    pub fn of_message(said: u32) -> Self {
-        Self(said.max(Self::FIRST.0))
+    pub fn of_message(reported: u32) -> Self {
+        Self(reported.max(Self::FIRST.0))
     }
 
-    /// Whether this is the first level. It is left out of stored data, so that level 1 is written as the first release
-    /// wrote it.
+    /// Returns whether this is the first level. The first level is omitted from stored data, which thus stays identical
+    /// to what the first release wrote.
     #[must_use]
     pub fn is_first(&self) -> bool {
         *self <= Self::FIRST
     }
 }
 
-/// What is stored may be damaged: there is no level 0.
+/// Maps 0 to the first level. There is no level 0, but stored data may be corrupt.
 impl From<u32> for Level {
     fn from(stored: u32) -> Self {
         Self::of_message(stored)

@@ -1,5 +1,5 @@
-//! What clients and servers share: identifiers, tables and their options, the bytes of rows, the partition of a key,
-//! refusals, and how all of them are sent.
+//! Types shared by clients and servers: identifiers, tables and their options, the row encoding, key partitioning,
+//! errors, and their protobuf conversions.
 
 pub mod access;
 pub mod clock;

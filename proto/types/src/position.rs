@@ -4,13 +4,14 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A position in a log: segment number times segment length plus byte. It always grows; 0 is before the first record.
+/// A position in a log, computed as `segment number * segment length + byte offset`. Positions only increase, and 0
+/// precedes the first record.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Position(pub u64);
 
 impl Position {
-    /// Whether it is before the first record.
+    /// Returns whether this position precedes the first record.
     #[must_use]
     pub fn is_start(&self) -> bool {
         self.0 == 0

@@ -1,6 +1,6 @@
-//! From a key to its partition.
+//! Maps keys to partitions.
 //!
-//! The hash is OpenMLDB's, MurmurHash64A with its seed (Austin Appleby, public domain), so that a key lands in the
+//! The hash function is MurmurHash64A (Austin Appleby, public domain) with OpenMLDB's seed, so that a key maps to the
 //! partition that existing tools expect.
 
 use crate::code::{Code, Refusal};
@@ -10,7 +10,7 @@ const SEED: u64 = 0xe17a_1465;
 const M: u64 = 0xc6a4_a793_5bd1_e995;
 const R: u32 = 47;
 
-/// MurmurHash64A.
+/// Computes the MurmurHash64A hash of `key`.
 #[must_use]
 pub fn murmur64(key: &[u8], seed: u64) -> u64 {
     let mut h = seed ^ (key.len() as u64).wrapping_mul(M);
@@ -30,25 +30,25 @@ pub fn murmur64(key: &[u8], seed: u64) -> u64 {
     h ^ (h >> R)
 }
 
-/// The partition of `key` in a table of `partitions` (at least 1) partitions.
+/// Returns the partition of `key` in a table with `partitions` partitions (at least 1).
 #[must_use]
 pub fn partition_of(key: &[u8], partitions: u32) -> PartitionId {
     let hash = murmur64(key, SEED).cast_signed().unsigned_abs();
     PartitionId(u32::try_from(hash % u64::from(partitions.max(1))).unwrap_or(0))
 }
 
-/// Refuses a key that a client has sent to a partition where it does not belong: nobody would find it there. Without a
-/// number of partitions (0) every key belongs anywhere.
+/// Rejects a key that a client sent to the wrong partition, where reads would never find it. If the number of
+/// partitions is unknown (0), every key is accepted.
 ///
 /// # Errors
-/// The partition of the key.
+/// Fails with a message that names the correct partition.
 pub fn check(key: &[u8], sent_to: u32, partitions: u32) -> Result<(), Refusal> {
-    let own = partition_of(key, partitions).0;
-    if own == sent_to || partitions == 0 {
+    let expected = partition_of(key, partitions).0;
+    if expected == sent_to || partitions == 0 {
         return Ok(());
     }
     let text = format!(
-        "the key belongs to partition {own}, and not to {sent_to}: the client computes another hash than the cluster"
+        "the key belongs to partition {expected}, not to {sent_to}: the client must use the same hash function as the cluster"
     );
     Err(Refusal::new(Code::WrongPartition, text))
 }
@@ -61,13 +61,13 @@ mod tests {
     fn a_key_belongs_to_one_partition() {
         let own = partition_of(b"key1", 8).0;
         assert_eq!(check(b"key1", own, 8), Ok(()));
-        let refused = check(b"key1", own + 1, 8).unwrap_err();
-        assert!(refused.text.contains(&format!("partition {own}")), "{refused}");
+        let error = check(b"key1", own + 1, 8).unwrap_err();
+        assert!(error.text.contains(&format!("partition {own}")), "{error}");
     }
 
     #[test]
     fn agrees_with_the_published_algorithm() {
-        // Values of the reference implementation.
+        // The expected values come from the reference implementation.
         assert_eq!(murmur64(b"", 0), 0);
         assert_eq!(murmur64(b"hello", 0), 0x1e68_d17c_457b_f117);
     }

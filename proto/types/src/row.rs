@@ -1,19 +1,22 @@
-//! The bytes of a row.
+//! The binary encoding of rows.
 //!
 //! ```text
 //! format u8 = 2 | number of columns n u16 | null bitmap ceil(n/8) | each non-null column in order
 //! bool 1, smallint 2, int and date 4, bigint and timestamp 8, float 4, double 8 bytes, little endian;
 //! varchar: length u32, bytes
 //! ```
-//! Columns are only ever appended. A row that was written before a column was added reads as null there. A row of a
-//! newer version of the table is read as far as its columns are known. Rows of format 1 (`1 | schema version u8 | null
-//! bitmap | columns`) do not record the number of columns: it is that of the table, or smaller if the bytes are for
-//! fewer columns. Decoding never panics, whatever the bytes are.
+//! Columns are only ever appended. A column that was added after a row was written reads as null. If a row was written
+//! with a newer table definition, only the known columns are decoded.
+//!
+//! Rows of format 1 (`1 | schema version u8 | null bitmap | columns`) do not record their number of columns. The
+//! decoder tries the table's number first, and then smaller ones until the bytes fit.
+//!
+//! Decoding never panics, whatever the input.
 
 use crate::schema::{Column, ColumnType};
 
 const FORMAT: u8 = 2;
-/// The format without a number of columns.
+/// The legacy format, which does not record the number of columns.
 const UNCOUNTED: u8 = 1;
 
 /// A value of a column.
@@ -37,11 +40,11 @@ pub enum Value {
     Varchar(String),
     /// Days since 1970-01-01.
     Date(i32),
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     Timestamp(i64),
 }
 
-/// A value of a column where it is stored.
+/// A column value that borrows from an encoded row.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub enum Field<'a> {
     /// Null.
@@ -74,7 +77,7 @@ impl<'a> From<&'a Value> for Field<'a> {
 }
 
 impl Field<'_> {
-    /// A copy as a value of that type; `None`: it is not one.
+    /// Converts the field to an owned value of type `kind`. Returns `None` if it does not fit that type.
     #[must_use]
     pub fn value(self, kind: ColumnType) -> Option<Value> {
         Some(match (self, kind) {
@@ -85,7 +88,7 @@ impl Field<'_> {
             (Self::Whole(v), ColumnType::Date) => Value::Date(v.try_into().ok()?),
             (Self::Whole(v), ColumnType::BigInt) => Value::BigInt(v),
             (Self::Whole(v), ColumnType::Timestamp) => Value::Timestamp(v),
-            #[allow(clippy::cast_possible_truncation)] // it was one
+            #[allow(clippy::cast_possible_truncation)] // the value was widened from an f32
             (Self::Real(v), ColumnType::Float) => Value::Float(v as f32),
             (Self::Real(v), ColumnType::Double) => Value::Double(v),
             (Self::Text(v), ColumnType::Varchar) => Value::Varchar(v.into()),
@@ -94,20 +97,20 @@ impl Field<'_> {
     }
 }
 
-/// Why a text is no value of a column, or bytes are no row.
+/// The reason why a value cannot be parsed, or a row cannot be encoded or decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RowError {
-    /// The text does not fit the type of the column.
+    /// The string is not a valid value for the column's type.
     #[error("'{text}' is not a {kind} (column {column})")]
     Text {
-        /// The text.
+        /// The rejected string.
         text: String,
-        /// The type.
+        /// The column's type.
         kind: ColumnType,
         /// The column's name.
         column: String,
     },
-    /// A null in a column that does not allow it.
+    /// The value of this `NOT NULL` column is null.
     #[error("column {0} may not be null")]
     Null(String),
     /// The number of values differs from the number of columns.
@@ -118,24 +121,24 @@ pub enum RowError {
         /// The number of columns.
         want: usize,
     },
-    /// A value whose type is not that of its column.
-    #[error("value of another type in column {0}")]
+    /// The value of this column has the wrong type.
+    #[error("the value for column {0} has the wrong type")]
     Kind(String),
-    /// The bytes are no row of this table.
+    /// The bytes are not a valid row of this table.
     #[error("invalid value")]
     Bytes,
-    /// A newer version wrote the row.
-    #[error("row format {0} is newer than this version knows")]
+    /// The row is in this unknown format, which a newer version wrote.
+    #[error("row format {0} requires a newer version of Stela")]
     Newer(u8),
 }
 
 impl Value {
-    /// Parses a value as `ns_client` accepts it. `null` is a null.
+    /// Parses a value in the syntax of `ns_client`. The string `null` is parsed as null.
     ///
     /// # Errors
     /// [`RowError::Text`], [`RowError::Null`].
     pub fn parse(text: &str, column: &Column) -> Result<Self, RowError> {
-        let bad =
+        let invalid =
             || RowError::Text { text: text.into(), kind: column.kind, column: column.name.clone() };
         if text == "null" {
             return if column.not_null {
@@ -148,30 +151,30 @@ impl Value {
             ColumnType::Bool => Self::Bool(match text {
                 "true" | "True" | "TRUE" | "1" => true,
                 "false" | "False" | "FALSE" | "0" => false,
-                _ => return Err(bad()),
+                _ => return Err(invalid()),
             }),
-            ColumnType::SmallInt => Self::SmallInt(text.parse().map_err(|_| bad())?),
-            ColumnType::Int => Self::Int(text.parse().map_err(|_| bad())?),
-            ColumnType::BigInt => Self::BigInt(text.parse().map_err(|_| bad())?),
+            ColumnType::SmallInt => Self::SmallInt(text.parse().map_err(|_| invalid())?),
+            ColumnType::Int => Self::Int(text.parse().map_err(|_| invalid())?),
+            ColumnType::BigInt => Self::BigInt(text.parse().map_err(|_| invalid())?),
             ColumnType::Float => {
-                let number: f32 = text.parse().map_err(|_| bad())?;
+                let number: f32 = text.parse().map_err(|_| invalid())?;
                 Self::Float(
-                    Some(number).filter(|n| n.is_finite() || says_so(text)).ok_or_else(bad)?,
+                    Some(number).filter(|n| n.is_finite() || says_so(text)).ok_or_else(invalid)?,
                 )
             }
             ColumnType::Double => {
-                let number: f64 = text.parse().map_err(|_| bad())?;
+                let number: f64 = text.parse().map_err(|_| invalid())?;
                 Self::Double(
-                    Some(number).filter(|n| n.is_finite() || says_so(text)).ok_or_else(bad)?,
+                    Some(number).filter(|n| n.is_finite() || says_so(text)).ok_or_else(invalid)?,
                 )
             }
             ColumnType::Varchar => Self::Varchar(text.into()),
-            ColumnType::Date => Self::Date(date::parse(text).ok_or_else(bad)?),
-            ColumnType::Timestamp => Self::Timestamp(text.parse().map_err(|_| bad())?),
+            ColumnType::Date => Self::Date(date::parse(text).ok_or_else(invalid)?),
+            ColumnType::Timestamp => Self::Timestamp(text.parse().map_err(|_| invalid())?),
         })
     }
 
-    /// The text of a value in keys and in printed tables. Null is `-`.
+    /// Formats the value for keys and printed tables. Null is formatted as `-`.
     #[must_use]
     pub fn text(&self) -> String {
         match self {
@@ -203,7 +206,7 @@ impl Value {
     }
 }
 
-/// Whether a text names infinity or `NaN`. A number that is too large would be infinity, too.
+/// Returns whether `text` spells out infinity or `NaN`, as opposed to a number that overflows to infinity.
 fn says_so(text: &str) -> bool {
     !text.contains(|c: char| c.is_ascii_digit())
 }
@@ -244,7 +247,7 @@ pub fn encode(columns: &[Column], values: &[Value]) -> Result<Vec<u8>, RowError>
     Ok(out)
 }
 
-/// The number of columns that the table had when the row was written; `None`: it does not say it.
+/// Returns the number of columns that the table had when the row was written, or `None` if the row does not record it.
 #[must_use]
 pub fn columns_of(row: &[u8]) -> Option<usize> {
     match row {
@@ -271,12 +274,12 @@ pub fn decode(columns: &[Column], bytes: &[u8]) -> Result<Vec<Value>, RowError> 
     }
 }
 
-/// The number of columns in a row that does not say it, and their values.
+/// Decodes a row in the legacy format. Returns the inferred number of columns and the values.
 fn uncounted(columns: &[Column], rest: &[u8]) -> Option<(usize, Vec<Value>)> {
-    // Try the highest number of columns first: it is right unless columns were added since.
-    let least = usize::from(!columns.is_empty());
+    // Try the highest number of columns first, which is correct unless columns were added after the row was written.
+    let min_count = usize::from(!columns.is_empty());
     let fits = |count| Some((count, counted(columns, count, rest).ok()?));
-    (least..=columns.len()).rev().find_map(fits)
+    (min_count..=columns.len()).rev().find_map(fits)
 }
 
 /// Decodes a row that was written with `count` columns.
@@ -286,8 +289,8 @@ fn counted(columns: &[Column], count: usize, mut rest: &[u8]) -> Result<Vec<Valu
         return Err(RowError::Bytes);
     }
     let nulls = take(&mut rest, count.div_ceil(8))?;
-    let beyond = count.div_ceil(8) * 8 - count;
-    if nulls.last().is_some_and(|last| u32::from(*last) >> (8 - beyond) != 0) {
+    let padding_bits = count.div_ceil(8) * 8 - count;
+    if nulls.last().is_some_and(|last| u32::from(*last) >> (8 - padding_bits) != 0) {
         return Err(RowError::Bytes);
     }
     let mut values = Vec::with_capacity(columns.len());
@@ -308,7 +311,7 @@ fn is_null(nulls: &[u8], at: usize) -> bool {
     nulls[at / 8] >> (at % 8) & 1 == 1
 }
 
-/// The next value in the bytes of a row.
+/// Decodes the next field of a row and advances `rest` past it.
 #[inline(always)]
 fn field<'a>(kind: ColumnType, is_null: bool, rest: &mut &'a [u8]) -> Result<Field<'a>, RowError> {
     if is_null {
@@ -329,8 +332,11 @@ fn field<'a>(kind: ColumnType, is_null: bool, rest: &mut &'a [u8]) -> Result<Fie
     })
 }
 
-/// Finds the values of the first columns in a row, without a copy, and calls `see` with each. `wanted` has an entry for each
-/// of them: a text that is not wanted is skipped, and null. What follows them is not looked at. Columns that were added after it was written are null.
+/// Calls `visit` with each of the first `wanted.len()` fields of a row, without copying them. The rest of the row is
+/// not examined.
+///
+/// A string whose entry in `wanted` is false is skipped and reported as null. Columns that were added after the row was
+/// written are also null.
 ///
 /// # Errors
 /// [`RowError::Bytes`], [`RowError::Newer`].
@@ -339,9 +345,9 @@ pub fn first<'a>(
     columns: &[Column],
     wanted: &[bool],
     bytes: &'a [u8],
-    see: impl FnMut(Field<'a>),
+    visit: impl FnMut(Field<'a>),
 ) -> Result<(), RowError> {
-    walk(columns, wanted.iter().copied(), bytes, see)
+    walk(columns, wanted.iter().copied(), bytes, visit)
 }
 
 #[inline]
@@ -349,7 +355,7 @@ fn walk<'a>(
     columns: &[Column],
     wanted: impl Iterator<Item = bool>,
     bytes: &'a [u8],
-    mut see: impl FnMut(Field<'a>),
+    mut visit: impl FnMut(Field<'a>),
 ) -> Result<(), RowError> {
     let (count, mut rest) = match bytes {
         [FORMAT, low, high, rest @ ..] => (u16::from_le_bytes([*low, *high]).into(), rest),
@@ -362,27 +368,28 @@ fn walk<'a>(
         let is_null = at >= count || is_null(nulls, at);
         if column.kind == ColumnType::Varchar && !wanted && !is_null {
             text(&mut rest)?;
-            see(Field::Null);
+            visit(Field::Null);
         } else {
-            see(field(column.kind, is_null, &mut rest)?);
+            visit(field(column.kind, is_null, &mut rest)?);
         }
     }
     Ok(())
 }
 
-/// Finds one column in many rows. What can be known from the columns alone is worked out once.
+/// Extracts one column from many rows. The offsets that depend only on the schema are precomputed.
 #[derive(Clone, Debug)]
 pub struct Locator<'a> {
     columns: &'a [Column],
     at: usize,
-    /// For each text before the column, how many bytes lie between the last text and it.
+    /// For each string column before the target column, the size of the fixed-width columns between the previous string
+    /// and this one.
     before_texts: Vec<usize>,
-    /// The same for the column itself.
+    /// The size of the fixed-width columns between the last such string and the target column.
     before_column: usize,
 }
 
 impl<'a> Locator<'a> {
-    /// Of the column with this number, which must exist.
+    /// Creates a locator for the column at position `at`, which must exist.
     #[must_use]
     pub fn new(columns: &'a [Column], at: usize) -> Self {
         let (mut before_texts, mut bytes) = (Vec::new(), 0);
@@ -398,14 +405,15 @@ impl<'a> Locator<'a> {
         Self { columns, at, before_texts, before_column: bytes }
     }
 
-    /// The type of the column.
+    /// Returns the type of the column.
     #[inline]
     #[must_use]
     pub fn kind(&self) -> ColumnType {
         self.columns[self.at].kind
     }
 
-    /// The row from the value of the column on, if it has that one and all before it. Otherwise ask [`field`](Self::field).
+    /// Returns the bytes of the row starting at the column's value. This fast path requires that the column and all
+    /// earlier ones are present and not null. If it returns `None`, use [`field`](Self::field).
     #[inline(always)]
     #[must_use]
     pub fn bytes<'r>(&self, row: &'r [u8]) -> Option<&'r [u8]> {
@@ -423,7 +431,7 @@ impl<'a> Locator<'a> {
         rest.get(self.before_column..)
     }
 
-    /// The value of the column, as [`first`] finds it.
+    /// Returns the value of the column, with the same result as [`first`].
     ///
     /// # Errors
     /// [`RowError::Bytes`], [`RowError::Newer`].
@@ -460,7 +468,7 @@ fn array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], RowError> {
     take(rest, N)?.try_into().map_err(|_| RowError::Bytes)
 }
 
-/// Converts between days since 1970 and text, by Howard Hinnant's `days_from_civil`.
+/// Converts between days since 1970-01-01 and date strings, using Howard Hinnant's `days_from_civil` algorithm.
 mod date {
     pub(super) fn parse(text: &str) -> Option<i32> {
         let mut parts = text.split('-');
@@ -591,7 +599,7 @@ mod tests {
             if old {
                 bytes.splice(..3, [UNCOUNTED, 1]);
             }
-            // Rows of that format may have several readings.
+            // Rows in the legacy format can be ambiguous.
             if let Ok(decoded) = decode(&all, &bytes) {
                 let mut found = Vec::new();
                 first(&all, &vec![true; number], &bytes, |field| found.push(field)).unwrap();
@@ -613,7 +621,7 @@ mod tests {
             let counted = encode(some, &values[..count]).unwrap();
             let bytes: Vec<u8> = [UNCOUNTED, 1].into_iter().chain(counted[3..].iter().copied()).collect();
             prop_assert_eq!(decode(some, &bytes).unwrap(), &values[..count]);
-            // With as many bytes of nulls there is no doubt.
+            // The row is unambiguous if both schemas have null bitmaps of the same length.
             let same = &all[..if count <= 8 { 8 } else { 10 }];
             let mut padded = values[..count].to_vec();
             padded.resize(same.len(), Value::Null);
@@ -628,12 +636,12 @@ mod tests {
         assert_eq!(decode(&columns[..2], &row), Ok(vec![Value::Bool(true), Value::Null]));
         columns[1].not_null = true;
         assert_eq!(decode(&columns[..2], &row), Err(RowError::Bytes));
-        // Of no column at all: no row of a table that has some.
+        // A row without columns is invalid for a table that has columns.
         assert_eq!(decode(&columns[..1], &encode(&[], &[]).unwrap()), Err(RowError::Bytes));
         assert_eq!(decode(&columns[..1], &[3, 0, 0]), Err(RowError::Newer(3)));
     }
 
-    /// The examples for clients in other languages.
+    /// Checks the test vectors that are published for clients in other languages.
     #[test]
     fn published_vectors() {
         #[derive(serde::Deserialize)]

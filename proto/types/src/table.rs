@@ -1,7 +1,7 @@
-//! Tables as programs define and read them through the client.
+//! Table definitions in the public client API.
 //!
-//! Programs for released versions build these types field by field, so none of them ever gets another field. Stela
-//! itself uses [`schema`], whose types can grow.
+//! Applications written for released versions construct these types field by field, so the types must never gain a
+//! field. Stela itself uses the types in [`schema`], which can be extended.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -14,63 +14,63 @@ pub use crate::schema::{Ack, Added, Column, ColumnType, Read, Sync, Ttl, TtlKind
 /// The options of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Options {
-    /// Which replicas must have a write before it is acknowledged.
+    /// The replicas that must have a write before it is acknowledged.
     #[serde(default)]
     pub ack: Ack,
-    /// When a replica counts a write as stored.
+    /// The point at which a replica counts a write as stored.
     #[serde(default)]
     pub sync: Sync,
-    /// The number of replicas that must be in sync, at least 1. With fewer, writes are refused.
+    /// The minimum number of in-sync replicas, at least 1. Writes are rejected while fewer are in sync.
     pub min_insync: u32,
-    /// How the leader makes sure that its reads are linearizable.
+    /// The method by which the leader keeps reads linearizable.
     #[serde(default)]
     pub read: Read,
 }
 
-/// An index: it finds rows by key and time.
+/// An index, which finds rows by key and timestamp.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Index {
-    /// Its name, unique in the table.
+    /// The index name, which is unique in the table.
     pub name: String,
-    /// Its key columns. Empty in a table without a schema, where each request has the key.
+    /// The key columns. The list is empty in a schemaless table, where each request supplies the key.
     pub columns: Vec<String>,
-    /// The column with the time. `None`: the time of the request.
+    /// The timestamp column, or `None` if the index uses the timestamp in the request.
     pub ts: Option<String>,
-    /// When its records expire.
+    /// The TTL of the rows in this index.
     #[serde(default)]
     pub ttl: Ttl,
-    /// The index was deleted. It keeps its place, but nothing is stored or found in it.
+    /// Whether the index was deleted. A deleted index keeps its position, but is neither written nor read.
     #[serde(default)]
     pub deleted: bool,
-    /// How the index was added, if the table existed before.
+    /// The version and backfill state, if the index was added to an existing table.
     #[serde(default)]
     pub added: Added,
 }
 
-/// The definition of a table. Without columns, the table has opaque values with one key each.
+/// The definition of a table. A table without columns is schemaless: it stores opaque values with one key each.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Table {
-    /// Its number, which never changes.
+    /// The table ID, which never changes.
     pub tid: TableId,
-    /// Its database, or an empty string.
+    /// The name of the database, or an empty string.
     pub db: String,
-    /// Its name, unique in its database.
+    /// The table name, which is unique in its database.
     pub name: String,
-    /// Its columns. Empty: the table has no schema.
+    /// The columns. The list is empty in a schemaless table.
     pub columns: Vec<Column>,
-    /// Its indexes, at least one.
+    /// The indexes. A table has at least one.
     pub indexes: Vec<Index>,
-    /// The number of partitions that its keys are distributed over.
+    /// The number of partitions over which the keys are distributed.
     pub partition_num: u32,
     /// The number of replicas of each partition, including the leader.
     pub replica_num: u32,
-    /// Its options.
+    /// The table options.
     #[serde(default)]
     pub options: Options,
-    /// The Raft index that created it, which identifies the creation (R20).
+    /// The Raft index at which the table was created, which identifies the creation (R20).
     #[serde(default)]
     pub created_index: u64,
-    /// The number of columns at the end that were added after the table was created. Older rows end before them.
+    /// The number of trailing columns that were added after the table was created. Older rows lack these columns.
     #[serde(default)]
     pub added_columns: u32,
 }
@@ -82,14 +82,14 @@ impl Default for Options {
 }
 
 impl Index {
-    /// An index over these columns, with the time of the request; its records do not expire.
+    /// Creates an index over these columns that uses the timestamp in the request and has no TTL.
     #[must_use]
     pub fn new(name: &str, columns: &[&str]) -> Self {
         (&schema::Index::new(name, columns)).into()
     }
 }
 
-/// Methods that [`schema::Table`] implements.
+/// Defines methods that delegate to [`schema::Table`].
 macro_rules! same {
     ($($name:ident($($arg:ident: $type:ty),*) -> $result:ty;)*) => {$(
         #[doc = concat!("See [`schema::Table::", stringify!($name), "`].")]
@@ -100,7 +100,7 @@ macro_rules! same {
 }
 
 impl Table {
-    /// The index of a table without a schema.
+    /// The name of the index of a schemaless table.
     pub const KEY: &str = schema::Table::KEY;
 
     same! {
@@ -114,38 +114,39 @@ impl Table {
         check() -> Result<(), String>;
     }
 
-    /// A table without a schema, as the nameserver gets it: its number comes later.
+    /// Creates the definition of a schemaless table. The nameserver assigns the table ID later.
     #[must_use]
     pub fn new(name: &str, partition_num: u32, replica_num: u32) -> Self {
         (&schema::Table::new(name, partition_num, replica_num)).into()
     }
 
-    /// The key of a row in an index, without escapes: this type does not say whether the index has them. Keys that a
-    /// program gives to a table that it has opened are right in either case.
+    /// Returns the unescaped key of a row in an index, because this type does not record whether the index is escaped.
+    /// Keys that an application passes to an opened table are handled correctly in either case.
     #[must_use]
     pub fn key(&self, index: &Index, values: &[Value]) -> Bytes {
         schema::Table::from(self).key(&index.into(), values)
     }
 
-    /// The indexes that are not deleted, each with its position.
+    /// Returns the indexes that are not deleted, with their positions.
     pub fn live_indexes(&self) -> impl Iterator<Item = (usize, &Index)> {
         self.indexes.iter().enumerate().filter(|(_, i)| !i.deleted)
     }
 
-    /// The index that is being filled, with its position. There is at most one.
+    /// Returns the index that is being backfilled, with its position. There is at most one.
     #[must_use]
     pub fn filling(&self) -> Option<(usize, &Index)> {
         self.live_indexes().find(|(_, i)| i.added.filling)
     }
 
-    /// The time of a row in an index, from its values. `None`: the index uses the time of the request, or the value is
-    /// null.
+    /// Returns the timestamp of a row in an index. Returns `None` if the index uses the timestamp in the request, or if
+    /// the value is null or negative.
     #[must_use]
     pub fn time(&self, index: &Index, values: &[Value]) -> Option<u64> {
         schema::Table::from(self).time(&index.into(), values)
     }
 
-    /// The time of a row in an index, if the row was found in another index with the time that it has there.
+    /// Returns the timestamp of a row in `index`, given that the row was found in the index `other` with timestamp
+    /// `ts`. Returns `None` if it cannot be derived.
     #[must_use]
     pub fn time_beside(
         &self,

@@ -1,4 +1,4 @@
-//! The unit of an index's time column, and the recognition of times that were meant in another unit than ms.
+//! The unit of an index's time column, and heuristics that detect timestamps in the wrong unit.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ttl::{Ttl, TtlKind};
 
-/// The unit in which a `bigint` time column counts from 1970.
+/// The unit of a `bigint` time column, which counts from the Unix epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum TimeUnit {
     /// `s`
@@ -33,13 +33,13 @@ impl TimeUnit {
         }
     }
 
-    /// The greatest time in this unit that is not after the instant. Use it for an inclusive end.
+    /// Converts an instant to this unit, rounding down. Use it for an inclusive end.
     #[must_use]
     pub fn floor(self, since_1970: Duration) -> u64 {
         u64::try_from(since_1970.as_nanos() / self.nanos()).unwrap_or(u64::MAX)
     }
 
-    /// The least time in this unit that is not before the instant. Use it for an inclusive start or an exclusive end.
+    /// Converts an instant to this unit, rounding up. Use it for an inclusive start or an exclusive end.
     #[must_use]
     pub fn ceil(self, since_1970: Duration) -> u64 {
         u64::try_from(since_1970.as_nanos().div_ceil(self.nanos())).unwrap_or(u64::MAX)
@@ -56,14 +56,14 @@ impl TimeUnit {
         }
     }
 
-    /// The times in this unit that [`to_millis`](Self::to_millis) maps into a range of ms.
+    /// Returns the range of timestamps in this unit that [`to_millis`](Self::to_millis) maps into `millis`.
     #[must_use]
     pub fn range_of(self, millis: &RangeInclusive<u64>) -> RangeInclusive<u64> {
         self.ceil(Duration::from_millis(*millis.start()))..=self.last_of(*millis.end())
     }
 
-    /// The other unit that a time seems to be in: one in which it lies between the years 2001 and 2286, while it does not in
-    /// this unit. The values that mean "no end" fit every unit.
+    /// Returns the unit that `time` appears to be in, if it differs from this one. A unit is plausible if it places
+    /// `time` between the years 2001 and 2286. Sentinel values that mean "unbounded" are valid in every unit.
     #[must_use]
     pub fn mistaken_for(self, time: u64) -> Option<Self> {
         let fits =
@@ -75,7 +75,7 @@ impl TimeUnit {
             .filter(|unit| *unit != self && !LAST.iter().any(|last| last.contains(&time)))
     }
 
-    /// The greatest time in this unit that is not later than the end of a millisecond.
+    /// Returns the greatest timestamp in this unit that is not after the end of the millisecond `millis`.
     fn last_of(self, millis: u64) -> u64 {
         match (self, millis) {
             (Self::Milliseconds, _) | (_, u64::MAX) => millis,
@@ -114,17 +114,18 @@ impl FromStr for TimeUnit {
     }
 }
 
-/// A ttl together with the unit of the times that it applies to.
+/// A TTL together with the unit of the timestamps that it applies to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Retention {
-    /// The limits.
+    /// The age and row limits.
     pub ttl: Ttl,
-    /// The unit of the index's times.
+    /// The unit of the index's timestamps.
     pub unit: TimeUnit,
 }
 
 impl Retention {
-    /// The newest time that is too old at wall time `now` (ms), or `None` if there is no age limit.
+    /// Returns the newest timestamp that exceeds the age limit at wall-clock time `now` (ms), or `None` if there is no
+    /// age limit.
     #[must_use]
     pub fn cutoff(&self, now: u64) -> Option<u64> {
         let age = self.ttl.abs.saturating_mul(60_000);
@@ -137,34 +138,34 @@ impl Retention {
         self.ttl.expired(self.unit.to_millis(time), position, now)
     }
 
-    /// Whether the age of a row can make it expire.
+    /// Returns whether rows can expire by age.
     #[must_use]
     pub fn limits_age(&self) -> bool {
         self.ttl.abs != 0 && self.ttl.kind != TtlKind::Latest
     }
 }
 
-/// The ttl of an index whose times are in ms.
+/// Assumes that the timestamps are in ms.
 impl From<Ttl> for Retention {
     fn from(ttl: Ttl) -> Self {
         Self { ttl, unit: TimeUnit::Milliseconds }
     }
 }
 
-/// The last moments that languages have. As the end of a range they mean that it has none.
+/// The maximum timestamps of common languages. As the end of a range, they mean that the range is unbounded.
 const LAST: [RangeInclusive<u64>; 6] = [
-    // The year 9999 ends, in any time zone: Python and others.
+    // The end of the year 9999 in any time zone, which is the maximum in Python and other languages.
     253_402_200_000_000..=253_402_387_200_000,
-    // Chrono's last date, JavaScript's, and its greatest safe integer.
+    // Chrono's maximum date, JavaScript's maximum date, and JavaScript's maximum safe integer.
     8_210_266_876_799_999..=8_210_266_876_799_999,
     8_640_000_000_000_000..=8_640_000_000_000_000,
     9_007_199_254_740_991..=9_007_199_254_740_991,
-    // The greatest integers of 64 bits.
+    // The maximum 64-bit integers.
     i64::MAX.cast_unsigned()..=i64::MAX.cast_unsigned(),
     u64::MAX..=u64::MAX,
 ];
 
-/// The unit in which the time of a row seems to be; `None`: it is in ms.
+/// Returns the name of the unit that a row's timestamp appears to be in, or `None` if it is plausible as ms.
 #[must_use]
 pub fn of_row(time: u64) -> Option<&'static str> {
     match time {
@@ -175,7 +176,7 @@ pub fn of_row(time: u64) -> Option<&'static str> {
     }
 }
 
-/// The same for a time that others are compared with.
+/// Like [`of_row`], for the bound of a time range. Sentinel values that mean "unbounded" return `None`.
 #[must_use]
 pub fn of_bound(time: u64) -> Option<&'static str> {
     of_row(time).filter(|_| !LAST.iter().any(|last| last.contains(&time)))

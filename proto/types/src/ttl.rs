@@ -1,4 +1,4 @@
-//! Time to live: the limits by age and by number of rows after which rows expire.
+//! Time to live (TTL), which expires rows by age, by the number of rows per key, or both.
 
 use std::fmt;
 
@@ -6,39 +6,41 @@ use serde::{Deserialize, Serialize};
 
 use crate::level::Level;
 
-/// How the two limits of a [`Ttl`] are combined.
+/// The way in which the two limits of a [`Ttl`] are combined.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum TtlKind {
-    /// A record expires by its age.
+    /// A row expires when it exceeds the age limit.
     #[default]
     Absolute,
-    /// A record expires by the number of newer records of its key.
+    /// A row expires when its key has at least the maximum number of newer rows.
     Latest,
-    /// A record expires when both limits are exceeded.
+    /// A row expires when both limits are exceeded.
     AbsAndLat,
-    /// A record expires when either limit is exceeded.
+    /// A row expires when either limit is exceeded.
     AbsOrLat,
 }
 
-/// Time to live. A limit of 0 means none.
+/// A time to live. A value of 0 disables a limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Ttl {
-    /// How the limits are combined.
+    /// The way in which the limits are combined.
     pub kind: TtlKind,
-    /// The highest age, in minutes.
+    /// The maximum age, in minutes.
     pub abs: u64,
-    /// The highest number of records per key.
+    /// The maximum number of rows per key.
     pub lat: u64,
 }
 
 impl Ttl {
-    /// The format level that is needed to set this ttl. Earlier levels keep at most 1,000 rows per key.
+    /// Returns the format level that is required to set this TTL. Levels below 4 allow a limit of at most 1,000 rows
+    /// per key.
     #[must_use]
     pub fn level(&self) -> Level {
         if self.lat > 1000 { Level(4) } else { Level::FIRST }
     }
 
-    /// Rows expire after so many minutes, or as so many of their key are newer. 0 is no limit.
+    /// Creates a TTL that expires a row after `minutes` minutes, or once its key has `rows` newer rows. A value of 0
+    /// disables a limit.
     #[must_use]
     pub fn either(minutes: u64, rows: u64) -> Self {
         let kind = match (minutes, rows) {
@@ -49,17 +51,18 @@ impl Ttl {
         Self { kind, abs: minutes, lat: rows }
     }
 
-    /// Whether a record is expired at wall time `now`. `position` is its place in its key, 0 for the newest; `ts` is
-    /// its time. Both times are in ms since 1970.
+    /// Returns whether a row with timestamp `ts` has expired at wall-clock time `now`. Both are in ms since the Unix
+    /// epoch. `position` is the row's position within its key, where 0 is the newest.
     #[must_use]
     pub fn expired(&self, ts: u64, position: u64, now: u64) -> bool {
-        let old = self.abs != 0 && ts <= now.saturating_sub(self.abs.saturating_mul(60_000));
-        let deep = self.lat != 0 && position >= self.lat;
+        let exceeds_age =
+            self.abs != 0 && ts <= now.saturating_sub(self.abs.saturating_mul(60_000));
+        let exceeds_count = self.lat != 0 && position >= self.lat;
         match self.kind {
-            TtlKind::Absolute => old,
-            TtlKind::Latest => deep,
-            TtlKind::AbsAndLat => old && deep,
-            TtlKind::AbsOrLat => old || deep,
+            TtlKind::Absolute => exceeds_age,
+            TtlKind::Latest => exceeds_count,
+            TtlKind::AbsAndLat => exceeds_age && exceeds_count,
+            TtlKind::AbsOrLat => exceeds_age || exceeds_count,
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Converts between the generated message types and the types of this crate. Messages are not trusted: an impossible
-//! value is [`Malformed`].
+//! Converts between the generated message types and the types of this crate. Messages are untrusted input, so an
+//! invalid value results in [`Malformed`].
 
 use std::collections::BTreeSet;
 
@@ -29,25 +29,26 @@ impl From<Malformed> for tonic::Status {
     }
 }
 
-/// The status of a success.
+/// Returns the status of a successful request.
 #[must_use]
 pub fn ok() -> Option<pb::Status> {
     Some(pb::Status { code: 0, msg: Code::Ok.text().into() })
 }
 
-/// The text in the status of a success if nothing was stored because all rows existed.
+/// The status message of a successful put that stored nothing because all rows already existed.
 pub const EXISTED: &str = "exists but ignore";
 
-/// The status of a refusal.
+/// Converts an error to a status.
 #[must_use]
 pub fn refused(refusal: &Refusal) -> Option<pb::Status> {
     Some(pb::Status { code: refusal.code as i32, msg: refusal.text.clone() })
 }
 
-/// Converts a status to a result. A missing status is malformed; an unknown code keeps its text.
+/// Converts a status to a result. A missing status or an unknown code is reported as malformed, and the message of an
+/// unknown code is preserved.
 ///
 /// # Errors
-/// The refusal in the status.
+/// Returns the error in the status.
 pub fn outcome(status: Option<&pb::Status>) -> Result<(), Refusal> {
     let status = status.ok_or(Malformed("status"))?;
     match Code::from_number(status.code) {
@@ -57,9 +58,11 @@ pub fn outcome(status: Option<&pb::Status>) -> Result<(), Refusal> {
     }
 }
 
-/// Adds the next page of tables to the previous ones. Returns the table after which the following page begins, or
-/// `None` after the last page. A nameserver of the first release returns all tables each time: known ones are not added
-/// again.
+/// Appends a page of tables to `all`. Returns the table after which the next page starts, or `None` after the last
+/// page.
+///
+/// A nameserver of the first release returns all tables in every reply, so tables that are already in `all` are
+/// skipped.
 pub fn add_tables(all: &mut ns::ShowTableReply, next: ns::ShowTableReply) -> Option<ns::TableName> {
     (all.status, all.index, all.cluster_id) = (next.status, next.index, next.cluster_id);
     let last = next.tables.last().and_then(|row| row.table.as_ref());
@@ -74,7 +77,8 @@ pub fn add_tables(all: &mut ns::ShowTableReply, next: ns::ShowTableReply) -> Opt
     None
 }
 
-/// Whether a call failed because the connection was refused. Then certainly nothing of it was received.
+/// Returns whether a call failed because the connection was refused, in which case the server certainly did not receive
+/// the request.
 #[cfg(feature = "transport")]
 #[must_use]
 pub fn connection_refused(status: &tonic::Status) -> bool {
@@ -91,43 +95,43 @@ pub fn connection_refused(status: &tonic::Status) -> bool {
     false
 }
 
-/// A member of an in-sync set: a replica, and the run of its process that is a member (R8).
+/// A member of an in-sync set. Membership belongs to one incarnation of a tablet process (R8).
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize,
 )]
 pub struct Member {
-    /// The tablet.
+    /// The tablet that hosts the replica.
     pub tablet: TabletId,
-    /// The run of its process.
+    /// The incarnation of the tablet process.
     pub incarnation: Incarnation,
-    /// It cannot prove that it has everything that it had acknowledged (R14).
+    /// Whether the replica cannot prove that it still has every entry that it acknowledged (R14).
     pub untrusted: bool,
 }
 
-/// The decisions of the meta group about one partition, as sent to tablets.
+/// The meta group's decisions about one partition, as sent to tablets.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct View {
     /// The partition.
     pub key: PartitionKey,
-    /// Its current epoch.
+    /// The current epoch.
     pub epoch: Epoch,
-    /// The Raft index of its last change, which grows with each change.
+    /// The Raft index of the last change, which increases with each change.
     pub version: Version,
-    /// The leader of that epoch.
+    /// The leader of the current epoch.
     pub leader: TabletId,
-    /// The run of the leader's process (R1).
+    /// The incarnation of the leader's process, to which the epoch belongs (R1).
     pub leader_incarnation: Incarnation,
     /// The in-sync set.
     pub in_sync: Vec<Member>,
-    /// Its replicas, in placement order.
+    /// The replicas, in placement order.
     pub replicas: Vec<TabletId>,
-    /// The last epoch that began with an unclean election (R16); 0: none.
+    /// The last epoch that started with an unclean election (R16), or 0 if there was none.
     pub last_unclean: Epoch,
     /// The number of unclean elections (R35).
     pub uncleans: u64,
-    /// The tablet that had surrendered the leadership before this epoch (R12).
+    /// The tablet that surrendered leadership in a planned switch before this epoch (R12).
     pub surrendered: Option<TabletId>,
-    /// Replicas that are held back, by an operator or because `auto_failover` is off (R22).
+    /// The replicas that are excluded from elections, by an operator or because `auto_failover` is off (R22).
     pub held: Vec<TabletId>,
 }
 
@@ -234,7 +238,7 @@ impl TryFrom<&pb::Column> for Column {
     }
 }
 
-/// Converts a time to live to a message.
+/// Encodes a TTL as a message.
 #[must_use]
 pub fn ttl(ttl: &Ttl) -> pb::Ttl {
     let kind =
@@ -242,10 +246,10 @@ pub fn ttl(ttl: &Ttl) -> pb::Ttl {
     pb::Ttl { kind, abs: ttl.abs, lat: ttl.lat }
 }
 
-/// Converts a time to live from a message.
+/// Decodes a TTL from a message.
 ///
 /// # Errors
-/// Its kind is unknown.
+/// Fails if the TTL kind is unknown.
 pub fn ttl_of(ttl: &pb::Ttl) -> Result<Ttl, Malformed> {
     let kind = TTL_KINDS.iter().find(|(_, wire)| *wire as i32 == ttl.kind);
     let kind = kind.ok_or(Malformed("ttl.kind"))?.0;
@@ -329,7 +333,7 @@ impl TryFrom<&pb::Table> for Table {
             replica_num: t.replica_num,
             options: Options::from_wire(t),
             created_index: t.created_index,
-            // Whoever creates a table could send any number.
+            // The client that creates a table could send any number.
             added_columns: t.added_columns.min(u32::try_from(t.columns.len()).unwrap_or(u32::MAX)),
             hidden: match (t.dropped, t.restoring) {
                 (0, 0) => None,
@@ -375,15 +379,15 @@ mod tests {
     use super::*;
     use crate::schema::{Ack, OptionChanges, Read, Replace, Sync};
 
-    /// Found while the fuzz target `wire` was written: a column that was added to such a table ended a nameserver that
-    /// checks for overflows, and was counted as one of the first columns by others.
+    /// Regression test: adding a column to such a table crashed a nameserver built with overflow checks. Other builds
+    /// counted the new column as an original one.
     #[test]
     fn a_table_has_no_more_added_columns_than_columns() {
         let sent = pb::Table { added_columns: u32::MAX, ..(&Table::new("t", 1, 2)).into() };
         assert_eq!(Table::try_from(&sent).map(|table| table.added_columns), Ok(0));
     }
 
-    /// No option has its default here, so one that a message lacks is noticed.
+    /// Every option has a non-default value, so the test detects an option that the message omits.
     #[test]
     fn every_option_of_a_table_is_sent() {
         let (ack, sync, read) = (Ack::Leader, Sync::Interval(100), Read::Confirm);

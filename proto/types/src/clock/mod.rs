@@ -15,20 +15,20 @@ pub use self::system::{Skew, process_time, skew, thread_time, wall_ms};
 pub struct Millis(pub u64);
 
 impl Millis {
-    /// The time after that duration.
+    /// Returns this time plus a duration, saturating.
     #[must_use]
     pub fn plus(self, after: Duration) -> Self {
         Self(self.0.saturating_add(u64::try_from(after.as_millis()).unwrap_or(u64::MAX)))
     }
 
-    /// The time from `earlier` to this one; zero: `earlier` is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         ms(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// So many milliseconds.
+/// Shorthand for `Duration::from_millis`.
 #[must_use]
 pub const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)

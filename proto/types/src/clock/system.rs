@@ -1,11 +1,11 @@
-//! The two clocks: a steady one for leases, and wall time for data and people.
+//! Reads the two system clocks: a monotonic one for leases, and the wall clock for data and display.
 //!
-//! Leases use `CLOCK_BOOTTIME`, which continues while the machine is suspended (R38). Rows and operations have wall
-//! time.
+//! Leases use `CLOCK_BOOTTIME`, which keeps running while the machine is suspended (R38). Rows and operations are
+//! stamped with wall-clock time.
 //!
-//! If a hypervisor pauses the machine and hides that from its clock, both clocks lack the pause: the kernel derives them
-//! from one counter, and their distance changes only when somebody sets the wall time. So comparing them does not show
-//! such a pause. Tables with `read=confirm` do not depend on it.
+//! If a hypervisor pauses the machine and hides the pause from its clock, both clocks miss it. The kernel derives them
+//! from one counter, and their difference changes only when the wall clock is set, so comparing them cannot detect such
+//! a pause. Tables with `read=confirm` do not depend on the clocks.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -16,7 +16,7 @@ use rustix::time::{ClockId, clock_gettime};
 use super::Millis;
 
 impl Millis {
-    /// The current time.
+    /// Returns the current time.
     #[must_use]
     pub fn now() -> Self {
         let real = boot_ns();
@@ -24,19 +24,19 @@ impl Millis {
     }
 }
 
-/// The processor time that this process has used.
+/// Returns the CPU time that this process has used.
 #[must_use]
 pub fn process_time() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
-/// The processor time that this thread has used.
+/// Returns the CPU time that this thread has used.
 #[must_use]
 pub fn thread_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
-/// The wall time, in milliseconds since 1970.
+/// Returns the wall-clock time in ms since 1970.
 #[must_use]
 pub fn wall_ms() -> u64 {
     let real = SystemTime::now()
@@ -50,23 +50,23 @@ fn boot_ns() -> u64 {
     t.tv_sec.unsigned_abs() * 1_000_000_000 + t.tv_nsec.unsigned_abs()
 }
 
-/// An error of this process's clocks, for tests only. See [`skew`].
+/// A simulated error of this process's clocks, for tests only. See [`skew`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Skew {
-    /// The offset of wall time, in ms. The clock of leases never jumps.
+    /// The offset of the wall clock in ms. The monotonic clock never jumps.
     pub offset_ms: i64,
-    /// How much faster both clocks run, in millionths.
+    /// How much faster both clocks run, in parts per million.
     pub rate_ppm: i64,
-    /// Wall time jumps forward and back by this, in ms, every `strobe_period`.
+    /// The wall clock alternately jumps forward and back by this many ms, every `strobe_period`.
     pub strobe_ms: i64,
-    /// The time between two jumps. Zero: no jumps.
+    /// The time between two jumps. Zero disables them.
     pub strobe_period: Duration,
 }
 
-/// The current error, and when it began.
+/// The active skew and the time at which it started.
 struct Skewed {
     skew: Skew,
-    /// The real and the shown time of the clock of leases at that moment, in ns.
+    /// The real and the skewed monotonic time when the skew started, in ns.
     since: (u64, u64),
 }
 
@@ -76,13 +76,13 @@ static SKEWED: Mutex<Skewed> = Mutex::new(Skewed {
     since: (0, 0),
 });
 
-/// Sets the error of this process's clocks. Released code does not call it.
+/// Sets the simulated error of this process's clocks. Only tests call this.
 pub fn skew(skew: Skew) {
     let mut skewed = SKEWED.lock();
     let real = boot_ns();
-    // The clock of leases continues from the time that it has shown, and never goes back.
-    let shown = if WRONG.load(Ordering::Relaxed) { skewed.boot_ns(real) } else { real };
-    *skewed = Skewed { skew, since: (real, shown) };
+    // The monotonic clock continues from its last reported time, so that it never goes backwards.
+    let reported = if WRONG.load(Ordering::Relaxed) { skewed.boot_ns(real) } else { real };
+    *skewed = Skewed { skew, since: (real, reported) };
     WRONG.store(true, Ordering::Release);
 }
 
@@ -93,10 +93,10 @@ fn skewed(show: impl FnOnce(&Skewed) -> u64) -> Option<u64> {
 
 impl Skewed {
     fn boot_ns(&self, real: u64) -> u64 {
-        let (from, shown) = self.since;
+        let (from, reported) = self.since;
         let passed = i128::from(real.saturating_sub(from));
         let passed = passed + passed * i128::from(self.skew.rate_ppm) / 1_000_000;
-        shown.saturating_add(u64::try_from(passed).unwrap_or(0))
+        reported.saturating_add(u64::try_from(passed).unwrap_or(0))
     }
 
     fn wall_ms(&self, real: u64) -> u64 {

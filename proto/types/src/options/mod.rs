@@ -15,16 +15,16 @@ use self::text::Parser;
 pub use self::text::{OptionError, TableOption};
 use crate::level::Level;
 
-/// The longest interval of [`Sync::Interval`].
+/// The maximum interval of [`Sync::Interval`].
 pub(crate) const MAX_SYNC_INTERVAL_MS: u32 = 60_000;
 
-/// When a replica counts a write as stored.
+/// The point at which a replica counts a write as stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Sync {
-    /// After `fdatasync`, which covers several writes at a time.
+    /// A write counts after `fdatasync`. One sync covers several writes (group commit).
     #[default]
     Commit,
-    /// Once it is written. A sync follows at this interval, in ms.
+    /// A write counts as soon as it is written. The log is synced at this interval, in ms.
     Interval(u32),
 }
 
@@ -41,13 +41,13 @@ impl Sync {
     }
 }
 
-/// Which replicas must have a write before it is acknowledged.
+/// The replicas that must have a write before it is acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Ack {
     /// All replicas of the in-sync set.
     #[default]
     All,
-    /// The leader alone. The guarantees for acknowledged writes do not apply (R34).
+    /// Only the leader. The guarantees for acknowledged writes do not apply (R34).
     Leader,
 }
 
@@ -57,36 +57,37 @@ impl Ack {
     }
 }
 
-/// How a leader makes sure that no other leader is active when it answers a read.
+/// The method by which a leader verifies that no other leader is active when it serves a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Read {
-    /// Every other member of the commit set has given it a read permit for a limited time (R11).
+    /// The leader holds a time-limited read permit from every other member of the commit set (R11).
     #[default]
     Permit,
-    /// It asks all of them for each batch of reads. For machines whose clocks are not reliable (R38).
+    /// The leader asks every other member for confirmation for each batch of reads. Use this on machines with
+    /// unreliable clocks (R38).
     Confirm,
 }
 
 impl Read {
-    /// The variant for the boolean in messages.
+    /// Decodes the boolean that represents this option in messages.
     #[must_use]
     pub fn from_flag(confirm: bool) -> Self {
         if confirm { Self::Confirm } else { Self::Permit }
     }
 }
 
-/// What a row does to earlier rows of its key.
+/// The effect of a new row on existing rows with the same key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Replace {
-    /// Nothing: rows with equal keys and times are all kept.
+    /// No row is replaced. Rows with the same key and timestamp are all kept.
     #[default]
     Nothing,
-    /// It takes the place of the row with the same time.
+    /// The new row replaces the row with the same timestamp.
     Time,
 }
 
 impl Replace {
-    /// What a word says: `nothing` or `time`; `None`: it is another word.
+    /// Parses `nothing` or `time`. Returns `None` for any other string.
     #[must_use]
     pub fn parse(word: &str) -> Option<Self> {
         match word {
@@ -96,7 +97,7 @@ impl Replace {
         }
     }
 
-    /// Whether this is the default, which is left out of stored data.
+    /// Returns whether this is the default, which is omitted from stored data.
     #[must_use]
     pub fn is_nothing(&self) -> bool {
         *self == Self::Nothing
@@ -106,18 +107,19 @@ impl Replace {
 /// The options of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Options {
-    /// Which replicas must have a write before it is acknowledged.
+    /// The replicas that must have a write before it is acknowledged.
     #[serde(default)]
     pub ack: Ack,
-    /// When a replica counts a write as stored.
+    /// The point at which a replica counts a write as stored.
     #[serde(default)]
     pub sync: Sync,
-    /// The number of replicas that must be in sync, at least 1. With fewer, writes are refused.
+    /// The minimum number of in-sync replicas, at least 1. Writes are rejected while fewer are in sync.
     pub min_insync: u32,
-    /// How the leader makes sure that its reads are linearizable.
+    /// The method by which the leader keeps reads linearizable.
     #[serde(default)]
     pub read: Read,
-    /// What a row does to earlier ones of its key. It is fixed when the table is created. From level 3 on.
+    /// The effect of a new row on existing rows with the same key. It is fixed when the table is created, and requires
+    /// format level 3.
     #[serde(default, skip_serializing_if = "Replace::is_nothing")]
     pub replace: Replace,
 }
@@ -130,7 +132,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// The format level that a process needs to know all options that are not at their defaults.
+    /// Returns the lowest format level that supports all options with non-default values.
     #[must_use]
     pub fn level(&self) -> Level {
         let Self { ack: _, sync: _, min_insync: _, read: _, replace } = self;
@@ -153,7 +155,7 @@ pub struct OptionChanges {
 }
 
 impl OptionChanges {
-    /// Returns the options with these changes.
+    /// Returns `options` with these changes applied.
     #[must_use]
     pub fn apply(&self, options: Options) -> Options {
         Options {
@@ -173,8 +175,11 @@ impl TableOption {
             name: "ack",
             syntax: "all|leader",
             help: &[
-                ("all", "a write is acknowledged when the whole in-sync set has it (the default)"),
-                ("leader", "when the leader has it: a failover may lose acknowledged writes"),
+                ("all", "acknowledge a write once all in-sync replicas have it (the default)"),
+                (
+                    "leader",
+                    "acknowledge once the leader has it; a failover may lose acknowledged writes",
+                ),
             ],
             is_displayed_at_default: true,
             format: |options| match options.ack {
@@ -194,10 +199,10 @@ impl TableOption {
             name: "sync",
             syntax: "commit|interval:MS",
             help: &[
-                ("commit", "each replica syncs before it counts (the default)"),
+                ("commit", "each replica syncs a write to disk before confirming it (the default)"),
                 (
                     "interval:MS",
-                    "each replica syncs every MS ms: a power cut of all may lose the last writes",
+                    "sync every MS ms; recent writes may be lost if all replicas lose power",
                 ),
             ],
             is_displayed_at_default: true,
@@ -218,7 +223,7 @@ impl TableOption {
         Self {
             name: "min_insync",
             syntax: "N",
-            help: &[("N", "writes are refused while fewer than N replicas are in sync")],
+            help: &[("N", "reject writes while fewer than N replicas are in sync")],
             is_displayed_at_default: true,
             format: |options| options.min_insync.to_string(),
             parser: Parser::Mutable(|changes, value| {
@@ -235,11 +240,11 @@ impl TableOption {
             help: &[
                 (
                     "permit",
-                    "a leader reads while the in-sync set permits it, 300 ms at a time (the default)",
+                    "the leader reads under 300 ms permits from the in-sync set (the default)",
                 ),
                 (
                     "confirm",
-                    "it asks the set for each batch of reads: for clocks that cannot be trusted",
+                    "the in-sync set confirms each batch of reads; use with unreliable clocks",
                 ),
             ],
             is_displayed_at_default: true,
@@ -261,7 +266,7 @@ impl TableOption {
             syntax: "nothing|time",
             help: &[(
                 "time",
-                "is fixed when the table is created: a row takes the place of the one with its key and time",
+                "a row takes the place of the one with its key and time; this is fixed when the table is created",
             )],
             is_displayed_at_default: false,
             format: |options| match options.replace {

@@ -65,13 +65,13 @@ fn mutable_syntax() -> String {
 }
 
 impl TableOption {
-    /// Looks an option up by its name.
+    /// Looks up an option by name.
     #[must_use]
     pub fn named(name: &str) -> Option<&'static Self> {
         Self::ALL.iter().find(|option| option.name == name)
     }
 
-    /// Whether the option can be changed after the table is created.
+    /// Returns whether the option can be changed after the table is created.
     #[must_use]
     pub fn is_mutable(&self) -> bool {
         matches!(self.parser, Parser::Mutable(_))
@@ -84,7 +84,7 @@ impl TableOption {
     }
 }
 
-/// A string of the form `name=value` whose name is that of an option.
+/// A string of the form `name=value` that names a known option.
 struct Assignment<'a> {
     text: &'a str,
     option: &'static TableOption,

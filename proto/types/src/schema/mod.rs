@@ -1,8 +1,11 @@
-//! Tables as users define them: columns, indexes, time to live, and options.
+//! Table definitions: columns, indexes, TTLs and options.
 //!
-//! These types are also stored, in the Raft state and beside each partition. So fields are only ever added, with a
-//! default. [`Table`], [`Index`] and [`Options`] can grow: programs that use the client have their own types in
-//! [`table`](crate::table). They share the others, so those need a copy there before they get a field.
+//! These types are stored in the Raft state and next to each partition, so fields can only be added, and each new field
+//! needs a default.
+//!
+//! [`Table`], [`Index`] and [`Options`] can gain fields, because client applications use separate types from
+//! [`table`](crate::table). The other types are shared with applications, and must be copied to that module before they
+//! gain a field.
 
 mod validate;
 
@@ -38,14 +41,14 @@ pub enum ColumnType {
     Double,
     /// `string`
     Varchar,
-    /// `date`, a day
+    /// `date`, a calendar day
     Date,
-    /// `timestamp`, milliseconds since 1970
+    /// `timestamp`, milliseconds since the Unix epoch
     Timestamp,
 }
 
 impl ColumnType {
-    /// The type with this name in the `create` command, or `None`.
+    /// Parses a type name of the `create` command. Returns `None` if the name is unknown.
     #[must_use]
     pub fn parse(word: &str) -> Option<Self> {
         Some(match word {
@@ -62,7 +65,7 @@ impl ColumnType {
         })
     }
 
-    /// Whether a column of this type can be part of a key.
+    /// Returns whether a column of this type can be part of a key.
     #[must_use]
     pub fn is_key(self) -> bool {
         !matches!(self, Self::Float | Self::Double)
@@ -75,48 +78,48 @@ impl fmt::Display for ColumnType {
     }
 }
 
-/// One column.
+/// The definition of a column.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Column {
-    /// Its name, unique in the table.
+    /// The column name, which is unique in the table.
     pub name: String,
-    /// Its type.
+    /// The column type.
     pub kind: ColumnType,
-    /// Whether a row without a value here is refused.
+    /// Whether null values are rejected.
     #[serde(default)]
     pub not_null: bool,
 }
 
-/// An index: it finds rows by key and time.
+/// An index, which finds rows by key and timestamp.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Index {
-    /// Its name, unique in the table.
+    /// The index name, which is unique in the table.
     pub name: String,
-    /// Its key columns. Empty in a table without a schema, where each request has the key.
+    /// The key columns. The list is empty in a schemaless table, where each request supplies the key.
     pub columns: Vec<String>,
-    /// The column with the time. `None`: the time of the request.
+    /// The timestamp column, or `None` if the index uses the timestamp in the request.
     pub ts: Option<String>,
-    /// When its records expire.
+    /// The TTL of the rows in this index.
     #[serde(default)]
     pub ttl: Ttl,
-    /// The index was deleted. It keeps its place, since dimensions refer to indexes by number, but nothing is stored or
-    /// found in it.
+    /// Whether the index was deleted. A deleted index keeps its position, because dimensions refer to indexes by
+    /// number, but is neither written nor read.
     #[serde(default)]
     pub deleted: bool,
-    /// How the index was added, if the table existed before.
+    /// The version and backfill state, if the index was added to an existing table.
     #[serde(default)]
     pub added: Added,
-    /// Its keys have escapes, so that rows with other key columns have other [keys](crate::key). That is so in indexes
-    /// that are created from level 3 on, and never changes.
+    /// Whether [keys](crate::key) are escaped, so that rows with different key columns have different keys. This is
+    /// true for indexes created at format level 3 or later, and never changes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub escaped: bool,
-    /// The declared unit of a `bigint` time column, which never changes. From level 4 on.
+    /// The declared unit of a `bigint` time column, which never changes. Requires format level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_unit: Option<TimeUnit>,
 }
 
 impl Index {
-    /// An index over these columns, with the time of the request; its records do not expire.
+    /// Creates an index over these columns that uses the timestamp in the request and has no TTL.
     #[must_use]
     pub fn new(name: &str, columns: &[&str]) -> Self {
         Self {
@@ -131,13 +134,13 @@ impl Index {
         }
     }
 
-    /// The ttl, with the unit of the times that it applies to.
+    /// Returns the TTL together with the unit of the index's timestamps.
     #[must_use]
     pub fn retention(&self) -> Retention {
         Retention { ttl: self.ttl, unit: self.time_unit.unwrap_or_default() }
     }
 
-    /// Rejects a time that is clearly in another unit than the declared one.
+    /// Rejects a timestamp that is clearly not in the declared unit.
     ///
     /// # Errors
     /// The message names both units.
@@ -154,55 +157,56 @@ impl Index {
         Err(Refusal::new(Code::InvalidParameter, text))
     }
 
-    /// The format level that is needed to create this index.
+    /// Returns the format level that is required to create this index.
     #[must_use]
     pub fn level(&self) -> Level {
         if self.time_unit.is_some() { Level(4) } else { self.ttl.level() }
     }
 }
 
-/// An index that was added to a table.
+/// The state of an index that was added to an existing table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Added {
-    /// The [version](Table::version) of the table that added it; 0: it was created with the table.
+    /// The table [version](Table::version) that added the index, or 0 if the index was created with the table.
     pub version: u32,
-    /// Existing rows are still being added. The index serves no reads yet, and nothing can be deleted from the table.
+    /// Whether existing rows are still being backfilled. Until that finishes, the index serves no reads and the table
+    /// rejects deletes.
     pub filling: bool,
 }
 
-/// The definition of a table. Without columns, the table has opaque values with one key each.
+/// The definition of a table. A table without columns is schemaless: it stores opaque values with one key each.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Table {
-    /// Its number, which never changes.
+    /// The table ID, which never changes.
     pub tid: TableId,
-    /// Its database, or an empty string.
+    /// The name of the database, or an empty string.
     pub db: String,
-    /// Its name, unique in its database.
+    /// The table name, which is unique in its database.
     pub name: String,
-    /// Its columns. Empty: the table has no schema.
+    /// The columns. The list is empty in a schemaless table.
     pub columns: Vec<Column>,
-    /// Its indexes, at least one.
+    /// The indexes. A table has at least one.
     pub indexes: Vec<Index>,
-    /// The number of partitions that its keys are distributed over.
+    /// The number of partitions over which the keys are distributed.
     pub partition_num: u32,
     /// The number of replicas of each partition, including the leader.
     pub replica_num: u32,
-    /// Its options.
+    /// The table options.
     #[serde(default)]
     pub options: Options,
-    /// The Raft index that created it, which identifies the creation (R20).
+    /// The Raft index at which the table was created, which identifies the creation (R20).
     #[serde(default)]
     pub created_index: u64,
-    /// The number of columns at the end that were added after the table was created. Older rows end before them.
+    /// The number of trailing columns that were added after the table was created. Older rows lack these columns.
     #[serde(default)]
     pub added_columns: u32,
-    /// Why users do not see the table; `None`: they do.
+    /// The reason why the table is hidden from users, or `None` if it is visible.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hidden: Option<Hidden>,
-    /// When it was created, wall time in ms; 0: not known. From level 3 on.
+    /// The wall-clock creation time in ms, or 0 if it is unknown. Recorded from format level 3.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub created: u64,
-    /// How it was defined before, the oldest first. From level 3 on.
+    /// The earlier definitions of the table, oldest first. Recorded from format level 3.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub before: Vec<Before>,
 }
@@ -212,38 +216,38 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// Why users do not see a table. The times are wall times in ms.
+/// The reason why a table is hidden from users. Times are wall-clock times in ms.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Hidden {
-    /// It was dropped then, and can be brought back for some time.
+    /// The table was dropped at this time, and can be undropped for a limited period.
     Dropped(u64),
-    /// Its rows are being restored from a backup since then.
+    /// The table is being restored from a backup. The restore started at this time.
     Restoring(u64),
 }
 
-/// Limits of keys, values, requests and tables.
+/// Size limits for keys, values, requests and tables.
 pub mod limits {
-    /// The longest key, in bytes.
+    /// The maximum length of a key, in bytes.
     pub const KEY: usize = 64 << 10;
-    /// The longest value, in bytes.
+    /// The maximum length of a value, in bytes.
     pub const VALUE: usize = 8 << 20;
-    /// The size of all rows of one request, in bytes.
+    /// The maximum total size of the rows in one request, in bytes.
     pub const REQUEST: usize = 15 << 20;
-    /// The number of indexes of a table.
+    /// The maximum number of indexes per table.
     pub const INDEXES: usize = 200;
-    /// The number of partitions of a table.
+    /// The maximum number of partitions per table.
     pub const PARTITIONS: u32 = 65_536;
-    /// The longest name of a database, table, column or index, in bytes.
+    /// The maximum length of a database, table, column or index name, in bytes.
     pub const NAME: usize = 255;
-    /// The longest interval of `sync=interval`, in ms.
+    /// The maximum interval of `sync=interval`, in ms.
     pub const SYNC_INTERVAL: u32 = crate::options::MAX_SYNC_INTERVAL_MS;
 }
 
 impl Table {
-    /// The index of a table without a schema.
+    /// The name of the index of a schemaless table.
     pub const KEY: &str = "key";
 
-    /// A table without a schema, as the nameserver gets it: its number comes later.
+    /// Creates the definition of a schemaless table. The nameserver assigns the table ID later.
     #[must_use]
     pub fn new(name: &str, partition_num: u32, replica_num: u32) -> Self {
         Self {
@@ -263,55 +267,55 @@ impl Table {
         }
     }
 
-    /// Whether the table has a schema.
+    /// Returns whether the table has a schema.
     #[must_use]
     pub fn has_schema(&self) -> bool {
         !self.columns.is_empty()
     }
 
-    /// The number of columns that it was created with.
+    /// Returns the number of columns that the table was created with.
     #[must_use]
     pub fn first_columns(&self) -> usize {
         self.columns.len().saturating_sub(self.added_columns as usize)
     }
 
-    /// The position of the column with this name.
+    /// Returns the position of the column with this name.
     #[must_use]
     pub fn column(&self, name: &str) -> Option<usize> {
         self.columns.iter().position(|c| c.name == name)
     }
 
-    /// The indexes that are not deleted, each with its position.
+    /// Returns the indexes that are not deleted, with their positions.
     pub fn live_indexes(&self) -> impl Iterator<Item = (usize, &Index)> {
         self.indexes.iter().enumerate().filter(|(_, i)| !i.deleted)
     }
 
-    /// The position of the default index: the first that is not deleted.
+    /// Returns the position of the default index, which is the first one that is not deleted.
     #[must_use]
     pub fn first_index(&self) -> Option<usize> {
         self.live_indexes().next().map(|(at, _)| at)
     }
 
-    /// The version of the table. It grows with each added index, since writers have to know all indexes.
+    /// Returns the version of the table. It increases with each added index, because writers must know all indexes.
     #[must_use]
     pub fn version(&self) -> u32 {
         self.indexes.iter().map(|i| i.added.version).max().unwrap_or(0)
     }
 
-    /// The format level to which its options and the keys of its rows belong.
+    /// Returns the format level that the table's options, indexes and key encoding require.
     #[must_use]
     pub fn level(&self) -> Level {
         let escaped = self.indexes.iter().any(|index| index.escaped);
         self.declared_level().max(if escaped { Level(3) } else { Level::FIRST })
     }
 
-    /// The format level that its options and time units need.
+    /// Returns the format level that the table's options, TTLs and time units require.
     #[must_use]
     pub fn declared_level(&self) -> Level {
         self.indexes.iter().map(Index::level).fold(self.options.level(), Level::max)
     }
 
-    /// Gives a new index without a unit the unit that another index declares for the same time column.
+    /// Returns `index` with the unit that another index declares for the same time column, unless it declares its own.
     #[must_use]
     pub fn with_declared_unit(&self, index: Index) -> Index {
         let mut same_column = self.live_indexes().filter(|(_, other)| other.ts == index.ts);
@@ -325,7 +329,7 @@ impl Table {
             self.indexes.iter().map(|index| self.with_declared_unit(index.clone())).collect();
     }
 
-    /// Whether the times of an index are integers whose unit has not been declared.
+    /// Returns whether the timestamps of an index are integers with no declared unit.
     #[must_use]
     pub fn has_unknown_unit(&self, index: &Index) -> bool {
         let column = index.ts.as_ref().and_then(|ts| self.column(ts));
@@ -333,7 +337,8 @@ impl Table {
             && column.is_some_and(|at| self.columns[at].kind == ColumnType::BigInt)
     }
 
-    /// Rejects a row whose time in an index is clearly in another unit than the declared one, or than a ttl assumes.
+    /// Rejects a row if its timestamp in any index is clearly not in the declared unit, or not in the unit that a TTL
+    /// assumes.
     ///
     /// # Errors
     /// The message names the column and the remedy.
@@ -348,8 +353,8 @@ impl Table {
         Ok(())
     }
 
-    /// Rejects an operation that takes the times of an index for ms, if the index declares no unit and `time` is clearly in
-    /// another one.
+    /// Rejects an operation that interprets the timestamps of an index as ms, if the index declares no unit and `time`
+    /// is clearly in a different one.
     ///
     /// # Errors
     /// The message names the operation and the remedy.
@@ -362,26 +367,26 @@ impl Table {
         Err(Refusal::new(Code::InvalidParameter, text))
     }
 
-    /// Its name with its database, as commands take it.
+    /// Returns the table name qualified with its database, in the form that commands accept.
     #[must_use]
     pub fn full_name(&self) -> String {
         if self.db.is_empty() { self.name.clone() } else { format!("{}/{}", self.db, self.name) }
     }
 
-    /// The index that is being filled, with its position. There is at most one.
+    /// Returns the index that is being backfilled, with its position. There is at most one.
     #[must_use]
     pub fn filling(&self) -> Option<(usize, &Index)> {
         self.live_indexes().find(|(_, i)| i.added.filling)
     }
 
-    /// The position of the index with this name.
+    /// Returns the position of the index with this name, ignoring deleted indexes.
     #[must_use]
     pub fn index(&self, name: &str) -> Option<usize> {
         self.live_indexes().find(|(_, i)| i.name == name).map(|(at, _)| at)
     }
 
-    /// The time of a row in an index, from its values. `None`: the index uses the time of the request, or the value is
-    /// null.
+    /// Returns the timestamp of a row in an index. Returns `None` if the index uses the timestamp in the request, or if
+    /// the value is null or negative.
     #[must_use]
     pub fn time(&self, index: &Index, values: &[Value]) -> Option<u64> {
         match values.get(self.column(index.ts.as_ref()?)?) {
@@ -390,14 +395,16 @@ impl Table {
         }
     }
 
-    /// Whether a row is too old for all indexes already when it is stored. `time`: the time of the request.
+    /// Returns whether a row has already expired in every index when it is stored. `time` is the timestamp in the
+    /// request.
     #[must_use]
     pub fn expired(&self, values: &[Value], time: u64, now: u64) -> bool {
         let ts = |index: &Index| self.time(index, values).unwrap_or(time);
         self.live_indexes().all(|(_, index)| index.retention().expired(ts(index), 0, now))
     }
 
-    /// The time of a row in an index, if the row was found in another index with the time that it has there.
+    /// Returns the timestamp of a row in `index`, given that the row was found in the index `other` with timestamp
+    /// `ts`. Returns `None` if it cannot be derived.
     #[must_use]
     pub fn time_beside(
         &self,
@@ -407,12 +414,12 @@ impl Table {
     ) -> Option<u64> {
         match index.ts {
             Some(_) => self.time(index, values),
-            // An index with a time column does not know the time of the request.
+            // An index with a timestamp column does not store the timestamp of the request.
             None => other.ts.is_none().then_some(ts),
         }
     }
 
-    /// Whether all indexes use the time of the request instead of a column.
+    /// Returns whether all indexes use the timestamp in the request instead of a column.
     #[must_use]
     pub fn time_from_request(&self) -> bool {
         self.live_indexes().all(|(_, i)| i.ts.is_none())
@@ -423,7 +430,7 @@ impl Table {
 mod tests {
     use super::*;
 
-    /// Found while the fuzz target `wire` was written: each column was compared with all others.
+    /// Regression test: validation took quadratic time, because it compared each column with all others.
     #[test]
     fn a_table_of_many_columns_is_checked_in_time() {
         let column = |at| Column { name: format!("c{at}"), kind: ColumnType::Int, not_null: false };

@@ -5,10 +5,10 @@ use std::collections::HashMap;
 use super::{ColumnType, Index, Sync, Table, TimeUnit, limits};
 use crate::code::{Code, Refusal};
 
-/// The longest ttl by age: 30 years.
+/// The maximum age limit of a TTL, which is 30 years.
 const MAX_TTL_MINUTES: u64 = 30 * 365 * 24 * 60;
 
-/// A name that a database, table or column must not have.
+/// An invalid database, table or column name.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{kind} name '{name}' is not valid: 1 to {} bytes without blanks and '/'", limits::NAME)]
 pub struct InvalidName {
@@ -55,7 +55,7 @@ pub enum SchemaError {
     /// Two indexes have this name.
     #[error("duplicate index_name {0}")]
     DuplicateIndex(String),
-    /// The ttl of this index is out of range.
+    /// The TTL of this index is out of range.
     #[error("ttl of index {0} is too large: at most 30 years and 4294967295 records")]
     TtlTooLarge(String),
     /// This index has no key columns although the table has a schema, or the reverse.
@@ -109,7 +109,7 @@ impl From<SchemaError> for Refusal {
     }
 }
 
-/// Checks the name of a new database, table or column. `kind` says which of them it is.
+/// Validates the name of a new database, table or column. `kind` names the kind of object in the error message.
 ///
 /// # Errors
 /// The name is empty or too long, or contains whitespace, a control character or `/`.
@@ -165,7 +165,7 @@ impl Table {
         if self.indexes.len() > limits::INDEXES {
             return Err(SchemaError::TooManyIndexes);
         }
-        // Deleted indexes are not checked, and their names are free.
+        // Deleted indexes are not validated, and their names can be reused.
         for (at, index) in self.live_indexes() {
             if index.name.is_empty() {
                 return Err(SchemaError::UnnamedIndex);
@@ -221,8 +221,8 @@ impl Table {
         Ok(())
     }
 
-    /// Checks that a row which replaces others has one time and all of its index entries in one partition, because only
-    /// entries in one partition can change atomically.
+    /// Checks that in a table with `replace=time`, each row has a single timestamp and all of its index entries are in
+    /// one partition. Only entries within one partition can change atomically.
     fn validate_replace(&self) -> Result<(), SchemaError> {
         let Some((_, first)) = self.live_indexes().next() else { return Ok(()) };
         if self.options.replace.is_nothing() {
@@ -265,10 +265,10 @@ mod tests {
         let two = [("a", Some("at")), ("b", Some("at"))];
         assert_eq!(table(8, &one).check(), Ok(()));
         assert_eq!(table(1, &two).check(), Ok(()));
-        let told = table(8, &two).check().unwrap_err();
-        assert!(told.contains("2 indexes and 8 partitions"), "{told}");
-        let told = table(1, &[one[0], ("b", None)]).check().unwrap_err();
-        assert!(told.contains("the same time in all indexes"), "{told}");
+        let error = table(8, &two).check().unwrap_err();
+        assert!(error.contains("2 indexes and 8 partitions"), "{error}");
+        let error = table(1, &[one[0], ("b", None)]).check().unwrap_err();
+        assert!(error.contains("the same time in all indexes"), "{error}");
         let mut dropped = table(8, &two);
         dropped.indexes[1].deleted = true;
         assert_eq!(dropped.check(), Ok(()));
