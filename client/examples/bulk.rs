@@ -1,7 +1,7 @@
 //! Loads many rows: `cargo run --release -p stela-client --example bulk -- 127.0.0.1:6527 1000000`
 //!
-//! Rows are sent in batches, some at a time. Each batch has an id, so the program can be started again after an error,
-//! and nothing is stored twice.
+//! Rows are sent in several concurrent batches. Each batch has an idempotency key, so the example can be restarted
+//! after an error without storing any row twice.
 
 use std::time::Instant;
 
@@ -36,7 +36,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     let events = client.table("", "events").await?;
 
-    let began = Instant::now();
+    let started = Instant::now();
     let event = |n: u64| Event {
         user: format!("user{}", n % 1000),
         at: 1_766_000_000_000 + n,
@@ -51,7 +51,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
     });
     batches.buffer_unordered(AT_ONCE).try_for_each(|_| async { Ok(()) }).await?;
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     println!("{rows} rows in {seconds:.1} s: {:.0} per second", rows as f64 / seconds);
     Ok(())
 }

@@ -1,6 +1,6 @@
-//! Shows the newest reading of every sensor, and then each new one: `cargo run -p stela-client --example newest`
+//! Prints the newest reading of every sensor, and then each new reading: `cargo run -p stela-client --example newest`
 //!
-//! `sensors` writes them. With the token of the last row as second argument, it goes on behind that row.
+//! The `sensors` example writes the readings. Pass a row's token as the second argument to resume after that row.
 
 use futures::TryStreamExt as _;
 use stela_client::Client;
@@ -19,7 +19,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let nameservers = arguments.next().unwrap_or_else(|| "127.0.0.1:6527".into());
     let readings = Client::connect(nameservers).await?.table("", "readings").await?;
 
-    // The watch begins first, so that no row is missed in between.
+    // Start the watch first, so that no row written during the initial read is missed.
     let mut watch = readings.watch::<Reading>();
     if let Some(token) = arguments.next() {
         watch = watch.after(token.parse()?);
@@ -32,7 +32,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     while let Some(new) = watch.next().await {
         match new {
             Ok(new) => println!("{:?}\n  token {}", new.row, new.token),
-            // A partition has no leader at the moment. Its rows come later.
+            // A partition currently has no leader. Its rows arrive later.
             Err(error) => eprintln!("{error}"),
         }
     }

@@ -1,7 +1,7 @@
-//! Writes the readings of sensors as they come: `cargo run -p stela-client --example sensors -- 127.0.0.1:6527`
+//! Writes sensor readings as they are produced: `cargo run -p stela-client --example sensors -- 127.0.0.1:6527`
 //!
-//! Each sensor has a task of its own, and all of them share one client, which gathers their rows. The table is made if
-//! there is none, and its rows expire after a day.
+//! Each sensor has its own task. The tasks share one client, which batches their rows. The table is created if it does
+//! not exist, and its rows expire after a day.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -1,7 +1,7 @@
 //! Requests to the nameservers.
 //!
-//! Invariant: a retry repeats the request with the same id, so it is applied once. The meta group remembers only the
-//! answer to the last request of each number of a client, so requests at the same time have different numbers.
+//! Invariant: a retry uses the same request id, so the request is applied at most once. The nameservers remember only
+//! the last reply for each client number, so concurrent requests use different client numbers.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,14 +19,15 @@ use stela_types::wire;
 
 /// Changes to the options of a table. Options that are `None` stay as they are.
 ///
-/// Programs build this type field by field, so it never gets another field. [`OptionChanges`] has all options.
+/// Applications construct this type with struct literals, so adding a field would break them. [`OptionChanges`] has all
+/// options.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TableOptions {
     /// Which replicas must have a write before it is acknowledged.
     pub ack: Option<Ack>,
     /// When a replica syncs a write to disk.
     pub sync: Option<Sync>,
-    /// The number of replicas that must be in sync. With fewer, writes are refused.
+    /// The minimum number of in-sync replicas. With fewer, writes are rejected.
     pub min_insync: Option<u32>,
     /// How the leader makes sure that its reads are linearizable.
     pub read: Option<Read>,
@@ -39,16 +40,18 @@ impl From<TableOptions> for OptionChanges {
     }
 }
 
-/// Requests to the nameservers. If a nameserver does not answer, the request goes to the next one, until the client's
-/// timeout. The replies are the messages of the protocol; their status is always a success. Endpoints are `host:port`,
-/// and an empty `db` means a table of no database.
+/// Administrative requests to the nameservers.
+///
+/// If a nameserver does not respond, the request is retried at the next one until the client's timeout expires. Replies
+/// are protocol messages whose status is always success. Endpoints are `host:port`, and an empty `db` selects a table
+/// outside any database.
 #[derive(Clone)]
 pub struct Admin(pub(super) Arc<Shared>);
 
-// Each request has a function `send` that is not async: it is compiled once, here, and not again in each crate that awaits
-// the request.
+// Each request has an inner non-async function `send`, so that its future is compiled once in this crate rather than in
+// every crate that awaits it.
 
-/// The name of a call. The closure lets the compiler check that the call has these messages, and is never used.
+/// Expands to the name of an RPC. The closure is never called: it makes the compiler check the request and reply types.
 macro_rules! call {
     ($call:ident($request:ident) -> $reply:ident) => {{
         let _ = |mut client: Client, request: pb::$request| async move {
@@ -62,10 +65,9 @@ macro_rules! reads {
     ($($(#[$doc:meta])* $name:ident($($arg:ident: $type:ty),*) -> $reply:ident
         = $call:ident(pb::$request:ident { $($field:tt)* });)*) => {
         $($(#[$doc])*
-        ///
         /// # Errors
-        /// The refusal of the nameserver, or [`RpcFailed`](stela_types::code::Code::RpcFailed) if none answers within the
-        /// client's timeout.
+        /// Returns the nameserver's error, or [`RpcFailed`](stela_types::code::Code::RpcFailed) if no nameserver
+        /// responds within the client's timeout.
         pub async fn $name(&self, $($arg: $type),*) -> Result<pb::$reply, Refusal> {
             fn send(this: &Admin, request: pb::$request) -> Sending<'_, Result<pb::$reply, Refusal>> {
                 let call = call!($call($request) -> $reply);
@@ -80,10 +82,10 @@ macro_rules! writes {
     ($($(#[$doc:meta])* $name:ident($($arg:ident: $type:ty),*)
         = $call:ident(|$id:ident| pb::$request:ident { $($field:tt)* });)*) => {
         $($(#[$doc])*
-        ///
         /// # Errors
-        /// The refusal of the nameserver. [`RpcFailed`](stela_types::code::Code::RpcFailed) if none was reached within the
-        /// client's timeout, and [`SetFailed`](stela_types::code::Code::SetFailed) if the change may have been applied.
+        /// Returns the nameserver's error, [`RpcFailed`](stela_types::code::Code::RpcFailed) if no nameserver was
+        /// reached within the client's timeout, or [`SetFailed`](stela_types::code::Code::SetFailed) if the change may
+        /// have been applied.
         pub async fn $name(&self, $($arg: $type),*) -> Result<pb::WriteReply, Refusal> {
             fn send(this: &Admin, request: pb::$request) -> Sending<'_, Result<pb::WriteReply, Refusal>> {
                 let call = call!($call($request) -> WriteReply);
@@ -115,23 +117,24 @@ impl Admin {
         conf_get(key: &str) -> ConfGetReply = conf_get(pb::ConfGetRequest { key: key.into() });
         /// Returns the names of all databases.
         show_db() -> ShowDbReply = show_db(pb::ShowDbRequest {});
-        /// Returns what is known of each replica of a partition, to choose one for [`elect`](Self::elect) (R16).
+        /// Returns the known state of each replica of a partition, for choosing the one to pass to
+        /// [`elect`](Self::elect) (R16).
         candidates(db: &str, name: &str, pid: u32) -> CandidatesReply
             = candidates(pb::CandidatesRequest { db: db.into(), name: name.into(), pid });
-        /// Returns one job over many partitions, or all recorded ones if `id` is 0.
+        /// Returns a multi-partition job, or all recorded jobs if `id` is 0.
         show_jobs(id: u64) -> ShowJobsReply = show_jobs(pb::JobRequest { id, request: None });
-        /// Returns the nameservers as the leading one sees them.
+        /// Returns the nameservers as seen by their leader.
         members() -> MembersReply = members(pb::MembersRequest {});
         /// Raises the format level now, without waiting for offline tablets.
         raise_level() -> WriteReply = raise_level(pb::RaiseLevelRequest {});
-        /// Returns the users, and whether they have to log in.
+        /// Returns the users, and whether authentication is required.
         show_access() -> ShowAccessReply = show_access(pb::ShowAccessRequest {});
         /// Succeeds if the database exists.
         use_db(name: &str) -> WriteReply = use_db(pb::DbRequest { name: name.into(), request: None });
     }
 
-    /// Asks each nameserver for the format level in force and the level that each process supports. Returns the
-    /// endpoint and the answer of each. Nameservers of the first release do not know this request and refuse it.
+    /// Asks every nameserver for the active format level and the level that each process supports. Returns each
+    /// nameserver's endpoint and reply. Nameservers of the first release reject this request as unknown.
     pub async fn show_level(&self) -> Vec<(String, Result<pb::ShowLevelReply, Refusal>)> {
         fn send(this: &Admin) -> Sending<'_, Vec<(String, Result<pb::ShowLevelReply, Refusal>)>> {
             let call = call!(show_level(ShowLevelRequest) -> ShowLevelReply);
@@ -140,8 +143,9 @@ impl Admin {
         send(self).await
     }
 
-    /// Tells each nameserver to keep the format level (`true`), or to let it rise again (`false`). Returns the endpoint
-    /// and the answer of each. If `spreads` is set in one of them, the nameservers that were not reached hear of it.
+    /// Asks every nameserver to pin the format level (`true`) or to let it rise again (`false`). Returns each
+    /// nameserver's endpoint and reply. If any reply has `spreads` set, the setting also propagates to the nameservers
+    /// that were not reached.
     pub async fn hold_level(&self, hold: bool) -> Vec<(String, Result<pb::WriteReply, Refusal>)> {
         type Answers = Vec<(String, Result<pb::WriteReply, Refusal>)>;
         fn send(this: &Admin, hold: bool) -> Sending<'_, Answers> {
@@ -157,7 +161,7 @@ impl Admin {
     /// Creates, changes or removes a user.
     ///
     /// # Errors
-    /// The refusal of the nameserver, with the reason.
+    /// Returns the nameserver's error, which gives the reason.
     pub async fn change_user(
         &self,
         request: pb::ChangeUserRequest,
@@ -176,7 +180,7 @@ impl Admin {
     /// Changes which nameservers vote, or which one leads.
     ///
     /// # Errors
-    /// The refusal of the leading nameserver, with the reason.
+    /// Returns the leading nameserver's error, which gives the reason.
     pub async fn change_members(
         &self,
         request: pb::ChangeMembersRequest,
@@ -192,18 +196,20 @@ impl Admin {
         };
         let before = is_done().await;
         let reply = send(self, request.clone()).await;
-        // If the answer to the first attempt was lost, its repetition finds nothing left to do, and is refused.
+        // If the reply to the first attempt was lost, the retry is rejected because the change has already been
+        // applied.
         let only_answer_was_lost =
             reply.is_err() && before == Some(false) && is_done().await == Some(true);
         if only_answer_was_lost { Ok(pb::WriteReply::default()) } else { reply }
     }
 
     /// Returns tables with their partitions and replicas: one table, all tables of a database if `name` is empty, or
-    /// all tables if `all_databases` is set. A long result is collected from several replies. It has every change that
-    /// was acknowledged before the call, but is no snapshot of one moment.
+    /// all tables if `all_databases` is set. A large result is fetched in pages. It includes every change acknowledged
+    /// before the call, but is not a point-in-time snapshot.
     ///
     /// # Errors
-    /// The refusal of the nameserver, or [`RpcFailed`](Code::RpcFailed) if none answers within the client's timeout.
+    /// Returns the nameserver's error, or [`RpcFailed`](Code::RpcFailed) if no nameserver responds within the client's
+    /// timeout.
     pub async fn show_table(
         &self,
         db: &str,
@@ -219,10 +225,10 @@ impl Admin {
         .await
     }
 
-    /// Returns the dropped tables of all databases that can be brought back.
+    /// Returns the dropped tables that can still be undropped, in all databases.
     ///
     /// # Errors
-    /// The same as [`show_table`](Self::show_table).
+    /// See [`show_table`](Self::show_table).
     pub async fn show_dropped(&self) -> Result<pb::ShowTableReply, Refusal> {
         let (all_databases, dropped) = (true, true);
         self.show_tables(pb::ShowTableRequest { all_databases, dropped, ..Default::default() })
@@ -232,7 +238,7 @@ impl Admin {
     /// Like [`show_dropped`](Self::show_dropped), for a user who has a role in one database.
     ///
     /// # Errors
-    /// The same as [`show_table`](Self::show_table).
+    /// See [`show_table`](Self::show_table).
     pub async fn show_dropped_in(&self, db: &str) -> Result<pb::ShowTableReply, Refusal> {
         self.show_tables(pb::ShowTableRequest {
             db: db.into(),
@@ -242,26 +248,27 @@ impl Admin {
         .await
     }
 
-    /// Returns the table with that number, which is being restored.
+    /// Returns the table with id `tid` while it is being restored.
     ///
     /// # Errors
-    /// The same as [`show_table`](Self::show_table).
+    /// See [`show_table`](Self::show_table).
     pub async fn show_restoring(&self, tid: u32) -> Result<pb::ShowTableReply, Refusal> {
         self.show_tables(pb::ShowTableRequest { restoring: tid, ..Default::default() }).await
     }
 
-    /// Returns the whole metadata of the cluster, as `stela cluster restore` takes it.
+    /// Returns the cluster's complete metadata, in the format that `stela cluster restore` accepts.
     ///
     /// # Errors
-    /// The same as [`show_table`](Self::show_table).
+    /// See [`show_table`](Self::show_table).
     pub async fn metadata(&self) -> Result<pb::MetadataPart, Refusal> {
         self.saved_metadata(true).await
     }
 
-    /// The same; `passwords`: with the hashes of passwords and tokens, if the user is an admin.
+    /// Like [`metadata`](Self::metadata), but includes password and token hashes only if `passwords` is set and the
+    /// user is an admin.
     ///
     /// # Errors
-    /// The same as [`show_table`](Self::show_table).
+    /// See [`show_table`](Self::show_table).
     pub async fn saved_metadata(&self, passwords: bool) -> Result<pb::MetadataPart, Refusal> {
         fn send(
             this: &Admin,
@@ -287,20 +294,20 @@ impl Admin {
 
     fn show_tables(
         &self,
-        asked: pb::ShowTableRequest,
+        request: pb::ShowTableRequest,
     ) -> Sending<'_, Result<pb::ShowTableReply, Refusal>> {
-        Box::pin(self.collect_tables(asked))
+        Box::pin(self.collect_tables(request))
     }
 
     async fn collect_tables(
         &self,
-        asked: pb::ShowTableRequest,
+        template: pb::ShowTableRequest,
     ) -> Result<pb::ShowTableReply, Refusal> {
         let deadline = self.deadline();
         let mut all = pb::ShowTableReply::default();
         let mut after = Some(pb::TableName::default());
         while after.is_some() {
-            let request = pb::ShowTableRequest { after, ..asked.clone() };
+            let request = pb::ShowTableRequest { after, ..template.clone() };
             let next = self.0.nameservers.ask(false, deadline, "show_table", &request);
             after = wire::add_tables(&mut all, next.await?);
         }
@@ -310,8 +317,8 @@ impl Admin {
     /// Returns whether the tablet at `endpoint` leads a partition, according to the nameservers.
     ///
     /// # Errors
-    /// [`TableNotFound`](Code::TableNotFound) or [`PidNotFound`](Code::PidNotFound) if there is no such partition.
-    /// Otherwise the same as [`show_table`](Self::show_table).
+    /// Returns [`TableNotFound`](Code::TableNotFound) or [`PidNotFound`](Code::PidNotFound) if there is no such
+    /// partition. For other errors, see [`show_table`](Self::show_table).
     pub async fn leads(&self, tid: u32, pid: u32, endpoint: &str) -> Result<bool, Refusal> {
         let tables = self.show_table("", "", true).await?.tables;
         let table = tables.iter().find(|t| t.table.as_ref().is_some_and(|t| t.tid == tid));
@@ -324,18 +331,18 @@ impl Admin {
         Ok(partition.replicas.iter().any(|r| r.endpoint == endpoint && r.leader && r.alive))
     }
 
-    /// [`create`](Self::create) for a definition with the options of the first release.
+    /// Like [`create`](Self::create), for a definition that has only the options of the first release.
     ///
     /// # Errors
-    /// The same.
+    /// See [`create`](Self::create).
     pub async fn create_table(&self, table: &Table) -> Result<pb::WriteReply, Refusal> {
         self.create(&table.into()).await
     }
 
-    /// [`change_options`](Self::change_options) for the options of the first release.
+    /// Like [`change_options`](Self::change_options), with only the options of the first release.
     ///
     /// # Errors
-    /// The same.
+    /// See [`change_options`](Self::change_options).
     pub async fn set_table(
         &self,
         db: &str,
@@ -346,15 +353,16 @@ impl Admin {
     }
 
     writes! {
-        /// Like [`change_leader`](Self::change_leader), with the table given by its number.
+        /// Like [`change_leader`](Self::change_leader), with the table given by its id.
         hand_over(tid: u32, pid: u32, endpoint: &str)
             = change_leader(|request| pb::ChangeLeaderRequest {
                 tid, pid, endpoint: endpoint.into(), request, ..Default::default()
             });
-        /// Says whether users have to log in, and connections have to be encrypted. What is `None` does not change.
+        /// Sets whether authentication and TLS are required. `None` leaves a setting unchanged.
         set_access(on: Option<bool>, tls: Option<bool>)
             = set_access(|request| pb::SetAccessRequest { on, tls, request, users: String::new() });
-        /// Gives the users of a backup, as JSON, to a cluster without any, and says whether they have to log in.
+        /// Imports a backup's users, given as JSON, into a cluster that has no users, and sets whether authentication
+        /// is required.
         bring_users(users: &str, on: Option<bool>)
             = set_access(|request| pb::SetAccessRequest {
                 on, tls: None, request, users: users.into(),
@@ -366,7 +374,7 @@ impl Admin {
         create_db(name: &str) = create_db(|request| pb::DbRequest { name: name.into(), request });
         /// Removes an empty database.
         drop_db(name: &str) = drop_db(|request| pb::DbRequest { name: name.into(), request });
-        /// Creates a table. The cluster chooses its number and its creation index.
+        /// Creates a table. The cluster assigns its id and its creation index.
         create(table: &schema::Table)
             = create_table(|request| pb::CreateTableRequest { table: Some(table.into()), request });
         /// Changes the options of a table.
@@ -374,16 +382,16 @@ impl Admin {
             = set_table(|request| pb::SetTableRequest {
                 db: db.into(), name: name.into(), request, ..changes.into()
             });
-        /// Hands the leadership of a partition over to a replica (R12). If `endpoint` is empty, the cluster chooses
-        /// one. The change is recorded when this returns, and done when `showopstatus` shows that the operation has
-        /// ended.
+        /// Transfers the leadership of a partition to a replica (R12). If `endpoint` is empty, the cluster chooses the
+        /// replica. The transfer has been recorded when this returns, and is complete when `showopstatus` shows the
+        /// operation as finished.
         change_leader(db: &str, name: &str, pid: u32, endpoint: &str)
             = change_leader(|request| pb::ChangeLeaderRequest {
                 db: db.into(), name: name.into(), pid, endpoint: endpoint.into(), request,
                 ..Default::default()
             });
-        /// The command `changeleader`. It is refused while `auto_failover` is on. A `candidate` of `None` is refused
-        /// while the partition has a leader. If `candidate` is empty, the cluster chooses a replica.
+        /// The command `changeleader`, which is rejected while `auto_failover` is on. A `candidate` of `None` is
+        /// rejected while the partition has a leader. If `candidate` is empty, the cluster chooses a replica.
         change_leader_by_hand(db: &str, name: &str, pid: u32, candidate: Option<&str>)
             = change_leader(|request| pb::ChangeLeaderRequest {
                 db: db.into(), name: name.into(), pid, request, by_hand: true,
@@ -406,20 +414,20 @@ impl Admin {
             = migrate(|request| pb::MigrateRequest {
                 from: from.into(), table: Some(table), pids, to: to.into(), request,
             });
-        /// The command `offlineendpoint`: takes a tablet out of its partitions, where another replica becomes the leader.
-        /// `concurrency` (at most 8) has no effect: all partitions change at once.
+        /// The command `offlineendpoint`: takes a tablet out of service and moves the leadership of its partitions to
+        /// other replicas. `concurrency` (at most 8) has no effect, because all partitions change together.
         offline_endpoint(endpoint: &str, concurrency: u32)
             = offline_endpoint(|request| pb::EndpointRequest {
                 endpoint: endpoint.into(), need_restore: false, concurrency, request,
             });
-        /// The command `recoverendpoint`: takes back the replicas of a tablet that is online again. With `need_restore` it
-        /// also leads the partitions again that it led before. `concurrency` (at most 8) limits the operations of each
-        /// kind that run at a time; 0 means no limit.
+        /// The command `recoverendpoint`: returns to service the replicas of a tablet that is online again. With
+        /// `need_restore`, the tablet also regains the leadership of the partitions that it led before. `concurrency`
+        /// (at most 8) limits the concurrent operations of each kind; 0 means no limit.
         recover_endpoint(endpoint: &str, need_restore: bool, concurrency: u32)
             = recover_endpoint(|request| pb::EndpointRequest {
                 endpoint: endpoint.into(), need_restore, concurrency, request,
             });
-        /// The command `recovertable`: takes back the replica of one partition on the tablet `endpoint`.
+        /// The command `recovertable`: returns to service the replica of one partition on the tablet `endpoint`.
         recover_table(table: pb::TableName, pid: u32, endpoint: &str)
             = recover_table(|request| pb::ReplicaRequest {
                 table: Some(table), pid, endpoint: endpoint.into(), request,
@@ -464,45 +472,45 @@ impl Admin {
             = forget_tablet(|request| pb::EndpointRequest {
                 endpoint: endpoint.into(), request, ..Default::default()
             });
-        /// Starts a job over many partitions. `kind` is `recoverdata`, `scaleout`, `scalein`, `pre-upgrade` or
-        /// `post-upgrade`. The reply has the number of the job.
+        /// Starts a multi-partition job. `kind` is `recoverdata`, `scaleout`, `scalein`, `pre-upgrade` or
+        /// `post-upgrade`. The reply contains the job's id.
         start_job(kind: &str, endpoints: &[String], allow_single_replica: bool)
             = start_job(|request| pb::StartJobRequest {
                 kind: kind.into(), endpoints: endpoints.to_vec(), allow_single_replica, request,
             });
-        /// Cancels a job. The steps that are done stay done.
+        /// Cancels a job. Completed steps are not rolled back.
         cancel_job(id: u64) = cancel_job(|request| pb::JobRequest { id, request });
-        /// Makes a replica the leader although it may lack acknowledged writes (R16). `version` is that of the reply of
-        /// [`candidates`](Self::candidates) on which the choice is based.
+        /// Forces the election of a replica that may lack acknowledged writes (R16). `version` comes from the
+        /// [`candidates`](Self::candidates) reply on which the choice is based.
         elect(db: &str, name: &str, pid: u32, endpoint: &str, version: u64)
             = elect(|request| pb::ElectRequest {
                 db: db.into(), name: name.into(), pid, endpoint: endpoint.into(), version, request,
             });
-        /// Brings a dropped table back, as `name` or, if that is empty, under the name that it had.
+        /// Restores a dropped table as `name`, or under its former name if `name` is empty.
         undrop(table: pb::TableName, name: &str)
             = undrop(|request| pb::UndropRequest { table: Some(table), name: name.into(), request });
-        /// Adds the copies that tablets have and the metadata does not name, after the nameservers were lost. Their table
-        /// is added if it is unknown.
+        /// Registers replicas that exist on tablets but are missing from the metadata after the nameservers were lost.
+        /// Their table is added if it is unknown.
         adopt_table(table: &schema::Table, partitions: Vec<pb::AdoptedPartition>)
             = adopt_table(|request| pb::AdoptTableRequest {
                 table: Some(table.into()), partitions, request,
             });
-        /// Creates a table that users do not see, so that its tablets can restore its rows.
+        /// Creates a table that is hidden from users while its tablets restore its rows.
         begin_restore(table: &schema::Table)
             = begin_restore(|request| pb::CreateTableRequest { table: Some(table.into()), request });
-        /// Shows and serves restored tables.
+        /// Makes restored tables visible and starts serving them.
         end_restore(tables: Vec<pb::RestoredTable>)
             = end_restore(|request| pb::EndRestoreRequest { tables, remove: 0, request });
         /// Removes a table that is being restored.
         give_up_restore(tid: u32)
             = end_restore(|request| pb::EndRestoreRequest { tables: Vec::new(), remove: tid, request });
-        /// Drops a table. From format level 2 on, [`undrop`](Self::undrop) can bring it back for some time.
+        /// Drops a table. From format level 2 on, [`undrop`](Self::undrop) can restore it for a limited time.
         drop_table(db: &str, name: &str)
             = drop_table(|request| pb::DropTableRequest { db: db.into(), name: name.into(), request });
     }
 }
 
-/// Whether the nameservers are as a change would make them.
+/// Returns whether `members` already reflects the requested membership change.
 fn are_changed(members: &[pb::MemberRow], request: &pb::ChangeMembersRequest) -> bool {
     let is_member =
         |name: &str| members.iter().any(|m| m.endpoint == name || m.id.to_string() == name);

@@ -1,4 +1,4 @@
-//! Retries: which answers lead to one, at which replica, and after what pause.
+//! The retry policy: which errors are retried, at which replica, and after what backoff.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,35 +10,37 @@ use super::link::{Link, Lost};
 use super::{Shared, TableHandle};
 use stela_types::code::{Code, Refusal};
 
-/// The timeout of the first attempt. It doubles with each attempt, so that a slow answer arrives in the end.
+/// The timeout of the first attempt. It doubles with each unanswered attempt, so that a slow response eventually
+/// arrives in time.
 const ATTEMPT: Duration = Duration::from_secs(1);
 const ATTEMPT_MOST: Duration = Duration::from_secs(8);
-/// How long a denial may be wrong: a server hears of new users and secrets within this time.
+/// How long access denials are retried. New users and secrets reach every server within this time.
 pub(super) const DENIED: Duration = Duration::from_secs(1);
 
-/// The pause before a retry. It doubles from 10 ms to 200 ms; half of it is random, so that callers do not retry at the
-/// same time.
+/// Returns the delay before a retry. The delay doubles from 10 ms to 200 ms, and half of it is jitter so that callers
+/// do not retry in lockstep.
 pub(super) fn backoff(tries: u32) -> Duration {
-    let most = (10u64 << tries.min(5)).min(200);
-    Duration::from_millis(rand::random_range(most / 2..=most))
+    let max_ms = (10u64 << tries.min(5)).min(200);
+    Duration::from_millis(rand::random_range(max_ms / 2..=max_ms))
 }
 
-/// How a request goes on after a refusal.
+/// What to do after a request was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Advice {
-    /// Another replica leads, or the epoch is another one.
+    /// Follow the leader hint, because the leader or the epoch has changed.
     Redirect,
-    /// Retry, at the same replica or at the leader that the route then names.
+    /// Retry at the leader that the route names by then, which may be the same replica.
     Again,
-    /// A retry would get the same answer.
+    /// Fail, because a retry would get the same error.
     Final,
 }
 
-/// How a request goes on after a refusal with this code.
+/// Returns the retry action for an error code.
 pub(super) fn advice(code: Code) -> Advice {
     match code {
         Code::TableIsFollower | Code::StaleEpoch => Advice::Redirect,
-        // TableNotFound: the replica may not have heard yet of a table just created. The route tells if it was dropped.
+        // TableNotFound is retried because the replica may not know a new table yet. The route shows whether the table
+        // was dropped.
         Code::TableNotFound
         | Code::TableLoading
         | Code::NotServing
@@ -51,7 +53,7 @@ pub(super) fn advice(code: Code) -> Advice {
     }
 }
 
-/// The attempts of one request to one partition.
+/// The retry state of one request to one partition.
 pub(super) struct Attempts<'a> {
     shared: &'a Arc<Shared>,
     table: &'a TableHandle,
@@ -61,12 +63,12 @@ pub(super) struct Attempts<'a> {
     tries: u32,
     /// Redirects followed since the last pause.
     hops: u32,
-    /// Attempts without an answer since the last answer. From 2 on, other replicas are asked for the leader.
+    /// Consecutive attempts without a response. From the second on, other replicas may be asked for the leader.
     astray: u32,
-    /// When the first of the last denials came.
+    /// When the current series of access denials started.
     denied: Option<Instant>,
     changes: watch::Receiver<u64>,
-    /// The last refusal or lost attempt; `None`: nobody was asked.
+    /// The error of the last attempt, or `None` if no attempt was made.
     last: Option<Refusal>,
 }
 
@@ -92,16 +94,17 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// The answer may take that long.
+    /// Extends the attempt timeout by `wait`, for requests that the server may hold that long.
     pub(super) fn wait_for(&mut self, wait: Duration) {
         self.patience += wait;
     }
 
-    /// The replica to ask next for a request to the leader, and the epoch to name.
+    /// Returns the replica and the epoch for the next attempt of a request to the leader.
     pub(super) fn target(&mut self) -> Option<(Arc<Link>, u64)> {
         self.changes.mark_unchanged();
         let route = self.table.routes.of(self.pid);
-        // No answer twice, and no nameserver answers either: another replica may know the leader.
+        // After two unanswered attempts with no nameserver reachable, try the other replicas, which may know the
+        // leader.
         if self.astray > 1 && self.table.routes.trouble().is_some() && !route.replicas.is_empty() {
             let at = (self.astray as usize - 2) % route.replicas.len();
             return Some((route.replicas[at].clone(), route.epoch));
@@ -109,7 +112,7 @@ impl<'a> Attempts<'a> {
         route.leader.clone().map(|leader| (leader, route.epoch))
     }
 
-    /// The replica to ask next for a read that any replica may answer: each in turn. Epoch 0 accepts any epoch.
+    /// Returns the next replica, round-robin, for a read that any replica may serve. Epoch 0 accepts any epoch.
     pub(super) fn replica(&mut self, tries: usize) -> Option<(Arc<Link>, u64)> {
         self.changes.mark_unchanged();
         let route = self.table.routes.of(self.pid);
@@ -129,9 +132,10 @@ impl<'a> Attempts<'a> {
         link.call(driver.handle(), driver.cluster(), kind, size, deadline).await
     }
 
-    /// How the request goes on after a refusal. `index`: the one that it reads; `None`: it changes all.
+    /// Returns the retry action for an error code. `index` is the index that the request reads, or `None` for a write
+    /// to all indexes.
     pub(super) async fn advice(&self, code: Code, index: Option<u32>) -> Advice {
-        // The nameservers may have confirmed that the index is filled, and the tablet has not heard of it yet.
+        // The nameservers may already have marked the backfill as complete without the tablet knowing yet.
         if code == Code::IndexFilling && self.table.routes.ask(self.shared).await.is_ok() {
             let definition = self.table.routes.definition();
             let filling = definition.filling().map(|(at, _)| at);
@@ -140,13 +144,14 @@ impl<'a> Attempts<'a> {
             }
         }
         if code == Code::IndexNotFound {
-            // The index may have been dropped and added again, which gives it another number for the next request.
+            // The index may have been dropped and re-created under a new id, which the next request needs.
             let _ = self.table.refresh().await;
         }
         advice(code)
     }
 
-    /// Records an attempt without an answer, and pauses. `false`: the deadline has passed, or the table was dropped.
+    /// Records an attempt that got no response, and backs off. Returns `false` if the deadline has passed, the table
+    /// was dropped, or access is persistently denied.
     pub(super) async fn lost(&mut self, lost: &Lost) -> bool {
         self.astray += 1;
         if lost.sent {
@@ -165,16 +170,16 @@ impl<'a> Attempts<'a> {
         self.pause().await
     }
 
-    /// Records a refusal that allows a retry, and pauses if it has to. `false`: the deadline has passed, or the table
-    /// was dropped.
+    /// Records a retryable error, and backs off unless it redirects to a new leader. Returns `false` if the deadline
+    /// has passed or the table was dropped.
     pub(super) async fn refused(&mut self, refusal: Refusal, leader: &str, epoch: u64) -> bool {
         self.astray = 0;
         let redirect = advice(refusal.code) == Advice::Redirect;
         self.last = Some(refusal);
-        let news = redirect
+        let has_new_leader = redirect
             && epoch != 0
             && self.table.routes.hint(&self.shared.driver, self.pid, leader, epoch);
-        if news && self.hops < 2 {
+        if has_new_leader && self.hops < 2 {
             self.hops += 1;
             return Instant::now() < self.deadline;
         }
@@ -182,14 +187,15 @@ impl<'a> Attempts<'a> {
         self.pause().await
     }
 
-    /// Pauses because no replica is known to ask. `false`: the deadline has passed, or the table was dropped.
+    /// Backs off because no target replica is known. Returns `false` if the deadline has passed or the table was
+    /// dropped.
     pub(super) async fn nobody(&mut self) -> bool {
         self.table.routes.refresh(self.shared);
         self.pause().await
     }
 
-    /// The leader knows an index that this version of the table does not have. Waits for a newer version and returns
-    /// it. `None`: the deadline has passed, or the table was dropped.
+    /// Waits for a table definition newer than `version` and returns its version. This is needed when the leader knows
+    /// an index that the client does not. Returns `None` if the deadline has passed or the table was dropped.
     pub(super) async fn newer_than(&mut self, version: u32, refusal: Refusal) -> Option<u32> {
         self.last = Some(refusal);
         loop {
@@ -204,7 +210,7 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Waits until the pause ends or the route changes.
+    /// Waits until the backoff expires or the route changes. Returns whether to retry.
     async fn pause(&mut self) -> bool {
         let now = Instant::now();
         if now >= self.deadline {
@@ -221,7 +227,8 @@ impl<'a> Attempts<'a> {
         Instant::now() < self.deadline
     }
 
-    /// The error of a request whose deadline has passed: that of its last attempt, and why the partition has no leader.
+    /// Returns the final error of a request that ran out of time: the error of its last attempt, plus the reason why
+    /// the partition has no leader.
     pub(super) fn over(self) -> Refusal {
         let nobody = || {
             let text =
@@ -234,10 +241,10 @@ impl<'a> Attempts<'a> {
         }
         let tried = self.shared.timeout.as_secs_f64();
         let route = self.table.routes.of(self.pid);
-        let why = match route.waits.as_str() {
+        let reason = match route.waits.as_str() {
             "" => String::new(),
             waits => format!("; partition {}: {waits}", self.pid),
         };
-        Refusal::new(last.code, format!("{last} (tried for {tried:.1} s){why}"))
+        Refusal::new(last.code, format!("{last} (tried for {tried:.1} s){reason}"))
     }
 }

@@ -1,4 +1,4 @@
-//! Changes of a table's definition by programs: columns, indexes, and when rows expire.
+//! Schema changes: columns, indexes and TTLs.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use stela_types::wire;
 
 use super::TableHandle;
 
-/// The time between two looks at an index that is being filled.
+/// How often to check whether an index backfill has finished.
 const LOOK: Duration = Duration::from_millis(100);
 
 impl TableHandle {
@@ -24,22 +24,22 @@ impl TableHandle {
         self.refresh().await.map(drop)
     }
 
-    /// Adds a column. It is null in the rows that are there.
+    /// Adds a column, which is null in existing rows.
     ///
     /// # Errors
-    /// The table has such a column, or the name is not valid: then nothing has changed. [`SetFailed`](Code::SetFailed): it
-    /// may have been added.
+    /// Fails without changing anything if the column exists or the name is invalid. After
+    /// [`SetFailed`](Code::SetFailed), the column may have been added.
     pub async fn add_column(&self, name: &str, kind: ColumnType) -> Result<(), Refusal> {
         let column = Column { name: name.to_owned(), kind, not_null: false };
         self.change(Change::AddColumn((&column).into())).await
     }
 
-    /// Adds an index, and waits until it has all rows. `time` is as for a [new table](super::NewTable::index). Its rows
-    /// expire like those of the first index.
+    /// Adds an index and waits until it is backfilled. `time` has the same meaning as for a [new
+    /// table](super::NewTable::index). The index inherits the TTL of the first index.
     ///
     /// # Errors
-    /// The same as [`add_column`](Self::add_column). [`IndexFilling`](Code::IndexFilling): the index is there, and is still
-    /// getting the rows.
+    /// Fails like [`add_column`](Self::add_column). [`IndexFilling`](Code::IndexFilling) means that the index exists
+    /// but is still being backfilled.
     pub async fn add_index(
         &self,
         name: &str,
@@ -57,7 +57,7 @@ impl TableHandle {
     /// [omitted rows](Self::count_rows_without_time).
     ///
     /// # Errors
-    /// The same as [`add_index`](Self::add_index).
+    /// See [`add_index`](Self::add_index).
     pub async fn add_index_in_unit(
         &self,
         name: &str,
@@ -87,7 +87,7 @@ impl TableHandle {
     /// Counts the rows that a new index would omit, because their value in its time column is null or negative.
     ///
     /// # Errors
-    /// The refusal of the cluster.
+    /// Returns the error reported by the cluster.
     pub async fn count_rows_without_time(&self, index: &Index) -> Result<u64, Refusal> {
         let table = self.routes.definition();
         let Some(at) = index.ts.as_ref().and_then(|ts| table.column(ts)) else { return Ok(0) };
@@ -110,18 +110,20 @@ impl TableHandle {
         }
     }
 
-    /// Deletes an index. The rows stay in the others.
+    /// Drops an index. Its rows remain in the other indexes.
     ///
     /// # Errors
-    /// There is no such index, or it is the only one. [`SetFailed`](Code::SetFailed): it may have been deleted.
+    /// Fails if the index does not exist or is the only one. After [`SetFailed`](Code::SetFailed), the index may have
+    /// been dropped.
     pub async fn drop_index(&self, name: &str) -> Result<(), Refusal> {
         self.change(Change::DeleteIndex(name.to_owned())).await
     }
 
-    /// Changes when rows expire, in one index or in all.
+    /// Sets the TTL of one index, or of all indexes if `index` is `None`.
     ///
     /// # Errors
-    /// There is no such index, or a limit is too large. [`SetFailed`](Code::SetFailed): it may have changed.
+    /// Fails if the index does not exist or a limit is too large. After [`SetFailed`](Code::SetFailed), the TTL may
+    /// have changed.
     pub async fn set_ttl(&self, ttl: Ttl, index: Option<&str>) -> Result<(), Refusal> {
         for (_, changed) in self.routes.definition().live_indexes() {
             if index.is_none_or(|name| name == changed.name) {

@@ -1,4 +1,4 @@
-//! Prepares conditions and questions for the tablets of a table.
+//! Compiles filters and aggregate queries against a table's schema.
 
 use std::sync::Arc;
 
@@ -9,11 +9,11 @@ use stela_types::schema::Table;
 
 use super::TableHandle;
 
-/// A tablet that does not know this level would ignore a condition, and return all rows.
+/// The format level that introduced filters. An older tablet would ignore a filter and return all rows.
 const LEVEL: Level = Level(3);
 
 impl TableHandle {
-    /// Makes a filter or a question for the columns that the table has, if all tablets understand such a thing.
+    /// Builds a filter or a query from the table's schema, after checking that all tablets support them.
     pub(super) async fn prepare<T>(
         &self,
         make: impl Fn(Arc<Table>) -> Result<T, Refusal>,
@@ -24,33 +24,34 @@ impl TableHandle {
         if self.routes.level() < LEVEL {
             let text = format!(
                 "aggregates and conditions need format level {LEVEL}: upgrade all servers; \
-                 'stela cluster level' says what the level waits for"
+                 'stela cluster level' shows what blocks the upgrade"
             );
             return Err(Refusal::new(Code::LevelTooLow, text));
         }
-        if let Ok(made) = make(self.routes.definition()) {
-            return Ok(made);
+        if let Ok(built) = make(self.routes.definition()) {
+            return Ok(built);
         }
-        // It may be about a column that was added since. Without a nameserver, the error is that of the known columns.
+        // The expression may use a newly added column. If no nameserver responds, report the error for the cached
+        // schema.
         let _ = self.refresh().await;
         make(self.routes.definition())
     }
 
-    /// The filter for rows that meet all these conditions, and a `further` one. `None`: there are no conditions.
+    /// Builds the filter that combines all `conditions` and `extra` with AND. Returns `None` if `conditions` is empty.
     pub(super) async fn row_filter(
         &self,
         conditions: &[String],
-        further: Option<Condition>,
+        extra: Option<Condition>,
     ) -> Result<Option<RowFilter>, Refusal> {
         if conditions.is_empty() {
             return Ok(None);
         }
         let make = |table: Arc<Table>| {
-            let asked = Condition::parse_all(conditions, &table.columns)?;
-            let condition = Condition::both(further.clone(), asked);
+            let parsed = Condition::parse_all(conditions, &table.columns)?;
+            let condition = Condition::both(extra.clone(), parsed);
             condition.map(|condition| RowFilter::new(condition, table)).transpose()
         };
-        // Reads without a condition need no room for this.
+        // Box the future, so that it does not enlarge the futures of unfiltered reads.
         Box::pin(self.prepare(make)).await
     }
 }

@@ -1,10 +1,10 @@
-//! Deletes: rows that are found through one index are deleted from all indexes.
+//! Deletes. Rows are located through one index and deleted from all indexes.
 //!
-//! A partition deletes its own entries of a row. The entries in other partitions are deleted first, by key and value.
-//! The entry that the row was found by is deleted last, so an interrupted delete can be repeated.
+//! A partition deletes its own index entries of a row. The entries in other partitions are deleted first, by key and
+//! value. The entry through which the row was found is deleted last, so an interrupted delete can be retried.
 //!
-//! If an index without escapes has rows of other columns under the same key, the rows that are meant are deleted one by
-//! one, each by its time and its bytes. So no other row is, whatever is written meanwhile.
+//! In an index without key escaping, different column values can encode to the same key. In that case the matching rows
+//! are deleted individually, by time and value, so that no other row is affected even by a concurrent write.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -23,15 +23,15 @@ use stela_types::route::partition_of;
 use stela_types::row;
 use stela_types::schema::{Table, limits};
 
-/// From this format level on, a deletion can have an id of its own.
+/// The format level from which a delete can have an idempotency key.
 const REQUEST_IDS: Level = Level(4);
 
 /// The rows of a key that a delete covers. Times are in ms since 1970. The default covers all rows of the key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Deletion {
-    /// The newest time that is deleted, inclusive. `None`: no upper bound.
+    /// The inclusive upper time bound, or `None` for no bound.
     pub newest: Option<u64>,
-    /// The oldest time, exclusive: rows of exactly this time stay. `None`: no lower bound.
+    /// The exclusive lower time bound, or `None` for no bound. Rows with exactly this time are kept.
     pub oldest: Option<u64>,
     /// Delete from this index only: the rows stay in the other indexes.
     pub only_there: bool,
@@ -46,41 +46,41 @@ impl Deletion {
 }
 
 impl Client {
-    /// Deletes rows of a key from all indexes. `index` is the number of the index that has the key. A row that is
-    /// written under the key at the same time may be deleted or stay.
+    /// Deletes rows of a key from all indexes. `index` is the id of the index that the key belongs to. A row written
+    /// concurrently under the key may or may not be deleted.
     ///
     /// # Errors
-    /// The same as [`put`](Self::put). After an error, entries in other partitions may already be deleted.
+    /// Fails like [`put`](Self::put). After an error, entries in other partitions may already be deleted.
     pub async fn delete(
         &self,
         table: &TableHandle,
         index: u32,
         key: &[u8],
-        which: Deletion,
+        deletion: Deletion,
     ) -> Result<PutOutcome, WriteError> {
-        self.delete_only(table, index, key, None, which, None).await
+        self.delete_only(table, index, key, None, deletion, None).await
     }
 
-    /// Like [`delete_only`](Self::delete_only), unless a deletion with this id has completed. The id goes with the last step, so
-    /// a retry continues a deletion that was interrupted.
+    /// Like [`delete_only`](Self::delete_only), unless a delete with this id has already completed. The id is recorded
+    /// by the last step, so a retry resumes an interrupted delete.
     pub(super) async fn delete_once(
         &self,
         table: &TableHandle,
         index: u32,
         key: &[u8],
         only: Option<&Only>,
-        which: Deletion,
+        deletion: Deletion,
         id: &str,
     ) -> Result<PutOutcome, WriteError> {
         if table.routes.level() < REQUEST_IDS {
-            // Without a nameserver, the known level holds.
+            // If no nameserver responds, use the cached level.
             let _ = table.routes.ask(&self.0).await;
         }
         if table.routes.level() < REQUEST_IDS {
-            return self.delete_only(table, index, key, only, which, None).await;
+            return self.delete_only(table, index, key, only, deletion, None).await;
         }
         let id = format!("delete {id}");
-        let deletes_nothing = |probe| {
+        let empty_delete = |probe| {
             let dimensions = vec![pb::Dimension { index, key: Bytes::copy_from_slice(key) }];
             let table_version = table.routes.definition().version();
             let (ts, end_ts, only_there) = (Some(0), Some(0), true);
@@ -100,37 +100,38 @@ impl Client {
                 Some(&id),
             )
         };
-        match deletes_nothing(true).await {
+        match empty_delete(true).await {
             Err(WriteError::Refused(e)) if e.code == Code::KeyNotFound => {}
             Err(WriteError::Unknown(text)) if text == Code::KeyNotFound.text() => {}
             completed => return completed,
         }
-        let outcome = self.delete_only(table, index, key, only, which, Some(&id)).await?;
+        let outcome = self.delete_only(table, index, key, only, deletion, Some(&id)).await?;
         if only.is_some() {
             // The rows were deleted one by one, so no request has recorded the id yet.
-            deletes_nothing(false).await.map_err(|e| WriteError::Unknown(e.to_string()))?;
+            empty_delete(false).await.map_err(|e| WriteError::Unknown(e.to_string()))?;
         }
         Ok(outcome)
     }
 
-    /// The same for the rows of the key that are meant; `None`: for all.
+    /// Like [`delete`](Self::delete), restricted to the rows that match `only` if it is given.
     pub(super) async fn delete_only(
         &self,
         table: &TableHandle,
         index: u32,
         key: &[u8],
         only: Option<&Only>,
-        which: Deletion,
+        deletion: Deletion,
         id: Option<&str>,
     ) -> Result<PutOutcome, WriteError> {
         let deadline = Instant::now() + self.0.timeout;
         let mut tries = 0;
         loop {
-            // Rows are also deleted from indexes that were added since the table was opened: the leader knows them.
+            // Use the latest definition, so that rows are also deleted from indexes added since the table was opened.
+            // The leader rejects a stale one.
             let definition = table.routes.definition();
             let deleted = match only {
-                None => self.delete_by(table, &definition, index, key, which, id).await,
-                Some(_) => self.delete_each(table, &definition, index, key, only, which).await,
+                None => self.delete_by(table, &definition, index, key, deletion, id).await,
+                Some(_) => self.delete_each(table, &definition, index, key, only, deletion).await,
             };
             match deleted {
                 Err(WriteError::Refused(e))
@@ -140,7 +141,7 @@ impl Client {
                     self.0.driver.sleep(backoff(tries)).await;
                     tries += 1;
                 }
-                // The attempts with the older definition may have deleted some of it.
+                // Attempts with the older definition may already have deleted some entries.
                 Err(WriteError::Refused(e)) if e.code == Code::StaleTable => {
                     return Err(WriteError::Unknown(e.text));
                 }
@@ -149,53 +150,55 @@ impl Client {
         }
     }
 
-    /// Deletes by one version of the table's definition.
+    /// Performs a delete using one version of the table definition.
     async fn delete_by(
         &self,
         table: &TableHandle,
         definition: &Table,
         index: u32,
         key: &[u8],
-        which: Deletion,
+        deletion: Deletion,
         id: Option<&str>,
     ) -> Result<PutOutcome, WriteError> {
-        if !which.only_there {
-            self.delete_elsewhere(table, definition, index, key, which).await?;
+        if !deletion.only_there {
+            self.delete_elsewhere(table, definition, index, key, deletion).await?;
         }
         let key = Bytes::copy_from_slice(key);
         let (pid, size) = (table.partition_of(&key), key.len());
         let request = pb::DeleteRequest {
             dimensions: vec![pb::Dimension { index, key }],
-            ts: which.newest,
-            end_ts: which.oldest,
-            only_there: which.only_there,
+            ts: deletion.newest,
+            end_ts: deletion.oldest,
+            only_there: deletion.only_there,
             table_version: definition.version(),
             ..Default::default()
         };
         self.write_with_id(table, (pid, Part::Delete(request)), size, id).await
     }
 
-    /// Deletes the entries that other partitions have of these rows.
+    /// Deletes the index entries of these rows from other partitions.
     async fn delete_elsewhere(
         &self,
         table: &TableHandle,
         definition: &Table,
         index: u32,
         key: &[u8],
-        which: Deletion,
+        deletion: Deletion,
     ) -> Result<(), WriteError> {
         let several = definition.partition_num > 1 && definition.live_indexes().count() > 1;
         if !definition.has_schema() || !several {
             return Ok(());
         }
-        if which.newest == Some(0) || which.newest.zip(which.oldest).is_some_and(|(n, o)| n < o) {
-            return Ok(()); // the range is empty, or the partition refuses it
+        if deletion.newest == Some(0)
+            || deletion.newest.zip(deletion.oldest).is_some_and(|(n, o)| n < o)
+        {
+            return Ok(()); // the range is empty, or the partition rejects it
         }
-        self.delete_each(table, definition, index, key, None, which).await.map(drop)
+        self.delete_each(table, definition, index, key, None, deletion).await.map(drop)
     }
 
-    /// Goes through the rows of a key, and deletes the entries that they have in other partitions. If only some of the
-    /// rows are meant, also those in this one.
+    /// Scans the rows of a key and deletes their entries in other partitions. If `only` is given, also deletes the
+    /// matching rows in the key's own partition.
     async fn delete_each(
         &self,
         table: &TableHandle,
@@ -203,31 +206,31 @@ impl Client {
         index: u32,
         key: &[u8],
         only: Option<&Only>,
-        which: Deletion,
+        deletion: Deletion,
     ) -> Result<PutOutcome, WriteError> {
         let own = table.partition_of(key);
-        let et = which.oldest.unwrap_or(0);
-        let mut range = Range::default().newest(which.newest.unwrap_or(0)).oldest(et);
-        if which.oldest.is_none() {
-            // Tablets leave out rows of the time 0, unless there must be so many.
+        let et = deletion.oldest.unwrap_or(0);
+        let mut range = Range::default().newest(deletion.newest.unwrap_or(0)).oldest(et);
+        if deletion.oldest.is_none() {
+            // Tablets omit rows with time 0 unless `at_least` requires them.
             range.at_least = u32::MAX;
         }
-        let (mut outcome, mut way) = (PutOutcome::default(), Way::default());
+        let (mut outcome, mut cursor) = (PutOutcome::default(), Way::default());
         loop {
-            let page = self.scan_page(table, index, key, range, way, ReadFrom::Leader).await;
+            let page = self.scan_page(table, index, key, range, cursor, ReadFrom::Leader).await;
             let (page, end) = page.map_err(WriteError::Refused)?;
             let (mut parts, mut last) = (Parts::new(), Parts::new());
             for (ts, value) in &page.rows {
-                if only
-                    .is_some_and(|only| !only.has(value) || which.newest.is_some_and(|n| *ts > n))
-                {
+                if only.is_some_and(|only| {
+                    !only.has(value) || deletion.newest.is_some_and(|n| *ts > n)
+                }) {
                     continue;
                 }
                 for (pid, row) in entries(definition, index, *ts, value) {
                     let found_by = row.index == index;
                     if only.is_some() && found_by {
                         last.entry(pid).or_default().push(row);
-                    } else if !which.only_there && (only.is_some() || pid != own) {
+                    } else if !deletion.only_there && (only.is_some() || pid != own) {
                         parts.entry(pid).or_default().push(row);
                     }
                 }
@@ -238,13 +241,13 @@ impl Client {
             let last = page.rows.last().filter(|_| !page.finished).map(|(ts, _)| *ts);
             match (last, end.left) {
                 (None, _) => return Ok(outcome),
-                // For a tablet, that time is no bound.
+                // The scan cannot resume here, because a tablet treats time 0 as unbounded.
                 (Some(0), _) => {
                     let text = "the key has too many rows with the time 0: delete them again";
                     return Err(WriteError::Unknown(text.to_owned()));
                 }
-                (Some(ts), Some(left)) => (range.st, way.left) = (ts, Some(left)),
-                // A tablet of an earlier version ends a page between rows of one time only if they are very large.
+                (Some(ts), Some(left)) => (range.st, cursor.left) = (ts, Some(left)),
+                // An older tablet splits rows with the same time across pages only if they are very large.
                 (Some(ts), None) if ts > et.max(1) => range.st = ts - 1,
                 _ => return Ok(outcome),
             }
@@ -259,16 +262,17 @@ impl Client {
     ) -> Result<PutOutcome, WriteError> {
         let mut outcome = PutOutcome::default();
         for (pid, mut rows) in parts {
-            // A tablet looks for those of one key and time together.
+            // Sort the rows, because a tablet looks up those with the same key and time together.
             rows.sort_by(|a, b| (a.index, &a.key, a.ts).cmp(&(b.index, &b.key, b.ts)));
             let mut rows = rows.into_iter().peekable();
             while rows.peek().is_some() {
-                let (mut some, mut size) = (Vec::new(), 0);
+                let (mut batch, mut size) = (Vec::new(), 0);
                 while let Some(row) = rows.next_if(|_| size < limits::REQUEST / 4) {
                     size += row.key.len() + row.value.len();
-                    some.push(row);
+                    batch.push(row);
                 }
-                let request = pb::DeleteRequest { rows: some, table_version, ..Default::default() };
+                let request =
+                    pb::DeleteRequest { rows: batch, table_version, ..Default::default() };
                 outcome.add(self.write(table, vec![(pid, Part::Delete(request))], size).await?);
             }
         }
@@ -276,12 +280,12 @@ impl Client {
     }
 }
 
-/// Entries of rows, by partition.
+/// Index entries to delete, by partition.
 type Parts = BTreeMap<u32, Vec<pb::DeletedRow>>;
 
-/// The entries of a row in all indexes, each with its partition.
+/// Returns the entries of a row in all indexes, each with its partition.
 fn entries(description: &Table, index: u32, ts: u64, value: &Bytes) -> Vec<(u32, pb::DeletedRow)> {
-    // Bytes that do not match the columns have no keys in other indexes.
+    // A value that does not match the schema has no keys in other indexes.
     let Ok(values) = row::decode(&description.columns, value) else { return Vec::new() };
     let Some(found_by) = description.indexes.get(index as usize) else { return Vec::new() };
     let entries = description.live_indexes().filter_map(|(at, definition)| {

@@ -1,10 +1,10 @@
 //! The thread that owns the client's connections.
 //!
 //! Invariants:
-//! * One thread with a current-thread runtime owns every connection of a [`Client`](super::Client). So the calls of all
-//!   its callers are gathered into frames, encoded and decoded in one place.
-//! * Timers and connections belong to this runtime: callers may use any executor.
-//! * The thread ends when the last clone of the client is dropped.
+//! * One thread with a current-thread runtime owns every connection of a [`Client`](super::Client), so the calls of all
+//!   callers are batched into frames, encoded and decoded on that thread.
+//! * Timers and connections belong to this runtime, so callers may use any executor.
+//! * The thread exits when the last clone of the client is dropped.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -23,16 +23,16 @@ use tokio_util::sync::CancellationToken;
 use super::link::Link;
 use super::secure::Security;
 
-/// The limit of requests in flight to all tablets together, in KiB. A request counts as at least 1 KiB.
+/// The total size limit of in-flight requests to all tablets, in KiB. A request counts as at least 1 KiB.
 const IN_FLIGHT_KIB: usize = 64 << 10;
 
-/// The thread, its connections, and the cluster that they belong to.
+/// The I/O thread, its connections, and the identity of their cluster.
 pub(super) struct Driver {
     handle: Handle,
     stop: CancellationToken,
     links: Mutex<HashMap<String, Arc<Link>>>,
     cluster: OnceLock<String>,
-    /// Shared with the links, which compare it whenever they connect.
+    /// Shared with the links, which verify it whenever they connect.
     cluster_id: Arc<OnceLock<String>>,
     source: Option<IpAddr>,
     security: Security,
@@ -63,32 +63,30 @@ impl Driver {
         })
     }
 
-    /// The runtime of the thread.
     pub(super) fn handle(&self) -> &Handle {
         &self.handle
     }
 
-    /// The local address of connections.
+    /// Returns the local address that connections bind to.
     pub(super) fn source(&self) -> Option<IpAddr> {
         self.source
     }
 
-    /// How connections are made.
     pub(super) fn security(&self) -> &Security {
         &self.security
     }
 
-    /// The name of the cluster that answered. Tablets of another cluster get no request.
+    /// Returns the name of the connected cluster. No request is sent to a tablet of another cluster.
     pub(super) fn cluster(&self) -> &str {
         self.cluster.get().map_or("", String::as_str)
     }
 
-    /// Sets the name of the cluster, once.
+    /// Sets the cluster name. Only the first call has an effect.
     pub(super) fn set_cluster(&self, name: String) {
         let _ = self.cluster.set(name);
     }
 
-    /// The ID of the cluster, or an empty string while no nameserver has reported one.
+    /// Returns the cluster ID, or an empty string until a nameserver has reported one.
     pub(super) fn cluster_id(&self) -> &str {
         self.cluster_id.get().map_or("", String::as_str)
     }
@@ -100,7 +98,7 @@ impl Driver {
         }
     }
 
-    /// The link to a tablet. It connects with its first request.
+    /// Returns the link to a tablet. The link connects on its first request.
     pub(super) fn link(&self, endpoint: &str) -> Arc<Link> {
         let mut links = self.links.lock();
         if let Some(link) = links.get(endpoint) {
@@ -112,7 +110,7 @@ impl Driver {
         link
     }
 
-    /// Waits for room for a request of `size` bytes. `None`: there was none by the deadline.
+    /// Reserves `size` bytes of the in-flight budget. Returns `None` if they are not available by the deadline.
     pub(super) async fn room(&self, size: usize, deadline: Instant) -> Option<SemaphorePermit<'_>> {
         let kib = u32::try_from((size >> 10).clamp(1, IN_FLIGHT_KIB)).unwrap_or(1);
         if let Ok(permit) = self.in_flight.try_acquire_many(kib) {
@@ -132,7 +130,7 @@ impl Driver {
         self.sleep_until(Instant::now() + time)
     }
 
-    /// The output of `future`, or `None` if it is not ready by the deadline.
+    /// Returns the output of `future`, or `None` if it is not ready by the deadline.
     pub(super) async fn within<F: Future>(
         &self,
         deadline: Instant,

@@ -4,28 +4,28 @@ use std::fmt;
 
 use stela_types::code::Refusal;
 
-/// Why there is no connection to a cluster.
+/// An error while connecting to a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ConnectError {
-    /// No nameserver of the list answered.
+    /// None of the given nameservers responded.
     NoAnswer {
-        /// The nameservers of the list, `host:port`.
+        /// The nameservers that were tried, as `host:port`.
         tried: Vec<String>,
         /// The error of the last attempt.
         last: String,
     },
-    /// The nameservers that answer belong to another cluster than the one asked for.
+    /// The responding nameservers belong to a different cluster than the requested one.
     WrongCluster {
-        /// The name of the cluster that was asked for.
+        /// The name of the requested cluster.
         asked: String,
-        /// The name of the cluster that answers.
+        /// The name of the cluster that responded.
         found: String,
         /// The nameserver that answered, `host:port`.
         endpoint: String,
     },
 }
 
-/// How the last error begins if a nameserver answered and did not let this client in.
+/// The prefix of the last error if a nameserver responded but denied access.
 pub(super) const REFUSED: &str = "refused by ";
 
 impl fmt::Display for ConnectError {
@@ -44,7 +44,7 @@ impl fmt::Display for ConnectError {
             }
             Self::WrongCluster { asked, found, endpoint } => write!(
                 f,
-                "nameserver {endpoint} is of cluster '{found}', not '{asked}': correct the list of nameservers, or ask for cluster '{found}'"
+                "nameserver {endpoint} belongs to cluster '{found}', not '{asked}': correct the list of nameservers, or ask for cluster '{found}'"
             ),
         }
     }
@@ -52,19 +52,19 @@ impl fmt::Display for ConnectError {
 
 impl std::error::Error for ConnectError {}
 
-/// Why a write was not acknowledged.
+/// The error of a write that was not acknowledged.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WriteError {
-    /// Nothing of the write was applied, and nothing will be.
+    /// No part of the write was applied, or ever will be.
     #[error("{0}")]
     Refused(Refusal),
-    /// The write may have been applied, wholly or in some partitions (R32, R33). The text says what is known.
+    /// The write may have been applied, in all or some partitions (R32, R33). The message describes what is known.
     #[error("{0}")]
     Unknown(String),
 }
 
 impl WriteError {
-    /// The error as a refusal, for callers that treat both cases alike. [`Unknown`](Self::Unknown) becomes
+    /// Converts the error to a [`Refusal`], for callers that treat both cases alike. [`Unknown`](Self::Unknown) becomes
     /// [`UnknownOutcome`](stela_types::code::Code::UnknownOutcome).
     #[must_use]
     pub fn refusal(self) -> Refusal {

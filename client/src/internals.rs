@@ -1,4 +1,4 @@
-//! Requests of Stela's own servers and tools. Programs have no use for them, and no promise covers them.
+//! Requests for Stela's own servers and tools. They are not meant for applications and have no stability guarantee.
 
 use std::time::Instant;
 
@@ -19,21 +19,21 @@ use super::{
 };
 
 impl TableHandle {
-    /// A key that is given as text, with each value spelled as its column stores it.
+    /// Normalizes a key given as a string, formatting each value as its column stores it.
     ///
     /// # Errors
-    /// A value does not have the type of its column.
+    /// Fails if a value does not have the type of its column.
     pub fn spell_key(&self, index: u32, text: &str) -> Result<Bytes, Refusal> {
         let given = GivenKey::Text(text.to_owned().into());
         Ok(given.checked(&self.routes.definition(), index)?.to_key())
     }
 
-    /// Like [`put_if_newest`](Self::put_if_newest), for rows in JSON. `rounded`: the columns whose integers JavaScript may
-    /// have rounded to 53 bits. They match what they stand for, and change nothing if they are the same in both rows.
-    /// A retry with the same `id` gets the result of the first attempt.
+    /// Like [`put_if_newest`](Self::put_if_newest), for JSON rows. `rounded` names the columns whose integers
+    /// JavaScript may have rounded to 53 bits. A rounded value matches the stored one, and the stored value is kept if
+    /// both rows have the same rounded value. A retry with the same `id` gets the result of the first attempt.
     ///
     /// # Errors
-    /// The same.
+    /// See [`put_if_newest`](Self::put_if_newest).
     pub async fn put_if_newest_rounded<T: serde::Serialize + ?Sized>(
         &self,
         expected: Option<&T>,
@@ -57,7 +57,7 @@ impl<T> ScanRows<'_, T> {
     /// Reads the time and the stored bytes of all rows.
     ///
     /// # Errors
-    /// The refusal of the cluster.
+    /// Returns the error reported by the cluster.
     pub async fn stored(self) -> Result<Vec<(u64, Bytes)>, Refusal> {
         let (mut rows, mut rest) = (Vec::new(), Some(self));
         while let Some(scan) = rest {
@@ -70,27 +70,28 @@ impl<T> ScanRows<'_, T> {
 }
 
 impl<'a, T> AggregateRows<'a, T> {
-    /// Calls `meter` with the additional bytes whenever the query takes more memory. An error ends the query.
+    /// Calls `meter` with the additional bytes whenever the query's memory use grows. An error from `meter` aborts the
+    /// query.
     pub fn metered(mut self, meter: &'a (dyn Fn(usize) -> Result<(), Refusal> + Sync)) -> Self {
         self.meter = Some(meter);
         self
     }
 
-    /// The columns of the answer as those of a table, and the time and the bytes of each of its rows.
+    /// Returns the result's schema as a table definition, and the time and encoded bytes of each result row.
     ///
     /// # Errors
-    /// The refusal of the cluster.
+    /// Returns the error reported by the cluster.
     pub async fn stored(self) -> Result<(Table, Vec<(u64, Bytes)>), Refusal> {
         self.ask().await
     }
 }
 
 impl Client {
-    /// Like [`traverse`](Self::traverse) of the first index, but only the rows that meet all conditions. With `newest`, only the newest row of
-    /// each key is looked at; tablets of the first release ignore that.
+    /// Like [`traverse`](Self::traverse) on the first index, but returns only the rows that match all filters. With
+    /// `newest`, only the newest row of each key is considered; tablets of the first release ignore this flag.
     ///
     /// # Errors
-    /// The same.
+    /// See [`traverse`](Self::traverse).
     pub async fn traverse_where(
         &self,
         table: &TableHandle,
@@ -105,12 +106,11 @@ impl Client {
         self.page(table, pid, table.first_index(), limit, cursor, selection).await
     }
 
-    /// Adds existing rows to an index that is being filled, like [`put_if_absent`](Self::put_if_absent). Each row has
-    /// its key in that index only. Once the index is filled such rows are refused, so that deleted rows do not come
-    /// back.
+    /// Backfills an index with existing rows, like [`put_if_absent`](Self::put_if_absent). Each row carries only its
+    /// key for that index. Such rows are rejected once the backfill is complete, so that deleted rows cannot reappear.
     ///
     /// # Errors
-    /// The same as [`put`](Self::put).
+    /// See [`put`](Self::put).
     pub async fn fill(
         &self,
         table: &TableHandle,
@@ -119,11 +119,11 @@ impl Client {
         self.put_rows(table, rows, When::Filling.into()).await
     }
 
-    /// Like [`get`](Self::get), but from the replica at `endpoint` (`host:port`), which may be behind, and without
-    /// retries.
+    /// Like [`get`](Self::get), but reads without retries from the replica at `endpoint` (`host:port`), which may lag.
     ///
     /// # Errors
-    /// The refusal of the tablet, or [`RpcFailed`](Code::RpcFailed) if it does not answer within the client's timeout.
+    /// Returns the tablet's error, or [`RpcFailed`](Code::RpcFailed) if it does not respond within the client's
+    /// timeout.
     pub async fn get_at(
         &self,
         endpoint: &str,
@@ -138,11 +138,12 @@ impl Client {
         found(self.ask_at(&q, endpoint, pb::call::Kind::Get(request)).await)
     }
 
-    /// Like [`scan`](Self::scan), but from the replica at `endpoint` (`host:port`), which may be behind, and without
-    /// retries.
+    /// Like [`scan`](Self::scan), but reads without retries from the replica at `endpoint` (`host:port`), which may
+    /// lag.
     ///
     /// # Errors
-    /// The refusal of the tablet, or [`RpcFailed`](Code::RpcFailed) if it does not answer within the client's timeout.
+    /// Returns the tablet's error, or [`RpcFailed`](Code::RpcFailed) if it does not respond within the client's
+    /// timeout.
     pub async fn scan_at(
         &self,
         endpoint: &str,
@@ -172,8 +173,8 @@ impl Client {
         R::take(kind).ok_or_else(|| something_else(endpoint))
     }
 
-    /// The runtime of the client's thread. A task that runs there avoids the switch between threads for each request.
-    /// It must never block, since the connections live on the same thread.
+    /// Returns the runtime of the client's I/O thread. A task spawned on it avoids a thread switch per request, but
+    /// must never block, because the connections run on the same thread.
     #[must_use]
     pub fn runtime(&self) -> tokio::runtime::Handle {
         self.0.driver.handle().clone()

@@ -1,4 +1,4 @@
-//! Keys as programs have them, and as an index stores them.
+//! Application keys and their encoding in an index.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -10,27 +10,30 @@ use stela_types::key;
 use stela_types::row::{self, Value};
 use stela_types::schema::{ColumnType, Table};
 
-/// A key of an index. Several columns are a tuple: `("lisbon", 7)`, or a list if their number is not known before. A null
-/// is `None::<&str>`. Bytes are a key as it is stored.
+/// A key of an index.
+///
+/// Pass a multi-column key as a tuple such as `("lisbon", 7)`, or as a list if the number of columns is known only at
+/// run time. Null is `None::<&str>`. Bytes are treated as an already encoded key.
 pub trait Key {
-    /// The bytes of the key, as indexes store it that were created before format level 3.
+    /// Returns the key in the encoding of indexes created before format level 3.
     fn to_key(&self) -> Bytes;
 
-    /// The key with what is known of its columns, so that it can be written as its index does. By default it is a text.
+    /// Returns the key with its column structure, so that it can be encoded for a specific index. By default, the key
+    /// is a string.
     fn given(&self) -> GivenKey {
         GivenKey::Text(self.to_key())
     }
 }
 
-/// A key as a program gives it, before its index is known.
+/// A key as passed by the application, before it is encoded for an index.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum GivenKey {
-    /// As it is stored.
+    /// An already encoded key.
     Stored(Bytes),
-    /// The value of the only column. If there are several, as it is stored.
+    /// The value of a single-column key, or the encoded key if the index has several columns.
     Text(Bytes),
-    /// The value of each column; `None`: null.
+    /// The value of each column, with `None` for null.
     Columns(Vec<Option<Bytes>>),
 }
 
@@ -48,7 +51,7 @@ impl Key for GivenKey {
 }
 
 impl GivenKey {
-    /// The columns, if this is one of them or several.
+    /// Returns the values of the key's columns.
     fn into_columns(self) -> Vec<Option<Bytes>> {
         match self {
             Self::Stored(key) | Self::Text(key) => vec![Some(key)],
@@ -56,10 +59,10 @@ impl GivenKey {
         }
     }
 
-    /// The key with each value spelled as its column stores it, such as `true` for `1`.
+    /// Validates the key and formats each value as its column stores it, such as `true` for `1`.
     ///
     /// # Errors
-    /// No row can have this key, because it has too few or too many values, or a value of the wrong type.
+    /// Fails if the key has the wrong number of values, or a value of the wrong type.
     pub(super) fn checked(&self, table: &Table, index: u32) -> Result<Cow<'_, Self>, Refusal> {
         let Some(index) =
             table.indexes.get(index as usize).filter(|index| !index.columns.is_empty())
@@ -73,7 +76,7 @@ impl GivenKey {
                 format!("invalid key for index {name} ({columns}): {problem}"),
             )
         };
-        let spell = |name: &String, text: &Bytes| {
+        let normalize = |name: &String, text: &Bytes| {
             let column = table.column(name).map(|at| &table.columns[at]);
             let Some(column) =
                 column.filter(|column| column.kind != ColumnType::Varchar && text != key::NULL)
@@ -86,25 +89,24 @@ impl GivenKey {
             }
         };
         Ok(Cow::Owned(match (self, &index.columns[..]) {
-            (Self::Text(text), [name]) => Self::Text(spell(name, text)?),
-            // Values that are joined already. With an escape or another number of them, the parts are not known.
+            (Self::Text(text), [name]) => Self::Text(normalize(name, text)?),
+            // The values are already joined. They can be split only if there is no escape and their number matches.
             (Self::Text(text), names)
                 if !text.contains(&b'\\') && text.split(|b| *b == b'|').count() == names.len() =>
             {
                 let parts = names
                     .iter()
                     .zip(text.split(|b| *b == b'|'))
-                    .map(|(name, part)| spell(name, &text.slice_ref(part)));
+                    .map(|(name, part)| normalize(name, &text.slice_ref(part)));
                 Self::Text(parts.collect::<Result<Vec<_>, _>>()?.join(&b'|').into())
             }
             (Self::Columns(values), names) if values.len() == names.len() => {
-                let each = names
-                    .iter()
-                    .zip(values)
-                    .map(|(name, text)| text.as_ref().map(|text| spell(name, text)).transpose());
+                let each = names.iter().zip(values).map(|(name, text)| {
+                    text.as_ref().map(|text| normalize(name, text)).transpose()
+                });
                 Self::Columns(each.collect::<Result<_, _>>()?)
             }
-            // An index without escapes can be asked with values that are joined already.
+            // An index without escaping also accepts values that are already joined.
             (Self::Columns(values), names)
                 if !values.iter().flatten().any(|text| text.contains(&b'|')) =>
             {
@@ -118,7 +120,8 @@ impl GivenKey {
         }))
     }
 
-    /// The key as an index stores it. If rows with other columns can have it too, also what tells them apart.
+    /// Encodes the key for an index. If other column values can have the same encoding, also returns a matcher that
+    /// distinguishes their rows.
     pub(super) fn stored(&self, table: &Arc<Table>, index: u32) -> (Bytes, Option<Only>) {
         let index = index as usize;
         let definition = table.indexes.get(index).filter(|index| !index.columns.is_empty());
@@ -136,17 +139,17 @@ impl GivenKey {
     }
 }
 
-/// Tells the rows of a key from those of other columns that an index without escapes stores under the same key.
+/// Selects the rows of one key when an index without escaping stores other column values under the same encoded key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Only {
     table: Arc<Table>,
     index: usize,
-    /// The key with escapes.
+    /// The escaped, and therefore unambiguous, key.
     key: Bytes,
 }
 
 impl Only {
-    /// The rows with the same columns as this one; `None`: no others can have its key.
+    /// Returns a matcher for rows with the same key columns as `value`, or `None` if its encoded key is unambiguous.
     pub(super) fn like(table: &Arc<Table>, index: u32, value: &[u8]) -> Option<Self> {
         let definition = table.indexes.get(index as usize)?;
         let values = row::decode(&table.columns, value).ok()?;
@@ -155,7 +158,7 @@ impl Only {
         Some(Self { table: table.clone(), index: index as usize, key })
     }
 
-    /// Whether a row is one of them.
+    /// Returns whether the encoded row has this exact key.
     pub(super) fn has(&self, value: &[u8]) -> bool {
         let values = row::decode(&self.table.columns, value);
         values.is_ok_and(|v| self.table.exact_key(&self.table.indexes[self.index], &v) == self.key)
@@ -269,7 +272,7 @@ mod tests {
 
     use super::*;
 
-    /// A table with an index of these columns, and one of the first alone.
+    /// Returns a table with one index on all three columns and one on the first column.
     fn table(escaped: bool) -> Arc<Table> {
         let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
         let index = |name, columns: &[&str]| Index { escaped, ..Index::new(name, columns) };
@@ -299,7 +302,7 @@ mod tests {
             assert_eq!(given(&vec![None, Some("-7"), Some("false")]), stored(&null));
             assert_eq!(given(&(Some("-"), (-7i16, true))), stored(&row("-", -7)));
         }
-        // What programs of released versions call is as it was.
+        // `to_key`, which released applications call, is unchanged.
         assert_eq!(("são|paulo", -7, true).to_key(), "são|paulo|-7|true");
         assert_eq!((None::<String>, -7i16, false).to_key(), "-|-7|false");
     }
@@ -314,10 +317,10 @@ mod tests {
         assert_eq!(stored(&"-", &new, 1), (r"\-".into(), false));
         assert_eq!(stored(&b"-", &new, 1), ("-".into(), false));
         assert_eq!(stored(&None::<&str>, &new, 1), ("-".into(), false));
-        // Released programs read both with it.
+        // Released applications use "-" to read both null and the string "-".
         assert_eq!(stored(&"-", &old, 1), ("-".into(), false));
         assert_eq!(stored(&None::<&str>, &old, 1), ("-".into(), true));
-        // They also join the columns of an index themselves.
+        // They also join key columns themselves.
         assert_eq!(stored(&"a|7|true", &new, 0), ("a|7|true".into(), false));
         assert_eq!(stored(&("a|7", true), &new, 0), ("a|7|true".into(), false));
         // The key of a table without a schema has no columns.

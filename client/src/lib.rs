@@ -20,10 +20,11 @@
 //! # }
 //! ```
 //!
-//! Start with [`Client::connect`], [`Client::create_table`] and [`Client::table`]. [`TableHandle`] has the requests for
-//! rows as values of the program's own types; each can be refined before it is awaited. The methods of [`Client`] that
-//! take a table are the layer below, with rows as stored bytes. Times are in ms since 1970, except
-//! that a `bigint` time column and its bounds are in the column's own unit: see [`TableHandle::time_unit`].
+//! Start with [`Client::connect`], [`Client::create_table`] and [`Client::table`]. [`TableHandle`] reads and writes
+//! rows as the application's own types, and each of its requests is a builder that can be refined before it is awaited.
+//! The methods of [`Client`] that take a table are the lower-level API, which handles rows as encoded bytes. Times are
+//! in ms since 1970, except that a `bigint` time column and its bounds are in the column's own unit: see
+//! [`TableHandle::time_unit`].
 //!
 //! # How it works
 //!
@@ -35,14 +36,14 @@
 //! ```
 //!
 //! Invariants:
-//! * An acknowledged write is one that a leader acknowledged. A write is repeated under the same request id until its
-//!   outcome is known or the timeout is over; a retry never applies it twice (R32).
+//! * A write succeeds only if a leader acknowledged it. It is retried with the same request id until its outcome is
+//!   known or the timeout expires, so a retry never applies it twice (R32).
 //! * [`WriteError::Refused`] means that nothing of the write was applied. If that is not certain, the error is
 //!   [`WriteError::Unknown`].
-//! * Waiting requests are bounded: 64 unanswered writes per partition, 64 MiB in flight, and a timeout for each
+//! * Pending requests are bounded: 64 unanswered writes per partition, 64 MiB in flight, and a timeout for each
 //!   request.
 //!
-//! It does no disk I/O and takes no lock across an `await`.
+//! The client does no disk I/O and holds no lock across an `await`.
 
 mod admin;
 mod attempts;
@@ -75,7 +76,7 @@ mod write;
 #[cfg(test)]
 mod tests;
 
-/// The example of the README compiles.
+/// Checks that the example in the README compiles.
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
 struct Readme;
@@ -117,28 +118,28 @@ use self::routing::Routes;
 use self::secure::Security;
 use stela_types::schema::Table;
 
-/// How to reach a cluster.
+/// Options for connecting to a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// Nameservers as `host:port`. One that answers is enough.
+    /// Nameservers as `host:port`. At least one must be reachable.
     pub nameservers: Vec<String>,
-    /// The name of the cluster. `None` accepts the cluster that answers.
+    /// The expected cluster name. `None` accepts any cluster.
     pub cluster: Option<String>,
-    /// How long a request is repeated before it fails (`request_timeout_ms`).
+    /// How long a request is retried before it fails (`request_timeout_ms`).
     pub timeout: Duration,
     /// The local address of all connections. `None` lets the system choose.
     pub source: Option<IpAddr>,
 }
 
 impl Options {
-    /// Options for the cluster of these nameservers (`host:port`), with the default timeout of 20 s.
+    /// Creates options for the given nameservers (`host:port`), with the default timeout of 20 s.
     #[must_use]
     pub fn new(nameservers: Vec<String>) -> Self {
         Self { nameservers, cluster: None, timeout: Duration::from_secs(20), source: None }
     }
 }
 
-/// Nameservers as `host:port`, separated by commas.
+/// Parses a comma-separated list of nameservers (`host:port`).
 impl From<&str> for Options {
     fn from(nameservers: &str) -> Self {
         Self::new(nameservers.split(',').map(|one| one.trim().to_owned()).collect())
@@ -151,9 +152,9 @@ impl From<String> for Options {
     }
 }
 
-/// The interval at which a client asks which nameservers there are and which one leads: both change while it runs.
+/// How often the client refreshes the list of nameservers and their leader, both of which can change while it runs.
 const FOLLOW: Duration = Duration::from_secs(5);
-/// The time of the first such question. Programs that have ended by then have no use for the answer.
+/// The delay before the first refresh, which short-lived applications do not need.
 const FIRST: Duration = Duration::from_millis(200);
 
 async fn follow_nameservers(client: Weak<Shared>) {
@@ -169,7 +170,7 @@ async fn follow_nameservers(client: Weak<Shared>) {
 #[derive(Clone)]
 pub struct Client(Arc<Shared>, Arc<Tables>);
 
-/// Open tables by number: one handle each, so that each partition has one session.
+/// Open tables by id. Each table has a single handle, so that each partition has a single session.
 type Tables = Mutex<HashMap<u32, Arc<TableHandle>>>;
 
 struct Shared {
@@ -183,15 +184,15 @@ impl Client {
     /// Connects to the first nameserver that answers.
     ///
     /// # Errors
-    /// No nameserver answers within 1.5 s, or those that do belong to another cluster.
+    /// Fails if no nameserver responds within 1.5 s, or if those that respond belong to another cluster.
     pub async fn connect(options: impl Into<Options>) -> Result<Self, ConnectError> {
         Self::connect_with(options, Security::of_process()).await
     }
 
-    /// The same to a cluster that is not open to everybody: with TLS, or as a user.
+    /// Like [`connect`](Self::connect), for a cluster that requires TLS or authentication.
     ///
     /// # Errors
-    /// As above, or the cluster refuses the credentials.
+    /// Fails like [`connect`](Self::connect), or if the cluster rejects the credentials.
     pub async fn connect_with(
         options: impl Into<Options>,
         security: Security,
@@ -226,22 +227,23 @@ impl Client {
         Ok(client)
     }
 
-    /// The cluster's name.
+    /// Returns the name of the cluster.
     #[must_use]
     pub fn cluster(&self) -> String {
         self.0.driver.cluster().to_owned()
     }
 
-    /// The ID that tells the cluster from others with the same name. It is empty below format level 4.
+    /// Returns the ID that distinguishes this cluster from others with the same name. The ID is empty below format
+    /// level 4.
     #[must_use]
     pub fn cluster_id(&self) -> String {
         self.0.driver.cluster_id().to_owned()
     }
 
-    /// The endpoint (`host:port`) of the leading nameserver. Waits until one leads.
+    /// Returns the endpoint (`host:port`) of the leading nameserver, waiting for an election if necessary.
     ///
     /// # Errors
-    /// No nameserver leads, or none answers, within the client's timeout.
+    /// Fails if no nameserver responds, or none is the leader, within the client's timeout.
     pub async fn leader(&self) -> Result<String, Refusal> {
         let deadline = Instant::now() + self.0.timeout;
         for tries in 0.. {
@@ -259,18 +261,18 @@ impl Client {
         Err(Refusal::new(Code::NotLeader, "no nameserver leads: a majority of them must be up"))
     }
 
-    /// The requests that nameservers answer.
+    /// Returns a handle for administrative requests to the nameservers.
     #[must_use]
     pub fn admin(&self) -> Admin {
         Admin(self.0.clone())
     }
 
-    /// Opens a table: looks up its definition and the leaders of its partitions. An empty `db` means a table of no
+    /// Opens a table by looking up its definition and its partition leaders. An empty `db` selects a table outside any
     /// database.
     ///
     /// # Errors
-    /// [`TableNotFound`](Code::TableNotFound) if there is no such table. Otherwise the nameserver's refusal, or
-    /// [`RpcFailed`](Code::RpcFailed) if none answers within the client's timeout.
+    /// Returns [`TableNotFound`](Code::TableNotFound) if there is no such table, any other error from the nameserver,
+    /// or [`RpcFailed`](Code::RpcFailed) if no nameserver responds within the client's timeout.
     pub async fn table(&self, db: &str, name: &str) -> Result<Arc<TableHandle>, Refusal> {
         let reply = self.admin().show_table(db, name, false).await?;
         self.0.driver.learn_cluster_id(&reply.cluster_id);

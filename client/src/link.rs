@@ -1,12 +1,12 @@
-//! The link to one tablet: one connection with one session stream, whose frames gather the calls of all callers.
+//! The link to one tablet: a connection with one session stream, whose frames batch the calls of all callers.
 //!
 //! Invariants:
 //! * There is at most one connection per endpoint. The first call opens it.
-//! * When the transport is ready for more, the stream sends all calls that have gathered. There is no timer: the longer
-//!   the transport is busy, the more calls a frame has.
-//! * Every call ends with its answer, or as [`Lost`] when the connection ends or its deadline passes. `Lost::sent` is
-//!   `false` only if no byte of the call can have reached the tablet.
-//! * A tablet of a cluster with another name or ID gets no call.
+//! * Whenever the transport is ready, the stream sends all queued calls. There is no batching timer: the longer the
+//!   transport is busy, the more calls a frame holds.
+//! * Every call completes with its response, or with [`Lost`] when the connection closes or its deadline passes.
+//!   [`Lost::sent`] is `false` only if no byte of the call can have reached the tablet.
+//! * No call is sent to a tablet whose cluster has another name or ID.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
@@ -27,26 +27,27 @@ use tonic::transport::Endpoint;
 
 use super::secure::Security;
 
-/// The longest message in either direction, in bytes.
+/// The maximum message size in either direction.
 pub(super) const MESSAGE: usize = 64 << 20;
-/// A frame gets no further call once it has this many bytes.
+/// No more calls are added to a frame once it reaches this size.
 const FRAME: usize = 1 << 20;
 const CONNECT: Duration = Duration::from_millis(500);
 const GREET: Duration = Duration::from_secs(1);
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
-/// A connection on which no byte arrives for this long is closed. An idle one has the answers to its pings.
+/// A connection that receives nothing for this long is closed. An idle connection still receives ping responses.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The answer to a ping may wait behind a large message, so [`SILENCE_TIMEOUT`] decides instead.
+/// Effectively disabled, because a ping response can be queued behind a large message. [`SILENCE_TIMEOUT`] detects dead
+/// connections instead.
 const KEEP_ALIVE_ANSWER: Duration = Duration::from_secs(3600);
 /// While a large message is being transferred, no call times out sooner than this.
 const TRANSFER_GRACE: Duration = Duration::from_secs(1);
 const MAX_TRANSFER_GRACE: Duration = Duration::from_secs(30);
-/// Fewer bytes between two sweeps may be pings, and are no progress of a message.
+/// The minimum number of bytes between two sweeps that counts as progress. Less may be just pings.
 const MIN_PROGRESS_BYTES: u64 = 512;
-/// The id of the answers by which a tablet reports that a large frame is still arriving. No call has it.
+/// The reserved call id with which a tablet reports that a large frame is still arriving.
 const PROGRESS_ID: u64 = 0;
 
-/// The first and the last report of progress on the frame that is being sent.
+/// The times of the first and the latest progress report for the frame being sent.
 #[derive(Default)]
 struct Upload(Option<(Instant, Instant)>);
 
@@ -60,16 +61,16 @@ impl Upload {
     }
 }
 
-/// How often calls are checked for passed deadlines.
+/// How often calls are checked for expired deadlines.
 const SWEEP: Duration = Duration::from_millis(50);
 const WINDOW: u32 = 4 << 20;
 
-/// A call that got no answer.
+/// The error of a call that got no response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Lost {
-    /// The tablet may have received it.
+    /// Whether the tablet may have received the call.
     pub(super) sent: bool,
-    /// The tablet does not let this client in.
+    /// Whether the tablet denied access to this client.
     pub(super) denied: bool,
     /// The cause.
     pub(super) text: String,
@@ -91,7 +92,7 @@ pub(super) struct Link {
 #[derive(Default)]
 struct State {
     connected: bool,
-    /// The number of the connection. The stream of an earlier one ends.
+    /// Incremented when a connection closes, which ends that connection's frame stream.
     life: u64,
     queue: VecDeque<Queued>,
     sent: HashMap<u64, Waiting>,
@@ -136,12 +137,11 @@ impl Link {
         }
     }
 
-    /// The endpoint of the tablet.
     pub(super) fn endpoint(&self) -> &str {
         &self.endpoint
     }
 
-    /// Sends a call and waits for the answer. The caller checks that the answer is of the right kind.
+    /// Sends a call and waits for the response. The caller must check that the response is of the right kind.
     pub(super) async fn call(
         self: &Arc<Self>,
         runtime: &Handle,
@@ -159,7 +159,7 @@ impl Link {
         })
     }
 
-    /// Queues a call, and connects if there is no connection. Returns the number of the call, and its answer.
+    /// Queues a call, connecting first if necessary. Returns the call's id and the receiver for its response.
     fn queue(
         self: &Arc<Self>,
         runtime: &Handle,
@@ -181,8 +181,8 @@ impl Link {
             let connect = !std::mem::replace(&mut state.connected, true);
             (connect.then_some(state.life), state.waker.take())
         };
-        if let Some(life) = connect {
-            runtime.spawn(self.clone().live(life, cluster.to_owned()));
+        if let Some(generation) = connect {
+            runtime.spawn(self.clone().live(generation, cluster.to_owned()));
         }
         if let Some(waker) = waker {
             waker.wake();
@@ -190,9 +190,9 @@ impl Link {
         (id, reply)
     }
 
-    /// Runs one connection until it ends.
-    async fn live(self: Arc<Self>, life: u64, cluster: String) {
-        let ended = self.serve(life, &cluster).await;
+    /// Runs one connection until it closes, then fails all pending calls.
+    async fn live(self: Arc<Self>, generation: u64, cluster: String) {
+        let ended = self.serve(generation, &cluster).await;
         let (denied, text) = match ended {
             Ok(()) => (false, format!("{} ended the session", self.endpoint)),
             Err(Broken { denied, text }) => (denied, format!("{}: {text}", self.endpoint)),
@@ -214,7 +214,7 @@ impl Link {
         }
     }
 
-    async fn serve(self: &Arc<Self>, life: u64, cluster: &str) -> Result<(), Broken> {
+    async fn serve(self: &Arc<Self>, generation: u64, cluster: &str) -> Result<(), Broken> {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.endpoint))
             .map_err(|e| describe(&e))?
             .connect_timeout(CONNECT)
@@ -231,25 +231,28 @@ impl Link {
         let mut client = TabletClient::new(channel)
             .max_decoding_message_size(MESSAGE)
             .max_encoding_message_size(MESSAGE);
-        // No call is sent before the tablet has identified itself: the process may hang, or be of another cluster.
+        // Send no call until the tablet has identified itself, because the process may hang or belong to another
+        // cluster.
         let identity = timely("identity", client.identity(IdentityRequest {})).await?.into_inner();
         let found = identity.cluster;
         if !found.is_empty() && !cluster.is_empty() && found != cluster {
             return Err(format!("the tablet is of cluster '{found}', not '{cluster}'").into());
         }
-        // While the cluster is getting its ID, one side may know it first. The retry of the call refreshes ours.
+        // While the cluster ID is being assigned, one side may learn it first. Retrying the call refreshes the client's
+        // ID.
         if identity.cluster_id != self.cluster_id.get().map_or("", String::as_str) {
             return Err(format!(
                 "the tablet at this address belongs to another cluster named '{found}': give each tablet an --endpoint that reaches it from here"
             )
             .into());
         }
-        let mut frames = tonic::Request::new(Frames { link: self.clone(), life });
+        let mut frames = tonic::Request::new(Frames { link: self.clone(), life: generation });
         frames.metadata_mut().insert(stela_proto::PROGRESS_HEADER, 1.into());
         let mut answers = timely("session", client.session(frames)).await?.into_inner();
         let mut sweep = tokio::time::interval(SWEEP);
         sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        // Silence is counted in sweeps, so that a process that was suspended first reads what has arrived meanwhile.
+        // Count silence in sweeps rather than elapsed time, so that a suspended process first reads what arrived in the
+        // meantime.
         let (mut seen, mut silence, mut has_frame) = (0, Duration::ZERO, false);
         let mut upload = Upload::default();
         loop {
@@ -284,7 +287,8 @@ impl Link {
         }
     }
 
-    /// Keeps all calls waiting while a large message makes progress. A retry would only queue a second copy behind it.
+    /// Extends all deadlines while a large message is making progress. A retry would only queue a second copy behind
+    /// it.
     fn extend_deadlines(&self, grace: Duration) {
         let (earliest, state) = (Instant::now() + grace, &mut *self.state.lock());
         let queued = state.queue.iter_mut().map(|queued| &mut queued.waiting);
@@ -297,7 +301,7 @@ impl Link {
         let mut found = Vec::with_capacity(answers.len());
         let mut state = self.state.lock();
         for answer in answers {
-            // The caller may have stopped waiting: then the answer is dropped.
+            // Drop the response if the caller has stopped waiting.
             if let (Some(waiting), Some(kind)) = (state.sent.remove(&answer.id), answer.kind) {
                 found.push((waiting, kind));
             }
@@ -321,7 +325,7 @@ impl Link {
             let late: VecDeque<Queued> = late;
             state.queue = rest;
             late.into_iter().for_each(|q| {
-                q.waiting.lose(false, &format!("{} takes no request", self.endpoint))
+                q.waiting.lose(false, &format!("{} does not accept requests", self.endpoint))
             });
         }
     }
@@ -338,7 +342,7 @@ impl Drop for Forget<'_> {
     }
 }
 
-/// The frames that are sent on one connection.
+/// The stream of outgoing frames of one connection.
 struct Frames {
     link: Arc<Link>,
     life: u64,
@@ -381,9 +385,9 @@ async fn timely<T>(
     }
 }
 
-/// Why a connection ended.
+/// The error that closed a connection.
 struct Broken {
-    /// The tablet does not let this client in.
+    /// Whether the tablet denied access to this client.
     denied: bool,
     text: String,
 }
@@ -400,12 +404,12 @@ impl From<tonic::Status> for Broken {
     }
 }
 
-/// Whether a server refused a request because of who asked.
+/// Returns whether a status is an authentication or authorization failure.
 pub(super) fn is_denial(status: &tonic::Status) -> bool {
     matches!(status.code(), tonic::Code::Unauthenticated | tonic::Code::PermissionDenied)
 }
 
-/// The innermost cause of an error, which is the most useful one to a reader.
+/// Returns the message of an error's root cause, which is usually the most informative.
 pub(super) fn describe(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(inner) = cause.source() {
@@ -414,7 +418,7 @@ pub(super) fn describe(error: &dyn std::error::Error) -> String {
     cause.to_string()
 }
 
-/// A short text for a gRPC error.
+/// Returns a short message for a gRPC error.
 pub(super) fn brief(status: &tonic::Status) -> String {
     if std::error::Error::source(status).is_some() {
         return describe(status);

@@ -1,4 +1,4 @@
-//! Databases, tables and tablets, in types of the client's own.
+//! Management of databases, tables and tablets, using the client's own types instead of protocol messages.
 
 use stela_proto::nameserver as pb;
 use stela_types::code::{Code, Refusal};
@@ -8,14 +8,13 @@ use stela_types::wire::Malformed;
 
 use super::{Ack, Client, ReadMode, SyncMode};
 
-/// The number of partitions of a new table, unless it says another one.
 const PARTITIONS: u32 = 8;
-/// The number of replicas of a new table, unless it says another one or there are fewer tablets.
+/// The default number of replicas, which is reduced if there are fewer tablets.
 const REPLICAS: u32 = 3;
 
 /// The definition of a table to create: see [`Client::create_table`].
 ///
-/// Without columns, rows have a key and a value of any bytes.
+/// A table without columns is schemaless: each row has a key and a value of arbitrary bytes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use]
 pub struct NewTable {
@@ -28,40 +27,40 @@ pub struct NewTable {
 }
 
 impl NewTable {
-    /// A table in no database, with 8 partitions of 3 replicas each, or of fewer if there are fewer tablets. Its rows do
-    /// not expire.
+    /// Starts the definition of a table outside any database. By default it has 8 partitions with 3 replicas each
+    /// (fewer if there are fewer tablets), and its rows do not expire.
     pub fn new(name: &str) -> Self {
         let table = Table { indexes: Vec::new(), ..Table::new(name, PARTITIONS, 0) };
         Self { table, partitions: None, ttl: Ttl::default(), exist_ok: false, invalid_option: None }
     }
 
-    /// It is no error if the table exists, as long as it has these columns and indexes, and replaces rows alike. It may
-    /// have more, and keeps its ttl, partitions, replicas and durability options.
+    /// Accepts an existing table that has at least these columns and indexes and the same replace mode. The existing
+    /// table keeps its TTL, partitions, replicas and durability options.
     pub fn exist_ok(mut self) -> Self {
         self.exist_ok = true;
         self
     }
 
-    /// The database of the table, which must exist.
+    /// Sets the database of the table. The database must exist.
     pub fn in_db(mut self, db: &str) -> Self {
         self.table.db = db.to_owned();
         self
     }
 
-    /// Adds a column, which may be null.
+    /// Adds a nullable column.
     pub fn column(mut self, name: &str, kind: ColumnType) -> Self {
         self.table.columns.push(Column { name: name.to_owned(), kind, not_null: false });
         self
     }
 
-    /// Adds a column that may not be null.
+    /// Adds a column that must not be null.
     pub fn required(mut self, name: &str, kind: ColumnType) -> Self {
         self.table.columns.push(Column { name: name.to_owned(), kind, not_null: true });
         self
     }
 
-    /// Adds an index that finds rows by these columns together. `time` is the column with the time of a row, of type
-    /// `BigInt` or `Timestamp`; `None`: it is given with the row, in its field `time`. A table with columns needs at least
+    /// Adds an index whose key consists of `columns`. `time` names the `BigInt` or `Timestamp` column that holds the
+    /// row's time. If it is `None`, the time is passed in the row's `time` field. A table with columns needs at least
     /// one index.
     pub fn index(mut self, name: &str, columns: &[&str], time: Option<&str>) -> Self {
         let index = Index { ts: time.map(str::to_owned), ..Index::new(name, columns) };
@@ -69,7 +68,8 @@ impl NewTable {
         self
     }
 
-    /// Declares the unit of the `BigInt` time column of the index that was added last. Buckets and the ttl convert by it.
+    /// Declares the unit of the `BigInt` time column of the most recently added index. Time buckets and the TTL are
+    /// converted to this unit.
     pub fn time_unit(mut self, unit: TimeUnit) -> Self {
         if let Some(index) = self.table.indexes.last_mut() {
             index.time_unit = Some(unit);
@@ -77,15 +77,15 @@ impl NewTable {
         self
     }
 
-    /// When rows expire, in all indexes.
+    /// Sets the TTL of all indexes.
     pub fn ttl(mut self, ttl: Ttl) -> Self {
         self.ttl = ttl;
         self
     }
 
-    /// What a row does to an earlier one with the same key and time: with [`Replace::Time`] it takes its place. The key is
-    /// that of the first index. This never changes. Then a table with several indexes has one partition. The default is to
-    /// keep all rows.
+    /// Sets whether a row replaces an earlier row with the same time and the same key in the first index, as it does
+    /// with [`Replace::Time`]. The default is to keep all rows. The mode cannot be changed later. A replacing table
+    /// with several indexes has a single partition.
     pub fn replace(mut self, replace: Replace) -> Self {
         self.table.options.replace = replace;
         self
@@ -129,13 +129,13 @@ impl NewTable {
         self
     }
 
-    /// The number of partitions that keys are distributed over. It never changes.
+    /// Sets the number of partitions that keys are distributed over. It cannot be changed later.
     pub fn partitions(mut self, number: u32) -> Self {
         self.partitions = Some(number);
         self
     }
 
-    /// The number of replicas of each partition, including the leader.
+    /// Sets the number of replicas of each partition, including the leader.
     pub fn replicas(mut self, number: u32) -> Self {
         self.table.replica_num = number;
         self
@@ -143,8 +143,9 @@ impl NewTable {
 
     fn finish(self, tablets: impl FnOnce() -> u32) -> Table {
         let Self { mut table, partitions, ttl, .. } = self;
-        let has_one = !table.options.replace.is_nothing() && table.indexes.len() > 1;
-        table.partition_num = partitions.unwrap_or(if has_one { 1 } else { PARTITIONS });
+        let needs_single_partition = !table.options.replace.is_nothing() && table.indexes.len() > 1;
+        table.partition_num =
+            partitions.unwrap_or(if needs_single_partition { 1 } else { PARTITIONS });
         if table.columns.is_empty() && table.indexes.is_empty() {
             table.indexes = Table::new("", 1, 1).indexes;
         }
@@ -156,13 +157,13 @@ impl NewTable {
     }
 }
 
-/// A table as the nameservers know it.
+/// A table as recorded by the nameservers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct TableInfo {
-    /// Its definition.
+    /// The table's definition.
     pub definition: Table,
-    /// Its partitions, by number.
+    /// The table's partitions, ordered by id.
     pub partitions: Vec<PartitionInfo>,
 }
 
@@ -170,7 +171,7 @@ pub struct TableInfo {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct PartitionInfo {
-    /// The endpoint (`host:port`) of the tablet that leads it; `None`: nobody does.
+    /// The endpoint (`host:port`) of the leader, or `None` if the partition has no leader.
     pub leader: Option<String>,
     /// The endpoints of the tablets with a replica that is online, the leader included.
     pub online: Vec<String>,
@@ -182,11 +183,11 @@ pub struct PartitionInfo {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct TabletInfo {
-    /// Its endpoint (`host:port`).
+    /// The tablet's endpoint (`host:port`).
     pub endpoint: String,
-    /// Whether the nameservers hear from it.
+    /// Whether the nameservers receive the tablet's heartbeats.
     pub online: bool,
-    /// The number of its replicas.
+    /// The number of replicas on the tablet.
     pub replicas: u32,
 }
 
@@ -194,8 +195,8 @@ impl Client {
     /// Creates a table.
     ///
     /// # Errors
-    /// [`TableExists`](Code::TableExists), [`DatabaseNotFound`](Code::DatabaseNotFound), or what is wrong with the
-    /// definition: then nothing was created. [`SetFailed`](Code::SetFailed): it may have been created.
+    /// Nothing is created on [`TableExists`](Code::TableExists), [`DatabaseNotFound`](Code::DatabaseNotFound) or an
+    /// invalid definition. After [`SetFailed`](Code::SetFailed), the table may have been created.
     pub async fn create_table(&self, table: NewTable) -> Result<(), Refusal> {
         if let Some(error) = &table.invalid_option {
             return Err(Refusal::new(Code::InvalidParameter, error.to_string()));
@@ -209,7 +210,7 @@ impl Client {
         };
         let existing = match self.table(&table.db, &table.name).await {
             Ok(existing) => existing,
-            // It is being restored, or this user may not see it.
+            // The table is being restored, or is not visible to this user.
             Err(e) if e.code == Code::TableNotFound => return Err(refusal),
             Err(e) => return Err(e),
         };
@@ -230,10 +231,11 @@ impl Client {
         }
     }
 
-    /// Drops a table with all its rows. An empty `db` means a table of no database.
+    /// Drops a table with all its rows. An empty `db` selects a table outside any database.
     ///
     /// # Errors
-    /// [`TableNotFound`](Code::TableNotFound): there is none. [`SetFailed`](Code::SetFailed): it may have been dropped.
+    /// Returns [`TableNotFound`](Code::TableNotFound) if there is no such table. After [`SetFailed`](Code::SetFailed),
+    /// the table may have been dropped.
     pub async fn drop_table(&self, db: &str, name: &str) -> Result<(), Refusal> {
         self.admin().drop_table(db, name).await.map(drop)
     }
@@ -241,41 +243,42 @@ impl Client {
     /// Creates a database.
     ///
     /// # Errors
-    /// [`DatabaseExists`](Code::DatabaseExists): there is one. [`SetFailed`](Code::SetFailed): it may have been created.
+    /// Returns [`DatabaseExists`](Code::DatabaseExists) if the name is taken. After [`SetFailed`](Code::SetFailed), the
+    /// database may have been created.
     pub async fn create_db(&self, name: &str) -> Result<(), Refusal> {
         self.admin().create_db(name).await.map(drop)
     }
 
-    /// Drops a database without tables.
+    /// Drops an empty database.
     ///
     /// # Errors
-    /// [`DatabaseNotFound`](Code::DatabaseNotFound), [`DatabaseNotEmpty`](Code::DatabaseNotEmpty).
-    /// [`SetFailed`](Code::SetFailed): it may have been dropped.
+    /// Returns [`DatabaseNotFound`](Code::DatabaseNotFound) or [`DatabaseNotEmpty`](Code::DatabaseNotEmpty). After
+    /// [`SetFailed`](Code::SetFailed), the database may have been dropped.
     pub async fn drop_db(&self, name: &str) -> Result<(), Refusal> {
         self.admin().drop_db(name).await.map(drop)
     }
 
-    /// The names of all databases.
+    /// Returns the names of all databases.
     ///
     /// # Errors
-    /// No nameserver answers within the client's timeout.
+    /// Fails if no nameserver responds within the client's timeout.
     pub async fn databases(&self) -> Result<Vec<String>, Refusal> {
         Ok(self.admin().show_db().await?.names)
     }
 
-    /// The tables of a database. An empty `db` means those of no database.
+    /// Returns the tables of a database. An empty `db` selects the tables outside any database.
     ///
     /// # Errors
-    /// No nameserver answers within the client's timeout.
+    /// Fails if no nameserver responds within the client's timeout.
     pub async fn tables(&self, db: &str) -> Result<Vec<TableInfo>, Refusal> {
         let rows = self.admin().show_table(db, "", false).await?.tables;
         rows.into_iter().map(TableInfo::try_from).collect()
     }
 
-    /// The tablets of the cluster.
+    /// Returns the tablets of the cluster.
     ///
     /// # Errors
-    /// No nameserver answers within the client's timeout.
+    /// Fails if no nameserver responds within the client's timeout.
     pub async fn tablets(&self) -> Result<Vec<TabletInfo>, Refusal> {
         let tablets = self.admin().show_tablet().await?.tablets.into_iter();
         let info = |t: pb::TabletRow| TabletInfo {
@@ -287,7 +290,7 @@ impl Client {
     }
 }
 
-/// What an existing table lacks of a wanted one.
+/// Describes the first way in which `existing` does not satisfy the definition `wanted`, if any.
 fn difference(wanted: &Table, existing: &Table) -> Option<String> {
     if wanted.options.replace != existing.options.replace {
         let keeps = match existing.options.replace {
@@ -319,12 +322,13 @@ fn difference(wanted: &Table, existing: &Table) -> Option<String> {
             None => format!("has no column {name}"),
         });
     }
-    let is_it = |a: &Index, b: &Index| {
+    let is_same_index = |a: &Index, b: &Index| {
         (&a.name, &a.columns, &a.ts) == (&b.name, &b.columns, &b.ts)
             && (b.time_unit.is_none() || a.time_unit == b.time_unit)
     };
     let mut indexes = wanted.indexes.iter();
-    let index = indexes.find(|index| !existing.live_indexes().any(|(_, it)| is_it(it, index)))?;
+    let index =
+        indexes.find(|index| !existing.live_indexes().any(|(_, it)| is_same_index(it, index)))?;
     let time = index.ts.as_ref().map_or_else(String::new, |ts| format!(" with the time of {ts}"));
     let unit = index.time_unit.map_or_else(String::new, |unit| format!(" in {unit}"));
     Some(format!("has no index {} of {}{time}{unit}", index.name, index.columns.join(" and ")))

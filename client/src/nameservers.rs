@@ -1,11 +1,12 @@
-//! Requests to the nameservers: any of them can answer, and the next one is asked if one does not.
+//! Requests to the nameservers. Any nameserver can serve a request, and the client fails over to the next if one does
+//! not respond.
 //!
 //! Invariants:
-//! * A nameserver of another cluster gets no request.
-//! * A request is repeated, at another nameserver if there is one, until it has a definite answer or its deadline has
-//!   passed. It is repeated unchanged: writes keep their request id.
-//! * Writes go to the leading nameserver if it is known and answers, as others have to pass them on. Reads stay where
-//!   they were answered before.
+//! * No request is sent to a nameserver of another cluster.
+//! * A request is retried, at another nameserver if there is one, until it has a definite outcome or its deadline has
+//!   passed. Retries are identical, so writes keep their request id.
+//! * Writes go to the leader if it is known and responsive, because other nameservers would have to forward them. Reads
+//!   stick to the nameserver that last responded.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -31,9 +32,11 @@ use super::unary;
 use stela_types::code::{Code, Refusal};
 use stela_types::{endpoint, wire};
 
-/// The time limit for the first answer, so that a wrong list is reported within two seconds.
+/// The timeout for the first response. It is short, so that an incorrect nameserver list is reported within two
+/// seconds.
 const CONNECT: Duration = Duration::from_millis(1500);
-/// The timeout of the first attempt. It doubles with each attempt, so that a slow answer arrives in the end.
+/// The timeout of the first attempt. It doubles with each unanswered attempt, so that a slow response eventually
+/// arrives in time.
 const ATTEMPT: Duration = Duration::from_secs(1);
 const ATTEMPT_MOST: Duration = Duration::from_secs(8);
 
@@ -41,7 +44,7 @@ pub(super) type Client = NameserverClient<Channel>;
 
 /// A reply with a status.
 pub(super) trait Reply: Any + Send {
-    /// Success, or the refusal.
+    /// Converts the reply's status to a result.
     fn outcome(&self) -> Result<(), Refusal>;
 }
 
@@ -77,11 +80,11 @@ impl Reply for pb::ClusterReply {
     }
 }
 
-/// A request, whatever it asks for. What repeats requests is compiled once, and not for each kind.
+/// A type-erased request, so that the retry loop is compiled once rather than for each request type.
 type Request<'a> =
     dyn Fn(Channel) -> Sending<'a, Result<Box<dyn Reply>, tonic::Status>> + Send + Sync + 'a;
 
-/// A request with one reply, as a message.
+/// Builds a request that has a single reply message.
 fn one<'a, R: Reply + Message + Default>(
     call: &'static str,
     request: &impl Message,
@@ -104,7 +107,7 @@ fn encoded<'a>(
     })
 }
 
-/// The reply to a request: it has the type that was asked for.
+/// Downcasts a type-erased reply to the type that the request expects.
 fn reply<R: Reply>(any: Box<dyn Reply>) -> Result<R, Refusal> {
     let reply = (any as Box<dyn Any>).downcast();
     reply.map(|reply| *reply).map_err(|_| Code::Malformed.into())
@@ -113,14 +116,15 @@ fn reply<R: Reply>(any: Box<dyn Reply>) -> Result<R, Refusal> {
 struct Peer {
     endpoint: String,
     channel: Channel,
-    /// It is one of the list with which the client was made, which may name addresses that lead to others.
+    /// Whether the application listed this address. Such an address may forward to another, so it is never forgotten.
     given: bool,
-    /// It has confirmed that it belongs to this cluster.
+    /// Whether the nameserver has confirmed that it belongs to this cluster.
     ours: AtomicBool,
 }
 
 impl Peer {
-    /// The connection, which may have been reopened to another process since the last request.
+    /// Returns the channel, which checks the cluster ID because it may have reconnected to another process since the
+    /// last request.
     fn channel(&self, driver: &Driver) -> Channel {
         self.channel.clone().for_cluster(driver.cluster_id())
     }
@@ -130,14 +134,14 @@ impl Peer {
 pub(super) struct Nameservers {
     driver: Arc<Driver>,
     peers: RwLock<Vec<Arc<Peer>>>,
-    /// The index of the one to ask next: the last that answered.
+    /// The index of the peer to try next, normally the last one that responded.
     current: AtomicUsize,
-    /// The one that leads, if it answered when it was asked last.
+    /// The leader, if it responded to the last request sent to it.
     leader: RwLock<Option<Arc<Peer>>>,
 }
 
 impl Nameservers {
-    /// Finds a nameserver that answers, and sets the name of the driver's cluster.
+    /// Finds a responding nameserver and sets the driver's cluster name.
     pub(super) async fn connect(
         driver: Arc<Driver>,
         list: &[String],
@@ -151,13 +155,13 @@ impl Nameservers {
             .map_err(|error| no_answer(error.to_string()))?;
         let deadline = Instant::now() + CONNECT;
         let mut last = String::from("nothing within 1.5 s");
-        let mut stranger = None;
+        let mut wrong_cluster = None;
         for tries in 0.. {
-            let mut asking: FuturesUnordered<_> =
+            let mut probes: FuturesUnordered<_> =
                 peers.iter().enumerate().map(|(at, p)| greet(&driver, at, p, deadline)).collect();
-            while let Some((at, answer)) = asking.next().await {
+            while let Some((at, answer)) = probes.next().await {
                 match answer {
-                    // A refusal says more than silence.
+                    // An access denial is more informative than any other error, so keep it.
                     Err(error)
                         if last.starts_with(REFUSED)
                             && !matches!(error, ContactError::Denied { .. }) => {}
@@ -165,14 +169,14 @@ impl Nameservers {
                     Ok(reply) => match asked {
                         Some(asked) if asked != reply.cluster => {
                             let endpoint = peers[at].endpoint.clone();
-                            stranger = Some(ConnectError::WrongCluster {
+                            wrong_cluster = Some(ConnectError::WrongCluster {
                                 asked: asked.into(),
                                 found: reply.cluster,
                                 endpoint,
                             });
                         }
                         _ => {
-                            drop(asking);
+                            drop(probes);
                             peers[at].ours.store(true, Ordering::Relaxed);
                             driver.set_cluster(reply.cluster.clone());
                             let this = Self {
@@ -187,8 +191,8 @@ impl Nameservers {
                     },
                 }
             }
-            if let Some(stranger) = stranger {
-                return Err(stranger);
+            if let Some(wrong_cluster) = wrong_cluster {
+                return Err(wrong_cluster);
             }
             let pause = backoff(tries);
             if peers.is_empty() || Instant::now() + pause >= deadline {
@@ -199,9 +203,9 @@ impl Nameservers {
         Err(no_answer(last))
     }
 
-    /// Repeats a request until it has a definite answer. At the deadline it fails with [`Code::SetFailed`] if a write
-    /// may have been applied, otherwise with the code of the last attempt, such as [`Code::RpcFailed`]. `call` is the
-    /// name of the function in the generated client.
+    /// Retries a request until it has a definite outcome. At the deadline, fails with [`Code::SetFailed`] if a write
+    /// may have been applied, and otherwise with the code of the last attempt, such as [`Code::RpcFailed`]. `call` is
+    /// the method name in the generated client.
     pub(super) fn ask<'a, R: Reply + Message + Default>(
         &'a self,
         write: bool,
@@ -213,7 +217,7 @@ impl Nameservers {
         Box::pin(async move { reply(answer.await?) })
     }
 
-    /// The same for a reply in several messages.
+    /// Like [`ask`](Self::ask), for a read with a streamed reply.
     pub(super) async fn collect<'a, R: Reply>(
         &'a self,
         deadline: Instant,
@@ -242,23 +246,23 @@ impl Nameservers {
         request: Box<Request<'_>>,
     ) -> Result<Box<dyn Reply>, Refusal> {
         let mut last = Refusal::new(Code::RpcFailed, "no nameserver was asked");
-        let mut exposed = false;
+        let mut maybe_applied = false;
         let mut leaderless = false;
-        let mut patience = ATTEMPT;
-        let mut denied: Option<Instant> = None;
+        let mut attempt_timeout = ATTEMPT;
+        let mut denied_since: Option<Instant> = None;
         let mut foreign = 0;
         for tries in 0.. {
             let (peer, count) = self.pick(write);
-            let until = (Instant::now() + patience).min(deadline);
+            let until = (Instant::now() + attempt_timeout).min(deadline);
             last = match self.attempt(&peer, until, &request).await {
                 Ok(reply) => match reply.outcome() {
                     Ok(()) => return Ok(reply),
-                    // Stay with this nameserver: the whole group is not ready.
+                    // Stay with this nameserver, because the whole Raft group is not ready.
                     Err(refusal) if refusal.code == Code::Busy => refusal,
                     Err(refusal)
                         if refusal.code == Code::NotLeader || refusal.code == Code::SetFailed =>
                     {
-                        exposed |= refusal.code == Code::SetFailed;
+                        maybe_applied |= refusal.code == Code::SetFailed;
                         leaderless |= refusal.code == Code::NotLeader;
                         self.leave(&peer);
                         refusal
@@ -277,20 +281,24 @@ impl Nameservers {
                 }
                 Err(Failed::Denied(text)) => {
                     let refusal = Refusal::new(Code::NotAllowed, text);
-                    if denied.get_or_insert_with(Instant::now).elapsed() > DENIED {
+                    if denied_since.get_or_insert_with(Instant::now).elapsed() > DENIED {
                         return Err(refusal);
                     }
                     self.leave(&peer);
                     refusal
                 }
                 Err(Failed::NoAnswer { sent, text }) => {
-                    exposed |= sent;
+                    maybe_applied |= sent;
                     self.leave(&peer);
-                    patience = if sent { (patience * 2).min(ATTEMPT_MOST) } else { patience };
+                    attempt_timeout = if sent {
+                        (attempt_timeout * 2).min(ATTEMPT_MOST)
+                    } else {
+                        attempt_timeout
+                    };
                     Refusal::new(Code::RpcFailed, text)
                 }
             };
-            // The first round has no pauses: only one of them may be down.
+            // Do not back off during the first round, because only one nameserver may be down.
             let pause = if tries + 1 < count { Duration::ZERO } else { backoff(tries + 1 - count) };
             if Instant::now() + pause >= deadline {
                 break;
@@ -307,7 +315,7 @@ impl Nameservers {
             format!("no definite answer from the nameservers in time: {last}")
         };
         Err(match last.code {
-            _ if write && exposed => {
+            _ if write && maybe_applied => {
                 Refusal::new(Code::SetFailed, format!("{text}; the outcome is unknown"))
             }
             code => Refusal::new(code, text),
@@ -340,7 +348,7 @@ impl Nameservers {
         }
     }
 
-    /// The one to ask next, and how many there are.
+    /// Returns the peer to try next and the number of peers.
     fn pick(&self, write: bool) -> (Arc<Peer>, u32) {
         let peers = self.peers.read();
         let leader = if write { self.leader.read().clone() } else { None };
@@ -359,7 +367,7 @@ impl Nameservers {
         }
     }
 
-    /// Sends a request to every known nameserver. Returns the endpoint and the answer of each.
+    /// Sends a request to every known nameserver. Returns each one's endpoint and reply.
     pub(super) async fn ask_each<R: Reply + Message + Default>(
         &self,
         deadline: Instant,
@@ -384,7 +392,7 @@ impl Nameservers {
         futures::future::join_all(answers).await
     }
 
-    /// Asks one of them which others there are now, and which one leads.
+    /// Refreshes the list of nameservers and the leader from one peer.
     pub(super) async fn refresh(&self) {
         let (peer, _) = self.pick(false);
         let ask = one::<pb::ClusterReply>("cluster", &pb::ClusterRequest {});
@@ -399,7 +407,7 @@ impl Nameservers {
         if leader.as_ref().is_some_and(is_known) {
             return;
         }
-        // It may not be reachable from here: no request waits to find out.
+        // Probe the new leader, which may be unreachable from this client, so that no request has to wait to find out.
         *self.leader.write() = match leader {
             Some(leader) if self.attempt(&leader, Instant::now() + ATTEMPT, &ask).await.is_ok() => {
                 Some(leader)
@@ -408,15 +416,15 @@ impl Nameservers {
         };
     }
 
-    /// Adds the nameservers of a reply to the known ones. Those that were learned before and are gone are forgotten.
+    /// Adds the nameservers in `reply` to the known peers, and forgets discovered peers that are no longer members.
     pub(super) fn learn(&self, reply: &pb::ClusterReply) {
         self.driver.learn_cluster_id(&reply.cluster_id);
         let mut peers = self.peers.write();
         let current = peers[self.current.load(Ordering::Relaxed) % peers.len()].clone();
-        let is_there =
+        let is_member =
             |endpoint: &str| reply.nameservers.iter().any(|row| row.endpoint == endpoint);
         if !reply.nameservers.is_empty() {
-            peers.retain(|p| p.given || Arc::ptr_eq(p, &current) || is_there(&p.endpoint));
+            peers.retain(|p| p.given || Arc::ptr_eq(p, &current) || is_member(&p.endpoint));
         }
         for row in &reply.nameservers {
             if !row.endpoint.is_empty() && !peers.iter().any(|p| p.endpoint == row.endpoint) {
@@ -429,11 +437,11 @@ impl Nameservers {
 }
 
 enum Failed {
-    /// The message itself is refused: a retry would not help.
+    /// The message itself was rejected, so a retry would not help.
     Broken(String),
-    /// The nameserver does not know this client. It may not have heard of it yet.
+    /// Authentication failed, possibly because the nameserver does not know a new user yet.
     Denied(String),
-    /// This client may not do that.
+    /// The client is not authorized for the request.
     Forbidden(String),
     /// The nameserver belongs to a cluster with another ID.
     Foreign(String),
@@ -496,7 +504,7 @@ fn client(channel: Channel) -> Client {
     Client::new(channel).max_decoding_message_size(MESSAGE)
 }
 
-/// Asks a nameserver for its cluster. `None`: there is no answer by then.
+/// Requests a nameserver's cluster information. Returns `None` if there is no response by `until`.
 async fn cluster(
     driver: &Driver,
     peer: &Peer,

@@ -1,4 +1,4 @@
-//! Reads: linearizable from the leader (R11), or on request from any replica (R35).
+//! Reads. They are linearizable when served by the leader (R11), and can optionally be served by any replica (R35).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,26 +35,26 @@ pub struct Get {
 /// Selects the rows of a key that are counted. Times are in ms since 1970. The default selects all rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Filter {
-    /// The newest time ("start time", since rows are read newest first). 0: no upper bound.
+    /// The upper time bound ("start time", since rows are read newest first). 0 means unbounded.
     pub st: u64,
     /// How the time of a row must compare with `st`: `Le` (the default) or `Lt`.
     pub st_kind: TimeMatch,
-    /// The oldest time ("end time"). 0: no lower bound.
+    /// The lower time bound ("end time"). 0 means unbounded.
     pub et: u64,
     /// How the time of a row must compare with `et`: `Gt` (the default) or `Ge`.
     pub et_kind: TimeMatch,
-    /// Count rows of the same time as one.
+    /// Whether rows with the same time count as one.
     pub distinct: bool,
 }
 
 impl Filter {
-    /// Sets `st`: no rows that are newer than `ts`, in ms since 1970.
+    /// Sets `st` to exclude rows newer than `ts`, in ms since 1970.
     #[must_use]
     pub fn newest(self, ts: u64) -> Self {
         Self { st: ts, ..self }
     }
 
-    /// Sets `et`: only rows that are newer than `ts`, in ms since 1970.
+    /// Sets `et` to include only rows newer than `ts`, in ms since 1970.
     #[must_use]
     pub fn oldest(self, ts: u64) -> Self {
         Self { et: ts, ..self }
@@ -65,51 +65,51 @@ impl Filter {
 /// rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Range {
-    /// The newest time ("start time", since rows are read newest first), inclusive. 0: no upper bound.
+    /// The inclusive upper time bound ("start time", since rows are read newest first). 0 means unbounded.
     pub st: u64,
-    /// The oldest time ("end time"), exclusive. 0: no lower bound.
+    /// The exclusive lower time bound ("end time"). 0 means unbounded.
     pub et: u64,
-    /// The maximum number of rows. 0: as many as fit into a reply.
+    /// The maximum number of rows. 0 means as many as fit in a reply.
     pub limit: u32,
-    /// The minimum number of rows: rows older than `et` are added until there are this many.
+    /// The minimum number of rows. Rows older than `et` are added to reach it.
     pub at_least: u32,
     /// The number of rows with exactly the time `st` that are skipped.
     pub skip: u32,
-    /// Return only the last inserted one of rows with the same time.
+    /// Whether to return only the most recently inserted row for each time.
     pub distinct: bool,
 }
 
 impl Range {
-    /// Sets `st`: no rows that are newer than `ts`, in ms since 1970.
+    /// Sets `st` to exclude rows newer than `ts`, in ms since 1970.
     #[must_use]
     pub fn newest(self, ts: u64) -> Self {
         Self { st: ts, ..self }
     }
 
-    /// Sets `et`: only rows that are newer than `ts`, in ms since 1970.
+    /// Sets `et` to include only rows newer than `ts`, in ms since 1970.
     #[must_use]
     pub fn oldest(self, ts: u64) -> Self {
         Self { et: ts, ..self }
     }
 }
 
-/// How a scan goes through its range.
+/// The direction, filter and resume point of a scan.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Way<'a> {
-    /// Of the rows with exactly the time `st`, at most the last so many are returned.
+    /// Limits the rows with exactly the time `st` to the last `left` of them.
     pub(super) left: Option<u32>,
-    /// The oldest rows come first. Then `et` is inclusive, and `skip` is about rows with that time.
+    /// Whether to return the oldest rows first. If so, `et` is inclusive and `skip` applies to rows with that time.
     pub(super) oldest_first: bool,
-    /// Only rows that pass are returned.
+    /// The filter that rows must match.
     pub(super) filter: Option<&'a RowFilter>,
 }
 
-/// Where a page of a scan ends, as far as the tablet says it.
+/// The position at which a scan page ends, as far as the tablet reports it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PageEnd {
-    /// How many rows follow that have the time of the last one.
+    /// The number of remaining rows that have the same time as the page's last row.
     pub(super) left: Option<u32>,
-    /// The last row that a filter has examined.
+    /// The last row that the filter examined.
     pub(super) last_examined: Option<pb::Examined>,
 }
 
@@ -118,7 +118,7 @@ pub(super) struct PageEnd {
 pub struct Scanned {
     /// The time (ms since 1970) and the stored bytes of each row.
     pub rows: Vec<(u64, Bytes)>,
-    /// `false` if the range has more rows than the limit, or than fit into a reply.
+    /// Whether the scan is complete. It is `false` if the range has more rows than the limit or than fit in a reply.
     pub finished: bool,
     /// The offset up to which the replica had committed the log of the partition.
     pub commit: u64,
@@ -129,32 +129,33 @@ pub struct Scanned {
 pub struct Traversed {
     /// The key, the time (ms since 1970) and the stored bytes of each row.
     pub rows: Vec<(Bytes, u64, Bytes)>,
-    /// The cursor of the next page. `None`: this was the last one.
+    /// The cursor of the next page, or `None` if this is the last page.
     pub next: Option<Bytes>,
 }
 
-/// Which rows of an index are read.
+/// Selects which rows of an index a traversal returns.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Selection<'a> {
-    /// Only the newest row of each key. Tablets of the first release ignore that.
+    /// Whether to return only the newest row of each key. Tablets of the first release ignore this.
     pub(super) newest: bool,
-    /// Of those, only the rows that pass.
+    /// The filter that rows must match, applied after `newest`.
     pub(super) filter: Option<&'a RowFilter>,
 }
 
-/// Which replicas may answer a read.
+/// Selects the replicas that may serve a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadFrom {
     /// Only the leader. The read sees every write that was acknowledged before it.
     Leader,
-    /// Any replica. It may be behind the leader.
+    /// Any replica, even one that lags behind the leader.
     Any,
-    /// Any replica that has this write, and so all earlier writes of the partition (R35).
+    /// Any replica that has this write, and therefore all earlier writes to the partition (R35).
     After(WriteToken),
 }
 
 impl ReadFrom {
-    /// The fields of a request: who may answer, and the offset and the unclean epochs that it must have reached.
+    /// Returns the request fields: which replicas may serve the read, and the offset and unclean election count that
+    /// they must have reached.
     fn asked(self) -> (i32, u64, u64) {
         match self {
             Self::Leader => (pb::ReadFrom::Leader.into(), 0, 0),
@@ -172,12 +173,12 @@ pub(super) struct Question<'a> {
     pub(super) size: usize,
 }
 
-/// The answer to one kind of read.
+/// The reply to one kind of read.
 pub(super) trait Answer: Sized {
     fn take(kind: pb::answer::Kind) -> Option<Self>;
 }
 
-/// What the answers to all kinds of reads have in common: the outcome, and the leader with its epoch.
+/// The fields shared by all read replies: the outcome, the leader and its epoch.
 type Common<'a> = (Result<(), Refusal>, &'a str, u64);
 
 macro_rules! answer {
@@ -188,7 +189,7 @@ macro_rules! answer {
             }
         })*
 
-        /// `None`: it answers no read.
+        /// Returns the shared fields of a read reply, or `None` if `kind` is not a read reply.
         pub(super) fn common(kind: &pb::answer::Kind) -> Option<Common<'_>> {
             match kind {
                 $(pb::answer::Kind::$kind(reply) => {
@@ -210,11 +211,11 @@ answer!(
 );
 
 impl Client {
-    /// Reads the row of a key at the time `ts`, in ms since 1970, or the newest row if `ts` is 0. `index` is the number
-    /// of the index that has the key. Returns the time and the stored bytes; `None`: there is no such row.
+    /// Reads the row of a key at time `ts`, in ms since 1970, or the newest row if `ts` is 0. `index` is the id of the
+    /// index that the key belongs to. Returns the row's time and stored bytes, or `None` if there is no such row.
     ///
     /// # Errors
-    /// The refusal of the tablet, or the last error if no replica answers within the client's timeout.
+    /// Returns the tablet's error, or the last error if no replica responds within the client's timeout.
     pub async fn get(
         &self,
         table: &TableHandle,
@@ -226,11 +227,11 @@ impl Client {
         self.find(table, index, key, Get { ts, ..Get::default() }, from).await
     }
 
-    /// Reads the row of a key that `get` selects. Returns its time (ms since 1970) and its stored bytes; `None`: there
+    /// Reads the row of a key that `get` selects. Returns its time (ms since 1970) and stored bytes, or `None` if there
     /// is no such row.
     ///
     /// # Errors
-    /// The same as [`get`](Self::get).
+    /// See [`get`](Self::get).
     pub async fn find(
         &self,
         table: &TableHandle,
@@ -252,7 +253,7 @@ impl Client {
     /// Reads the rows of a key in a time range, newest first. A key without rows has an empty result.
     ///
     /// # Errors
-    /// The same as [`get`](Self::get).
+    /// See [`get`](Self::get).
     pub async fn scan(
         &self,
         table: &TableHandle,
@@ -272,17 +273,17 @@ impl Client {
         index: u32,
         key: &[u8],
         range: Range,
-        way: Way<'_>,
+        options: Way<'_>,
         from: ReadFrom,
     ) -> Result<(Scanned, PageEnd), Refusal> {
         let q = question(table, index, key);
-        let request = scan_request(&q, index, key, range, way, from);
+        let request = scan_request(&q, index, key, range, options, from);
         let reply: Result<pb::ScanReply, _> = self
             .ask(&q, from, |epoch| pb::call::Kind::Scan(aimed(&request, epoch, |r| &mut r.target)))
             .await;
         let end = match &reply {
-            Ok(reply) if way.oldest_first && !reply.oldest_first => {
-                let text = "a tablet of an earlier version cannot read the oldest rows first";
+            Ok(reply) if options.oldest_first && !reply.oldest_first => {
+                let text = "a tablet of an older version cannot read the oldest rows first";
                 return Err(Refusal::new(Code::LevelTooLow, text));
             }
             Ok(reply) => PageEnd { left: reply.left, last_examined: reply.last_examined },
@@ -295,7 +296,7 @@ impl Client {
     /// expired.
     ///
     /// # Errors
-    /// The same as [`get`](Self::get).
+    /// See [`get`](Self::get).
     pub async fn count(
         &self,
         table: &TableHandle,
@@ -306,14 +307,14 @@ impl Client {
     ) -> Result<u64, Refusal> {
         let q = question(table, index, key);
         let key = Bytes::copy_from_slice(key);
-        let (who, at_least, at_least_uncleans) = from.asked();
+        let (replicas, at_least, at_least_uncleans) = from.asked();
         let Filter { st, st_kind, et, et_kind, distinct } = filter.unwrap_or_default();
         let request = pb::CountRequest {
             target: Some(q.target()),
             key,
             index,
             filter_expired: filter.is_some(),
-            from: who,
+            from: replicas,
             at_least,
             at_least_uncleans,
             st,
@@ -337,7 +338,7 @@ impl Client {
     /// empty for the first one.
     ///
     /// # Errors
-    /// The same as [`get`](Self::get).
+    /// See [`get`](Self::get).
     pub async fn traverse(
         &self,
         table: &TableHandle,
@@ -349,7 +350,7 @@ impl Client {
         self.page(table, pid, index, limit, cursor, Selection::default()).await
     }
 
-    /// Like [`traverse`](Self::traverse). It returns only the rows that are selected.
+    /// Like [`traverse`](Self::traverse), but returns only the selected rows.
     pub(super) async fn page(
         &self,
         table: &TableHandle,
@@ -361,10 +362,10 @@ impl Client {
     ) -> Result<Traversed, Refusal> {
         let q = Question { table, pid, index, size: cursor.len() };
         let target = Some(q.target());
-        // Where one stored key has several newest rows, these are found first.
-        let afterwards =
+        // If an encoded key can stand for several keys, find the newest row of each first, and filter on the client.
+        let client_filter =
             filter.filter(|_| newest && may_share(&table.routes.definition(), index as usize));
-        let filter = filter.filter(|_| afterwards.is_none()).map(RowFilter::write);
+        let filter = filter.filter(|_| client_filter.is_none()).map(RowFilter::write);
         let request = pb::TraverseRequest {
             target,
             index,
@@ -382,7 +383,7 @@ impl Client {
         let rows = reply.rows.into_iter().map(|r| (r.key, r.ts, r.value)).collect();
         let page = Traversed { rows, next: (!reply.finished).then_some(reply.cursor) };
         let mut page = if newest { Box::pin(apart(table, index, page)).await? } else { page };
-        if let Some(filter) = afterwards {
+        if let Some(filter) = client_filter {
             page.rows.retain(|(_, _, value)| filter.passes(value));
         }
         Ok(page)
@@ -397,7 +398,7 @@ impl Client {
         self.ask_for(q, from, Duration::ZERO, request).await
     }
 
-    /// Like [`ask`](Self::ask), for a request whose answer may take that long.
+    /// Like [`ask`](Self::ask), for a request that the tablet may hold for up to `wait`.
     pub(super) async fn ask_for<R: Answer>(
         &self,
         q: &Question<'_>,
@@ -409,7 +410,7 @@ impl Client {
         R::take(kind).ok_or_else(|| something_else(link.endpoint()))
     }
 
-    /// Repeats a request until it has a definite answer. Returns also who gave it.
+    /// Retries a read until it has a definite outcome. Returns the reply and the link that it came from.
     fn answer<'a>(
         &'a self,
         q: &'a Question<'_>,
@@ -419,11 +420,11 @@ impl Client {
     ) -> Sending<'a, Result<(Arc<Link>, pb::answer::Kind), Refusal>> {
         Box::pin(async move {
             let deadline = Instant::now() + self.0.timeout;
-            // Requests that wait for something to happen would take the room of the others.
-            let _room = match wait {
+            // Long polls are exempt from the in-flight budget, because they would starve other requests.
+            let _permit = match wait {
                 Duration::ZERO => {
-                    let room = self.0.driver.room(q.size, deadline).await;
-                    Some(room.ok_or_else(|| Refusal::from(Code::Busy))?)
+                    let permit = self.0.driver.room(q.size, deadline).await;
+                    Some(permit.ok_or_else(|| Refusal::from(Code::Busy))?)
                 }
                 _ => None,
             };
@@ -434,7 +435,7 @@ impl Client {
                     ReadFrom::Any | ReadFrom::After(_) => attempts.replica(tries),
                     ReadFrom::Leader => attempts.target(),
                 };
-                let again = match target {
+                let should_retry = match target {
                     None => attempts.nobody().await,
                     Some((link, epoch)) => {
                         match attempts.ask(&link, request(epoch), q.size).await {
@@ -453,7 +454,7 @@ impl Client {
                         }
                     }
                 };
-                if !again {
+                if !should_retry {
                     break;
                 }
             }
@@ -463,7 +464,7 @@ impl Client {
 }
 
 pub(super) fn something_else(endpoint: &str) -> Refusal {
-    Refusal::new(Code::Malformed, format!("{endpoint} answers something else"))
+    Refusal::new(Code::Malformed, format!("{endpoint} sent an unexpected reply"))
 }
 
 impl Question<'_> {
@@ -504,7 +505,7 @@ pub(super) fn scan_request(
     index: u32,
     key: &[u8],
     range: Range,
-    way: Way<'_>,
+    options: Way<'_>,
     from: ReadFrom,
 ) -> pb::ScanRequest {
     let Range { st, et, limit, at_least: min_rows, skip, distinct } = range;
@@ -523,19 +524,19 @@ pub(super) fn scan_request(
         min_rows,
         skip,
         distinct,
-        left: way.left,
-        oldest_first: way.oldest_first,
-        filter: way.filter.map(RowFilter::write),
+        left: options.left,
+        oldest_first: options.oldest_first,
+        filter: options.filter.map(RowFilter::write),
     }
 }
 
-/// A question whose replicas are chosen, and nothing else.
+/// Returns an aggregate request in which only the replica selection is set.
 pub(super) fn aggregate_request(from: ReadFrom) -> pb::AggregateRequest {
     let (from, at_least, at_least_uncleans) = from.asked();
     pb::AggregateRequest { from, at_least, at_least_uncleans, ..Default::default() }
 }
 
-/// The request for one attempt, with the epoch of the route.
+/// Returns a copy of the request with the route's epoch, for one attempt.
 pub(super) fn aimed<R: Clone>(
     request: &R,
     epoch: u64,

@@ -11,24 +11,26 @@ tokio::task_local! {
     static KEY: (String, Cell<u64>);
 }
 
-/// Runs `work` so that its metadata writes, such as the creation of a table, get ids that derive from `key`. If any process
-/// repeats the same writes in the same order with the same key, each gets its first reply and changes nothing.
+/// Runs `work` so that its metadata writes, such as creating a table, get request ids derived from `key`. If any
+/// process retries the same writes in the same order with the same key, each write returns its original reply and
+/// changes nothing.
 pub async fn with_idempotency_key<T>(key: String, work: impl Future<Output = T>) -> T {
     KEY.scope((key, Cell::new(0)), work).await
 }
 
-/// Makes the content of a request part of the key of [`with_idempotency_key`], so that a key that is reused for another
-/// request does not skip it.
+/// Mixes the content of a request into the key of [`with_idempotency_key`], so that a different request that reuses the
+/// key is not skipped.
 pub fn extend_idempotency_key(content: &[u8]) {
     let _ = KEY.try_with(|(_, seed)| seed.set(murmur64(content, seed.get())));
 }
 
-/// The ids of answered writes. Each concurrent write needs a client number of its own, and reuses one of these.
+/// A pool of the ids of completed writes. Each concurrent write needs its own client number, and reuses one from the
+/// pool.
 #[derive(Default)]
 pub(super) struct RequestIds(Mutex<Vec<RequestId>>);
 
 impl RequestIds {
-    /// The id of the next write.
+    /// Returns the id for the next write.
     pub(super) fn next(&self) -> RequestId {
         let derived = KEY.try_with(|(key, writes)| {
             writes.set(writes.get().wrapping_add(1));

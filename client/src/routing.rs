@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! * The route of a partition never goes back to an earlier epoch.
-//! * At most one refresh per table runs at a time. It runs on the driver: callers wait for a change of the route or for
-//!   the end of their own pause, never for a nameserver.
+//! * At most one background refresh per table runs at a time, on the driver thread. Callers wait for a route change or
+//!   for their own backoff, never for a nameserver.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,22 +23,21 @@ use stela_types::schema::Table;
 /// How long a refresh is retried.
 const REFRESH: Duration = Duration::from_secs(3);
 
-/// The shortest time between two refreshes while an index is being filled.
+/// The minimum interval between refreshes during an index backfill.
 const WHILE_FILLING: Duration = Duration::from_secs(2);
 
-/// The shortest time between two questions of a program.
+/// The minimum interval between refreshes that the application triggers.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The route of one partition, as far as it is known.
+/// The last known route of one partition.
 #[derive(Clone, Default)]
 pub(super) struct Route {
-    /// The leader.
     pub(super) leader: Option<Arc<Link>>,
-    /// The leader's epoch; 0: not known.
+    /// The leader's epoch, or 0 if it is unknown.
     pub(super) epoch: u64,
-    /// All replicas.
     pub(super) replicas: Vec<Arc<Link>>,
-    /// Why nobody leads, and what an operator can do, as the nameservers say. Empty: nothing is wrong for long.
+    /// The nameservers' explanation of why there is no leader and what an operator can do. Empty unless the problem has
+    /// persisted.
     pub(super) waits: String,
 }
 
@@ -52,11 +51,12 @@ pub(super) struct Routes {
     definition: Mutex<Arc<Table>>,
     /// The time of the last refresh.
     asked: Mutex<Instant>,
-    /// When the last question began that had an answer. One caller asks for all that wait.
+    /// The start time of the last successful foreground refresh. The lock lets one caller refresh for all that are
+    /// waiting.
     answered: tokio::sync::Mutex<Option<Instant>>,
     /// The error of the last refresh: the table was dropped, or no nameserver answered.
     trouble: Mutex<Option<Refusal>>,
-    /// The format level of the cluster is at least this.
+    /// A lower bound on the cluster's format level.
     level: Mutex<Level>,
     refreshing: AtomicBool,
     changed: watch::Sender<u64>,
@@ -73,7 +73,7 @@ impl Routes {
             asked: Mutex::new(Instant::now()),
             answered: tokio::sync::Mutex::default(),
             trouble: Mutex::new(None),
-            // Tables have that time from level 3 on.
+            // Tables have a creation time from format level 3 on.
             level: Mutex::new(if table.created > 0 { Level(3) } else { Level::FIRST }),
             refreshing: AtomicBool::new(false),
             changed: watch::Sender::new(0),
@@ -82,34 +82,33 @@ impl Routes {
         routes
     }
 
-    /// The format level of the cluster, as far as it is known.
+    /// Returns the highest format level that the cluster is known to have.
     pub(super) fn level(&self) -> Level {
         *self.level.lock()
     }
 
-    /// The route of a partition.
     pub(super) fn of(&self, pid: u32) -> Arc<Route> {
         self.routes.lock().get(pid as usize).cloned().unwrap_or_default()
     }
 
-    /// The newest definition that was received.
+    /// Returns the newest known table definition.
     pub(super) fn definition(&self) -> Arc<Table> {
         self.definition.lock().clone()
     }
 
-    /// Refreshes from time to time while an index is being filled, to find out when that has ended.
+    /// Starts a rate-limited refresh during an index backfill, to detect when the backfill completes.
     pub(super) fn watch_filling(self: &Arc<Self>, shared: &Arc<Shared>) {
         if self.asked.lock().elapsed() > WHILE_FILLING {
             self.refresh(shared);
         }
     }
 
-    /// The error of the last refresh.
+    /// Returns the error of the last background refresh.
     pub(super) fn trouble(&self) -> Option<Refusal> {
         self.trouble.lock().clone()
     }
 
-    /// Reports each change from now on.
+    /// Subscribes to future route changes.
     pub(super) fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
@@ -142,24 +141,24 @@ impl Routes {
         }
     }
 
-    /// Updates a route from the refusal of a tablet. `true`: the route has changed.
+    /// Updates a route from the leader hint in a tablet's error. Returns whether the route changed.
     pub(super) fn hint(&self, driver: &Driver, pid: u32, leader: &str, epoch: u64) -> bool {
         let mut routes = self.routes.lock();
         let Some(route) = routes.get_mut(pid as usize).map(Arc::make_mut) else { return false };
         if epoch < route.epoch {
             return false;
         }
-        let mut news = epoch > route.epoch;
+        let mut changed = epoch > route.epoch;
         route.epoch = epoch;
         if !leader.is_empty() && route.leader.as_ref().is_none_or(|l| l.endpoint() != leader) {
             route.leader = Some(driver.link(leader));
-            news = true;
+            changed = true;
         }
         drop(routes);
-        if news {
+        if changed {
             self.changed.send_modify(|n| *n += 1);
         }
-        news
+        changed
     }
 
     /// Starts a refresh from the nameservers, unless one is running.
@@ -174,7 +173,7 @@ impl Routes {
             let result = this.fetch(&shared).await;
             match &result {
                 Ok(partitions) => this.update(&shared.driver, partitions),
-                // Waiting requests fail at once.
+                // Wake waiting requests, so that they fail immediately.
                 Err(e) if e.code == Code::TableNotFound => this.changed.send_modify(|n| *n += 1),
                 Err(_) => {}
             }
@@ -183,22 +182,22 @@ impl Routes {
         });
     }
 
-    /// Asks the nameservers now. So that errors of a program do not become a flood of requests, there is a pause between
-    /// two of them.
+    /// Refreshes from the nameservers and waits for the result. Calls are rate-limited, so that application errors do
+    /// not flood the nameservers.
     pub(super) async fn ask(&self, shared: &Shared) -> Result<(), Refusal> {
         let called = Instant::now();
         let mut answered = self.answered.lock().await;
-        if answered.is_some_and(|begun| begun > called) {
+        if answered.is_some_and(|started| started > called) {
             return Ok(());
         }
         let since = std::mem::replace(&mut *self.asked.lock(), Instant::now()).elapsed();
         if let Some(pause) = PAUSE.checked_sub(since) {
             shared.driver.sleep(pause).await;
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         let partitions = self.fetch(shared).await?;
         self.update(&shared.driver, &partitions);
-        *answered = Some(begun);
+        *answered = Some(started);
         Ok(())
     }
 
@@ -244,7 +243,7 @@ impl Routes {
     }
 }
 
-/// Clears the flag even if the task is dropped.
+/// Clears the `refreshing` flag even if the task is dropped.
 struct Done<'a>(&'a AtomicBool);
 
 impl Drop for Done<'_> {

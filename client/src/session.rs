@@ -1,12 +1,12 @@
-//! Request ids of one partition (R32): a session, and which of its sequence numbers are unanswered.
+//! The request ids of one partition (R32): a session id and its in-flight sequence numbers.
 //!
 //! Invariants:
-//! * The numbers of a session start at 1. No second request is sent before the first one is acknowledged. So the
-//!   partition knows the session before it sees a higher number, in whatever order retries arrive.
-//! * The highest number in use is less than [`WINDOW`] above the lowest unanswered one, since the partition remembers
-//!   the last `WINDOW` numbers of a session. A request waits until a number is free.
-//! * A number belongs to one request, which is repeated unchanged. A session is never used again if its first request
-//!   was not acknowledged or if the partition has forgotten it.
+//! * Sequence numbers start at 1, and no second request is sent until the first is acknowledged. The partition
+//!   therefore knows the session before it sees a higher number, in whatever order retries arrive.
+//! * The highest number in use is less than [`WINDOW`] above the lowest in-flight one, because the partition remembers
+//!   only the last [`WINDOW`] numbers of a session. A request waits until a number is available.
+//! * A number belongs to one request, whose retries are identical. A session is abandoned if its first request was not
+//!   acknowledged or if the partition has forgotten it.
 
 use std::collections::BTreeSet;
 
@@ -47,9 +47,9 @@ impl State {
 /// One request id. Dropping it releases the number.
 pub(super) struct Slot<'a> {
     of: &'a Session,
-    /// The session.
+    /// The session id.
     pub(super) session: u64,
-    /// The number.
+    /// The sequence number within the session.
     pub(super) seq: u64,
     acknowledged: bool,
 }
@@ -59,7 +59,7 @@ impl Session {
         Self { state: Mutex::new(State::new()), freed: Notify::new() }
     }
 
-    /// Waits for room in the window and returns the next request id.
+    /// Waits for a free slot in the window and returns the next request id.
     pub(super) async fn begin(&self) -> Slot<'_> {
         loop {
             if let Some(slot) = self.try_begin() {
@@ -74,7 +74,7 @@ impl Session {
         }
     }
 
-    /// The next request id, if there is room in the window.
+    /// Returns the next request id, or `None` if the window is full.
     pub(super) fn try_begin(&self) -> Option<Slot<'_>> {
         let mut state = self.state.lock();
         if state.room() == 0 {
@@ -88,13 +88,13 @@ impl Session {
 }
 
 impl Slot<'_> {
-    /// The partition has acknowledged the request, and so knows the session.
+    /// Records that the partition has acknowledged the request, and therefore knows the session.
     pub(super) fn acknowledged(&mut self) {
         self.acknowledged = true;
     }
 
-    /// The partition has forgotten the session. Requests that still use it get the same answer; later ones begin a new
-    /// session.
+    /// Starts a new session because the partition has forgotten this one. Requests that still use the old session get
+    /// the same error.
     pub(super) fn forgotten(&self) {
         let mut state = self.of.state.lock();
         if state.id == self.session {

@@ -1,4 +1,4 @@
-//! A table as a client uses it: its definition, the leaders of its partitions, and the request ids in use.
+//! An open table: its schema, the leaders of its partitions, and the request ids in use.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use stela_types::row::{self, RowError, Value};
 use stela_types::schema::{Index, Table};
 use stela_types::table;
 
-/// The indexes that were added to a table with a schema after that version of it.
+/// Returns the indexes added after the given schema version. A schemaless table has none.
 pub(super) fn added_since(table: &Table, version: u32) -> impl Iterator<Item = (u32, &Index)> {
     let added =
         table.live_indexes().filter(move |(_, i)| table.has_schema() && i.added.version > version);
@@ -29,7 +29,7 @@ pub(super) fn added_since(table: &Table, version: u32) -> impl Iterator<Item = (
 pub struct Row {
     /// The time of the row in indexes without a ts column, in ms since 1970.
     pub time: u64,
-    /// The index number and the key of each index that has the row.
+    /// The id and the key of each index that the row belongs to.
     pub dimensions: Vec<(u32, Bytes)>,
     /// The stored bytes.
     pub value: Bytes,
@@ -44,17 +44,17 @@ impl Row {
 /// An open table, returned by [`Client::table`](super::Client::table). It stays usable while partitions move. Once the
 /// table is dropped, requests fail with `TableNotFound`.
 pub struct TableHandle {
-    /// The client that opened the table, without its open tables: they would hold each other.
+    /// The client that opened the table, without its table cache, which would create a reference cycle.
     pub(super) client: Client,
     schema: Versions,
     table: table::Table,
     pub(super) routes: Arc<Routes>,
     pub(super) sessions: Vec<Session>,
-    /// When the nameservers were asked in vain for the columns of a row.
+    /// When a refresh last failed to find the extra columns of a row.
     not_refreshed: Mutex<Option<Instant>>,
 }
 
-/// How long rows with unknown columns are read without them before the nameservers are asked again.
+/// How long rows are read without their unknown columns before the schema refresh is retried.
 const PAUSE: Duration = Duration::from_secs(5);
 
 impl TableHandle {
@@ -66,77 +66,80 @@ impl TableHandle {
         Self { client, table, schema, routes: Arc::new(routes), sessions, not_refreshed }
     }
 
-    /// The definition that the table had when it was opened, with the fields of the first release.
+    /// Returns the definition that the table had when it was opened, with only the fields of the first release.
     #[must_use]
     pub fn table(&self) -> &table::Table {
         &self.table
     }
 
-    /// The definition of the table, as far as it is known here. It follows when columns or indexes are added.
+    /// Returns the latest known definition of the table. It is updated when columns or indexes are added.
     #[must_use]
     pub fn schema(&self) -> &Table {
         self.schema.newest()
     }
 
-    /// Asks the nameservers for columns and indexes that were added. Returns whether there are any. This happens by itself
-    /// when a row that is read has more columns, and when a row to be stored does not fit.
+    /// Fetches added columns and indexes from the nameservers, and returns whether the schema changed. This happens
+    /// automatically when a read returns a row with more columns, and when a row to be stored does not match the
+    /// schema.
     ///
     /// # Errors
-    /// The table was dropped, or no nameserver answers.
+    /// Fails if the table was dropped or no nameserver responds.
     pub async fn refresh(&self) -> Result<bool, Refusal> {
         self.routes.ask(&self.client.0).await?;
         Ok(self.schema.add(&self.routes.definition()))
     }
 
-    /// Looks for columns that were added, if these rows have more than are known.
+    /// Refreshes the schema if any of these rows has more columns than are known.
     pub(super) async fn keep_up(&self, rows: impl IntoIterator<Item = &Bytes>) {
         let known = || self.schema().columns.len();
-        let most = match known() {
+        let max_columns = match known() {
             0 => None,
             _ => rows.into_iter().filter_map(|row| row::columns_of(row)).max(),
         };
-        let Some(most) = most.filter(|most| *most > known()) else { return };
-        // Many reads may find such rows at a time: one of them asks.
+        let Some(max_columns) = max_columns.filter(|max_columns| *max_columns > known()) else {
+            return;
+        };
+        // Many concurrent reads may see such rows, so the lock lets only one of them refresh.
         let mut failed = self.not_refreshed.lock().await;
-        if most <= known() || failed.is_some_and(|at: Instant| at.elapsed() < PAUSE) {
+        if max_columns <= known() || failed.is_some_and(|at: Instant| at.elapsed() < PAUSE) {
             return;
         }
-        // Without an answer the row is read as far as its columns are known.
+        // If the refresh fails, only the known columns are read.
         let _ = self.refresh().await;
-        *failed = (most > known()).then(Instant::now);
+        *failed = (max_columns > known()).then(Instant::now);
     }
 
-    /// The name of the table.
+    /// Returns the name of the table.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.schema().name
     }
 
-    /// The database of the table, or an empty string if it has none.
+    /// Returns the database of the table, or an empty string if it has none.
     #[must_use]
     pub fn db(&self) -> &str {
         &self.schema().db
     }
 
-    /// The number of the table in its cluster.
+    /// Returns the id of the table in its cluster.
     #[must_use]
     pub fn tid(&self) -> u32 {
         self.schema().tid.0
     }
 
-    /// The number of the partition that has a key.
+    /// Returns the id of the partition that a key belongs to.
     #[must_use]
     pub fn partition_of(&self, key: &[u8]) -> u32 {
         partition_of(key, self.schema().partition_num).0
     }
 
-    /// The endpoint (`host:port`) of the last known leader of a partition.
+    /// Returns the endpoint (`host:port`) of the last known leader of a partition.
     #[must_use]
     pub fn leader(&self, pid: u32) -> Option<String> {
         self.routes.of(pid).leader.as_ref().map(|l| l.endpoint().to_owned())
     }
 
-    /// The endpoints (`host:port`) of the last known replicas of a partition.
+    /// Returns the endpoints (`host:port`) of the last known replicas of a partition.
     #[must_use]
     pub fn replicas(&self, pid: u32) -> Vec<String> {
         self.routes.of(pid).replicas.iter().map(|l| l.endpoint().to_owned()).collect()
@@ -146,10 +149,10 @@ impl TableHandle {
     /// indexes without a ts column.
     ///
     /// # Errors
-    /// The number or the types of the values do not match the columns.
+    /// Fails if the number or the types of the values do not match the columns.
     pub fn row(&self, values: &[Value], time: u64) -> Result<Row, RowError> {
         let schema = self.schema();
-        // The program may not know of columns that were added since.
+        // The application may not know about newly added columns, which default to null.
         let added = schema.columns.len().checked_sub(values.len());
         let values = match added {
             Some(1..) if values.len() >= schema.first_columns() => {
@@ -169,7 +172,7 @@ impl TableHandle {
     /// Adds the keys of the indexes that were added after the table was opened.
     ///
     /// # Errors
-    /// The bytes of a row do not match the columns of the table.
+    /// Fails if the bytes of a row do not match the columns of the table.
     pub(super) fn complete(&self, newest: &Table, rows: &mut [Row]) -> Result<(), RowError> {
         let added: Vec<_> = added_since(newest, self.schema.first().version()).collect();
         for row in rows.iter_mut().filter(|_| !added.is_empty()) {
@@ -181,7 +184,7 @@ impl TableHandle {
         Ok(())
     }
 
-    /// The time of a row in the index of its first key.
+    /// Returns the time of a row in the index of its first key.
     pub(super) fn time_in_first(&self, row: &Row) -> u64 {
         let definition = self.routes.definition();
         let index = row.dimensions.first().and_then(|(at, _)| definition.indexes.get(*at as usize));
@@ -197,7 +200,7 @@ impl TableHandle {
         Row { time, dimensions: vec![(self.first_index(), key.into())], value: value.into() }
     }
 
-    /// The number of the default index: the first that is not deleted.
+    /// Returns the id of the default index, which is the first one that has not been dropped.
     #[must_use]
     pub fn first_index(&self) -> u32 {
         self.schema().first_index().and_then(|at| u32::try_from(at).ok()).unwrap_or(0)
@@ -206,7 +209,7 @@ impl TableHandle {
     /// Decodes the bytes of a stored row into one value per column.
     ///
     /// # Errors
-    /// The bytes do not match the columns of the table.
+    /// Fails if the bytes do not match the columns of the table.
     pub fn decode(&self, value: &[u8]) -> Result<Vec<Value>, RowError> {
         row::decode(&self.schema().columns, value)
     }

@@ -1,6 +1,6 @@
 //! Finds the unit of an index's times, for operations that compare them with an instant.
 //!
-//! If the index declares no unit, its times are taken for ms, unless a stored row clearly has another unit.
+//! If the index declares no unit, its times are assumed to be in ms, unless a stored row clearly has another unit.
 
 use bytes::Bytes;
 use stela_types::code::{Code, Refusal};
@@ -13,11 +13,11 @@ use super::{GivenKey, TableHandle};
 const SAMPLE_ROWS: u32 = 16;
 
 impl TableHandle {
-    /// The unit in which to give an instant as a bound for these keys of an index; `None` is the first index. Without
-    /// keys, the bound is for the whole table.
+    /// Returns the unit in which an instant must be given as a bound for these keys. An `index` of `None` is the first
+    /// index. If `keys` is empty, the bound applies to the whole table.
     ///
     /// # Errors
-    /// The index declares no unit, and its stored times are clearly not ms.
+    /// Fails if the index declares no unit and its stored times are clearly not in ms.
     pub async fn time_unit(
         &self,
         index: Option<&str>,
@@ -44,10 +44,10 @@ impl TableHandle {
         Ok(index.time_unit.unwrap_or_default())
     }
 
-    /// Checks that the ttl of a new or changed index would not take the stored times in the wrong unit.
+    /// Checks that the TTL of a new or changed index would not interpret the stored times in the wrong unit.
     ///
     /// # Errors
-    /// The index limits the age of rows and declares no unit, and the stored times are clearly not ms.
+    /// Fails if the index limits the age of rows and declares no unit, and the stored times are clearly not in ms.
     pub async fn check_ttl(&self, index: &Index) -> Result<(), Refusal> {
         if index.retention().limits_age()
             && self.routes.definition().has_unknown_unit(index)
@@ -58,7 +58,7 @@ impl TableHandle {
         Ok(())
     }
 
-    /// The time of the first stored row that has one in this index.
+    /// Returns the time of the first stored row that has one in this index.
     async fn sample_time(&self, index: &Index) -> Result<Option<u64>, Refusal> {
         let table = self.routes.definition();
         for pid in 0..table.partition_num {

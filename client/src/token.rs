@@ -1,6 +1,8 @@
-//! The tokens of watches. Each event over HTTP has one, and a client that reconnects sends it in a header, so those of
-//! tables with many partitions are packed: about two bytes for each partition, and none for one
-//! that has had as many requests as the one before it.
+//! Watch tokens.
+//!
+//! Every HTTP event carries a token, which a reconnecting client sends back in a header. Tokens of tables with many
+//! partitions are therefore packed: a partition takes about two bytes, or none if it has the same offset as the
+//! previous one.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,29 +13,29 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use stela_types::code::{Code, Refusal};
 use stela_types::schema::limits;
 
-/// With more partitions, the tokens of new tables are packed. Earlier versions only know the long form.
+/// Tokens of new tables are packed above this number of partitions. Earlier versions know only the long form.
 const MANY: usize = 64;
-/// With more, all are: longer ones do not fit into a header.
+/// All tokens are packed above this number of partitions, because the long form would not fit in a header.
 const TOO_MANY: usize = 500;
-/// What begins the packed part.
+/// The character that starts the packed part of a token.
 const SHORT: char = '~';
 
-/// A place in the rows that are written to a partition.
+/// A position in the sequence of rows written to a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Position {
-    /// All requests up to there were returned completely.
+    /// All requests up to this offset have been returned completely.
     pub(super) offset: u64,
-    /// Of the next request, the rows before this one were returned.
+    /// The number of rows of the next request that have been returned.
     pub(super) rows: u64,
     pub(super) uncleans: u64,
 }
 
-/// Says which rows a watch has returned. As text it can be stored, and parsed again.
+/// Records which rows a watch has returned. It can be stored as a string and parsed again.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WatchToken {
     pub(super) tid: u32,
     pub(super) positions: BTreeMap<u32, Position>,
-    /// Whether its text is short if it has many positions.
+    /// Whether the token uses the packed form if it has many positions.
     pub(super) packed: bool,
 }
 
@@ -71,7 +73,7 @@ impl FromStr for WatchToken {
             let positions = rest.split('_').map(position).collect::<Option<_>>()?;
             Some(Self { tid: tid.parse().ok()?, positions, packed: false })
         };
-        // Released programs look for these words.
+        // Released applications match on this message.
         parse().ok_or_else(|| {
             Refusal::new(Code::InvalidParameter, format!("'{text}' is no token of a watch"))
         })
@@ -79,15 +81,16 @@ impl FromStr for WatchToken {
 }
 
 impl WatchToken {
-    /// Each number in groups of seven bits: the number of the partition less that of the one before, and the difference
-    /// of the offsets, as partitions of a table have about as many requests. Its last bit says whether the other numbers
-    /// follow, which are mostly 0. Where all of that is 0, the number of such partitions in a row follows.
+    /// Encodes the positions as varints. Each partition starts with the zigzag-encoded difference from the previous
+    /// offset, which is small because partitions get similar numbers of requests. The lowest bit flags three more
+    /// values that are usually 0: the gap in partition ids, `rows` and `uncleans`. A run of partitions for which all of
+    /// this is 0 is written as 0 followed by the run's length.
     fn pack(&self) -> Vec<u8> {
         let (mut packed, mut next, mut last, mut same) = (Vec::new(), 0, 0, 0);
         for (pid, Position { offset, rows, uncleans }) in &self.positions {
             let more = *rows != 0 || *uncleans != 0 || *pid != next;
             let change = offset.wrapping_sub(last).cast_signed();
-            // Small differences in both directions are small numbers.
+            // Zigzag encoding keeps small differences of either sign small.
             let change = (i128::from(change) << 1) ^ (i128::from(change) >> 127);
             let first = change.cast_unsigned() << 1 | u128::from(more);
             if first == 0 {

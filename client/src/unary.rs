@@ -1,4 +1,4 @@
-//! One request and one reply, as encoded messages. What sends them is compiled once, and not for each kind of message.
+//! Unary RPCs on encoded messages, so that the sending code is compiled once rather than for each message type.
 
 use bytes::{Buf, BufMut, Bytes};
 use stela_proto::nameserver::nameserver_server::SERVICE_NAME;
@@ -10,7 +10,7 @@ use tonic::{Request, Status};
 use super::link::MESSAGE;
 use super::secure::Channel;
 
-/// Calls a function of the nameservers' service by its name in Rust, such as `show_tablet`.
+/// Calls a method of the nameserver service by its Rust name, such as `show_tablet`.
 pub(super) async fn call(channel: Channel, name: &str, request: Bytes) -> Result<Bytes, Status> {
     let path = format!("/{SERVICE_NAME}/{}", in_protocol(name));
     let path = PathAndQuery::try_from(path).map_err(|e| Status::invalid_argument(e.to_string()))?;
@@ -20,13 +20,13 @@ pub(super) async fn call(channel: Channel, name: &str, request: Bytes) -> Result
     Ok(client.unary(Request::new(request), path, Encoded).await?.into_inner())
 }
 
-/// The name of a function in the protocol files: `ShowTablet` for `show_tablet`.
+/// Converts a Rust method name to its gRPC name, such as `ShowTablet` for `show_tablet`.
 fn in_protocol(name: &str) -> String {
     let word = |word: &str| word[..1].to_uppercase() + &word[1..];
     name.split('_').map(word).collect()
 }
 
-/// Takes messages as they are.
+/// A codec that passes encoded messages through unchanged.
 #[derive(Clone, Copy, Default)]
 struct Encoded;
 

@@ -1,10 +1,10 @@
-//! The definitions that an open table has had. Programs have references to earlier ones, so none of them goes away.
+//! The schema history of an open table. It is append-only, because applications hold references to earlier versions.
 
 use std::sync::OnceLock;
 
 use stela_types::schema::Table;
 
-/// A definition, and the ones that followed it.
+/// A linked list of a table definition and its successors.
 pub(super) struct Versions {
     table: Table,
     next: OnceLock<Box<Versions>>,
@@ -15,7 +15,7 @@ impl Versions {
         Self { table, next: OnceLock::new() }
     }
 
-    /// The definition that the table had when it was opened.
+    /// Returns the definition that the table had when it was opened.
     pub(super) fn first(&self) -> &Table {
         &self.table
     }
@@ -28,12 +28,12 @@ impl Versions {
         last
     }
 
-    /// The newest one.
     pub(super) fn newest(&self) -> &Table {
         &self.last().table
     }
 
-    /// Adds a definition, if it has other columns, indexes or ttls than the newest one. Returns whether it has.
+    /// Appends a definition if its columns, indexes or TTLs differ from the newest one. Returns whether it was
+    /// appended.
     pub(super) fn add(&self, table: &Table) -> bool {
         let indexes = |table: &Table| {
             table.live_indexes().map(|(at, index)| (at, index.ttl)).collect::<Vec<_>>()

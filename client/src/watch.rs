@@ -1,9 +1,10 @@
-//! Watches a table: its new rows, as they are committed.
+//! Watches a table for new rows, as they are committed.
 //!
-//! Each partition is asked for the rows behind the last ones, and waits until there are some. **Invariants**
-//! * Each row is returned once, and those of a key in the order in which they were written, whichever tablets lead
-//!   meanwhile.
-//! * A token says what was returned. A watch that goes on from it returns all rows behind that, and no other.
+//! Each partition is long-polled for the rows after the last position.
+//!
+//! **Invariants**
+//! * Each row is returned exactly once, and the rows of a key are returned in write order, even across leader changes.
+//! * A token records what has been returned. A watch that resumes from it returns exactly the rows after it.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::future::IntoFuture;
@@ -30,23 +31,23 @@ use super::token::Position;
 pub use super::token::WatchToken;
 use super::{GivenKey, Key, TableHandle};
 
-/// How long a tablet waits for new rows before it answers that there are none.
+/// How long a tablet waits for new rows before it returns an empty reply.
 const WAIT: Duration = Duration::from_secs(5);
 
-/// For keys that rows with other columns can have too, which of their rows are watched.
+/// For each ambiguous encoded key, the matchers that select the watched rows.
 type Meant = HashMap<Bytes, Vec<Option<Only>>>;
 
-/// A new row, and the token from which a watch goes on behind it.
+/// A new row, and the token that resumes the watch after it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct NewRow<T> {
     /// The row.
     pub row: T,
-    /// Everything that was returned so far, this row included.
+    /// The token that covers everything returned so far, including this row.
     pub token: Arc<WatchToken>,
 }
 
-/// Rows to be watched: see [`TableHandle::watch`].
+/// A request to start a watch: see [`TableHandle::watch`].
 #[must_use = "nothing is watched until it is awaited"]
 pub struct WatchRows<'a, T> {
     table: &'a TableHandle,
@@ -69,25 +70,25 @@ impl<'a, T> WatchRows<'a, T> {
         }
     }
 
-    /// Only rows of this key, and of others that are given in the same way.
+    /// Restricts the watch to this key. Call it repeatedly to watch several keys.
     pub fn key(mut self, key: impl Key) -> Self {
         self.keys.push(key.given());
         self
     }
 
-    /// The name of the index that has the keys. The default is the first one.
+    /// Selects the index that the keys belong to. The default is the first index.
     pub fn index(mut self, name: &str) -> Self {
         self.index = Some(name.to_owned());
         self
     }
 
-    /// Only rows that meet a condition, such as `celsius > 20`. If there are several, rows must meet all.
+    /// Adds a filter, such as `celsius > 20`. Rows must match all filters.
     pub fn filter(mut self, condition: impl Into<String>) -> Self {
         self.conditions.push(condition.into());
         self
     }
 
-    /// Goes on behind the rows that an earlier watch of the same keys has returned.
+    /// Resumes after the rows that an earlier watch of the same keys has returned.
     pub fn after(self, token: WatchToken) -> Self {
         Self { after: Some(token), ..self }
     }
@@ -95,13 +96,13 @@ impl<'a, T> WatchRows<'a, T> {
     async fn start(self) -> Result<Watch<'a, T>, Refusal> {
         let (table, index) = (self.table, self.table.find_index(self.index.as_deref()).await?);
         let mut keys: BTreeMap<u32, Vec<Bytes>> = BTreeMap::new();
-        let (mut meant, definition) = (Meant::new(), table.routes.definition());
+        let (mut matchers, definition) = (Meant::new(), table.routes.definition());
         for given in &self.keys {
             let (key, only) = given.checked(&definition, index)?.stored(&definition, index);
             keys.entry(table.partition_of(&key)).or_default().push(key.clone());
-            meant.entry(key).or_default().push(only);
+            matchers.entry(key).or_default().push(only);
         }
-        meant.retain(|_, only| only.iter().all(Option::is_some));
+        matchers.retain(|_, only| only.iter().all(Option::is_some));
         if keys.is_empty() {
             keys = (0..table.schema().partition_num).map(|pid| (pid, Vec::new())).collect();
         }
@@ -117,17 +118,17 @@ impl<'a, T> WatchRows<'a, T> {
                 token
             }
             Some(_) => {
-                let text = "the token is of another table, or of a watch of other keys";
+                let text = "the token belongs to another table, or to a watch of other keys";
                 return Err(Refusal::new(Code::InvalidParameter, text));
             }
             None => {
-                let asking = FuturesUnordered::new();
-                watched.iter().for_each(|partition| asking.push(partition.present()));
-                let positions = asking.try_collect().await?;
+                let requests = FuturesUnordered::new();
+                watched.iter().for_each(|partition| requests.push(partition.present()));
+                let positions = requests.try_collect().await?;
                 WatchToken { tid: table.tid(), positions, packed: false }
             }
         };
-        // Servers that cannot read packed ones may belong to the cluster of an older table.
+        // The cluster of an older table may have servers that cannot parse packed tokens.
         let token = WatchToken { packed: table.schema().created > 0, ..token };
         let mut batches = SelectAll::new();
         for partition in watched {
@@ -136,7 +137,7 @@ impl<'a, T> WatchRows<'a, T> {
         }
         Ok(Watch {
             table,
-            meant,
+            meant: matchers,
             batches,
             ready: VecDeque::new(),
             buffered_bytes: 0,
@@ -155,7 +156,6 @@ impl<'a, T: DeserializeOwned + 'a> IntoFuture for WatchRows<'a, T> {
     }
 }
 
-/// A partition that is watched.
 struct Partition<'a> {
     table: &'a TableHandle,
     pid: u32,
@@ -164,12 +164,12 @@ struct Partition<'a> {
     filter: Option<Arc<RowFilter>>,
 }
 
-/// Rows of a partition.
+/// New rows of one partition.
 struct Batch {
     pid: u32,
-    /// Each with the position behind it.
+    /// The rows, each with the position after it.
     rows: Vec<(Position, pb::NewRow)>,
-    /// The position behind all of them, and behind what was of no interest.
+    /// The position after all rows, including those that the tablet filtered out.
     end: Position,
 }
 
@@ -190,20 +190,21 @@ impl<'a> Partition<'a> {
         let reply = self.table.client.ask_for(&q, ReadFrom::Leader, WAIT, call).await;
         reply.map_err(|e| match e.code {
             Code::Malformed => {
-                let text = "a tablet of the first release reports no new rows: upgrade it first";
+                let text =
+                    "a tablet of the first release does not support watches: upgrade it first";
                 Refusal::new(Code::LevelTooLow, text)
             }
             _ => e,
         })
     }
 
-    /// Where rows that are written from now on begin.
+    /// Returns the partition's current end position, after which new rows appear.
     async fn present(&self) -> Result<(u32, Position), Refusal> {
         let pb::ChangesReply { offset, uncleans, .. } = self.ask(None).await?;
         Ok((self.pid, Position { offset, rows: 0, uncleans }))
     }
 
-    /// The rows behind a position, in batches.
+    /// Streams the rows after a position, in batches.
     fn batches(self, from: Position) -> BoxStream<'a, Result<Batch, Refusal>> {
         let next = |state: Option<(Self, Position)>| async move {
             let (this, from) = state?;
@@ -228,45 +229,46 @@ impl<'a> Partition<'a> {
     }
 }
 
-/// Whether a watch cannot go on after an error. Otherwise it does, once the partition has a leader again.
+/// Returns whether an error ends the watch. After other errors, the watch resumes once the partition has a leader
+/// again.
 fn ends(code: Code) -> bool {
-    let again = code == Code::RpcFailed || advice(code) != Advice::Final;
-    code == Code::TableNotFound || !again
+    let is_retryable = code == Code::RpcFailed || advice(code) != Advice::Final;
+    code == Code::TableNotFound || !is_retryable
 }
 
 impl Batch {
     fn new(pid: u32, from: Position, reply: pb::ChangesReply) -> Self {
         let pb::ChangesReply { rows, offset, uncleans, .. } = reply;
         let end = Position { offset, rows: 0, uncleans };
-        let mut known = Vec::with_capacity(rows.len());
+        let mut new_rows = Vec::with_capacity(rows.len());
         for row in rows {
             let (offset, rows) = (row.offset.saturating_sub(1), u64::from(row.place) + 1);
-            let behind = Position { offset, rows, uncleans };
-            // Of the first request some were returned before.
-            if behind.offset > from.offset || behind.rows > from.rows {
-                known.push((behind, row));
+            let after = Position { offset, rows, uncleans };
+            // Skip the rows of the first request that were already returned.
+            if after.offset > from.offset || after.rows > from.rows {
+                new_rows.push((after, row));
             }
         }
-        // Behind the last row of a request, all of it was returned.
-        for at in 0..known.len() {
-            let of = known[at].1.offset;
-            if known.get(at + 1).is_none_or(|(_, next)| next.offset != of) {
-                known[at].0 = Position { offset: of, rows: 0, uncleans };
+        // The position after a request's last row covers the whole request.
+        for at in 0..new_rows.len() {
+            let request_offset = new_rows[at].1.offset;
+            if new_rows.get(at + 1).is_none_or(|(_, next)| next.offset != request_offset) {
+                new_rows[at].0 = Position { offset: request_offset, rows: 0, uncleans };
             }
         }
-        Self { pid, rows: known, end }
+        Self { pid, rows: new_rows, end }
     }
 }
 
-/// The new rows of a table, a stream without an end.
+/// An endless stream of a table's new rows.
 ///
-/// An error that can pass, as while a partition has no leader, does not end it: then it goes on where it was. Behind any
-/// other error there is nothing more.
+/// A retryable error, such as a partition without a leader, does not end the stream, which then resumes where it was.
+/// Any other error is the stream's last item.
 pub struct Watch<'a, T> {
     table: &'a TableHandle,
     meant: Meant,
     batches: SelectAll<BoxStream<'a, Result<Batch, Refusal>>>,
-    /// Rows that were received.
+    /// Rows that have been received but not yet returned.
     ready: VecDeque<(u32, Position, Option<pb::NewRow>)>,
     buffered_bytes: usize,
     token: Arc<WatchToken>,
@@ -274,18 +276,18 @@ pub struct Watch<'a, T> {
 }
 
 impl<T: DeserializeOwned> Watch<'_, T> {
-    /// The next row; `None`: the watch has ended with the last error.
+    /// Returns the next row, or `None` if the previous error ended the watch.
     pub async fn next(&mut self) -> Option<Result<NewRow<T>, Refusal>> {
         StreamExt::next(self).await
     }
 
-    /// The bytes of the rows that have been received and not returned yet.
+    /// Returns the size of the rows that have been received but not yet returned.
     #[must_use]
     pub fn buffered_bytes(&self) -> usize {
         self.buffered_bytes
     }
 
-    /// Says which rows were returned.
+    /// Returns the token that covers the rows returned so far.
     #[must_use]
     pub fn token(&self) -> &WatchToken {
         &self.token
@@ -298,9 +300,9 @@ impl<T: DeserializeOwned> Stream for Watch<'_, T> {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
         loop {
-            while let Some((pid, behind, row)) = this.ready.pop_front() {
-                // Copied only while the program still has the last one.
-                Arc::make_mut(&mut this.token).positions.insert(pid, behind);
+            while let Some((pid, after, row)) = this.ready.pop_front() {
+                // The token is cloned only if the application still holds the previous one.
+                Arc::make_mut(&mut this.token).positions.insert(pid, after);
                 let Some(pb::NewRow { key, ts, value, .. }) = row else { continue };
                 this.buffered_bytes -= key.len() + value.len();
                 let only = this.meant.get(&key);
@@ -314,7 +316,7 @@ impl<T: DeserializeOwned> Stream for Watch<'_, T> {
             match ready!(this.batches.poll_next_unpin(cx)) {
                 None => return Poll::Ready(None),
                 Some(Err(e)) => {
-                    // Without one of its partitions, it would leave out rows.
+                    // Stop all partitions, because continuing without one would silently omit rows.
                     if ends(e.code) {
                         this.batches.clear();
                     }
@@ -323,8 +325,7 @@ impl<T: DeserializeOwned> Stream for Watch<'_, T> {
                 Some(Ok(Batch { pid, rows, end })) => {
                     this.buffered_bytes +=
                         rows.iter().map(|(_, row)| row.key.len() + row.value.len()).sum::<usize>();
-                    this.ready
-                        .extend(rows.into_iter().map(|(behind, row)| (pid, behind, Some(row))));
+                    this.ready.extend(rows.into_iter().map(|(after, row)| (pid, after, Some(row))));
                     this.ready.push_back((pid, end, None));
                 }
             }

@@ -1,4 +1,4 @@
-//! Writes: each partition gets one request with one id, which is repeated unchanged until its outcome is known (R32,
+//! Writes. Each partition gets one request with one id, which is retried unchanged until its outcome is known (R32,
 //! R33).
 
 use std::collections::{BTreeMap, HashMap};
@@ -20,20 +20,20 @@ use stela_types::route::murmur64;
 use stela_types::schema::{Ack, Table, limits};
 use stela_types::wire;
 
-/// The number of sessions that are tried for one request if the partition has forgotten each of them.
+/// The maximum number of sessions tried for one request, if the partition forgets each of them.
 const SESSIONS: u32 = 3;
 
 /// Identifies an acknowledged write in one partition. A read [`After`](super::ReadFrom::After) it sees the write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WriteToken {
-    /// The number of the partition.
+    /// The id of the partition.
     pub pid: u32,
     /// The offset of the write in the log of the partition.
     pub offset: u64,
     /// The epoch of the leader that acknowledged it.
     pub epoch: u64,
-    /// The number of unclean elections that the partition had had (R16). With the offset it tells a replica what to
-    /// wait for (R35).
+    /// The number of unclean elections in the partition before the write (R16). Together with the offset, it tells a
+    /// replica what to wait for (R35).
     pub uncleans: u64,
 }
 
@@ -42,19 +42,19 @@ pub struct WriteToken {
 pub struct PutOutcome {
     /// One token per partition.
     pub parts: Vec<WriteToken>,
-    /// Nothing was stored, because every row existed already ([`put_if_absent`](Client::put_if_absent)).
+    /// Whether nothing was stored because every row already existed ([`put_if_absent`](Client::put_if_absent)).
     pub existed: bool,
 }
 
-/// How rows are put.
+/// The options of a put.
 #[derive(Clone, Debug)]
 pub(super) struct How {
-    /// The replicas that must have them; `None`: as the table says.
+    /// The replicas that must have the rows, or `None` for the table's setting.
     pub(super) ack: Option<Ack>,
     pub(super) when: When,
-    /// Identifies the request, also if another process repeats it.
+    /// The idempotency key, which identifies the request even if another process retries it.
     pub(super) once: Option<String>,
-    /// The row that must be the newest of the first key, if there is such a condition. It is for a single row.
+    /// For a compare-and-put of a single row, the expected newest row of its first key.
     pub(super) newest: Option<Option<pb::ScanRow>>,
 }
 
@@ -64,8 +64,8 @@ impl From<When> for How {
     }
 }
 
-/// The ids of the parts of a request that may be repeated by another process: each depends on the request's own id and
-/// on how many parts of it went to the same partition before.
+/// Derives request ids from an idempotency key, so that a retry by another process uses the same ids. Each id depends
+/// on the key and on the number of earlier requests to the same partition.
 #[derive(Debug, Default)]
 pub(super) struct Once {
     id: String,
@@ -83,7 +83,7 @@ impl Once {
 }
 
 impl PutOutcome {
-    /// Adds a later write. Of each partition the last token stays.
+    /// Merges the outcome of a later write, keeping the last token of each partition.
     pub(super) fn add(&mut self, later: Self) {
         self.existed &= later.existed;
         self.parts.retain(|one| later.parts.iter().all(|new| new.pid != one.pid));
@@ -97,23 +97,23 @@ pub(super) enum Part {
         rows: Vec<pb::Row>,
         ack: pb::AckLevel,
         when: When,
-        /// The version of the table whose indexes the rows have keys for.
+        /// The schema version for whose indexes the rows have keys.
         version: u32,
-        /// The row that the first key must have as its newest, if there is such a condition.
+        /// For a compare-and-put, the expected newest row of the first key.
         newest: Option<Option<pb::ScanRow>>,
     },
-    /// Without target and request id, which are filled in for each attempt.
+    /// A delete whose target and request id are filled in for each attempt.
     Delete(pb::DeleteRequest),
 }
 
 impl Part {
-    /// Whether it has a key of that index.
+    /// Returns whether any row has a key in the given index.
     fn has_index(&self, index: Option<u32>) -> bool {
         let Self::Rows { rows, .. } = self else { return false };
         rows.iter().flat_map(|row| &row.dimensions).any(|d| Some(d.index) == index)
     }
 
-    /// The same part, on the condition that this is the newest row of its first key.
+    /// Makes the write conditional on `row` being the newest row of its first key.
     fn if_newest(mut self, row: Option<pb::ScanRow>) -> Self {
         if let Self::Rows { newest, .. } = &mut self {
             *newest = Some(row);
@@ -122,34 +122,35 @@ impl Part {
     }
 }
 
-/// When a row is stored.
+/// The condition under which a row is stored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum When {
-    /// Always.
+    /// Store the row unconditionally.
     Always,
-    /// If it does not exist.
+    /// Store the row unless it already exists.
     Absent,
-    /// If it does not exist and the index is being filled.
+    /// Store the row only if it does not exist and the index is being backfilled.
     #[cfg_attr(not(feature = "internals"), allow(dead_code, reason = "only tablets fill one"))]
     Filling,
 }
 
 impl Client {
-    /// Stores rows. Each partition applies its part completely or not at all. If the keys hash to several partitions,
-    /// an error may leave the parts of some applied (R33); the error is then [`WriteError::Unknown`].
+    /// Stores rows. Each partition applies its part atomically. If the keys hash to several partitions, a failure may
+    /// leave only some parts applied (R33), in which case the error is [`WriteError::Unknown`].
     ///
     /// # Errors
-    /// [`WriteError::Refused`]: nothing was applied. [`WriteError::Unknown`]: the client's timeout has passed, or the
-    /// cluster has forgotten the request, and it is not known whether the write was applied.
+    /// After [`WriteError::Refused`], nothing was applied. [`WriteError::Unknown`] means that the write may have been
+    /// applied: the client's timeout expired, or the cluster has forgotten the request.
     pub async fn put(&self, table: &TableHandle, rows: Vec<Row>) -> Result<PutOutcome, WriteError> {
         self.put_as(table, rows, None).await
     }
 
-    /// Stores rows with an acknowledgement level of their own: `ack` replaces the table's option (R34). With
-    /// [`Ack::Leader`], a failover may lose acknowledged rows, and a row becomes readable once the in-sync set has it.
+    /// Stores rows with the acknowledgement level `ack`, which overrides the table's option (R34). With
+    /// [`Ack::Leader`], a failover may lose acknowledged rows, and a row becomes readable only once the in-sync set has
+    /// it.
     ///
     /// # Errors
-    /// The same as [`put`](Self::put).
+    /// See [`put`](Self::put).
     pub async fn put_as(
         &self,
         table: &TableHandle,
@@ -159,26 +160,26 @@ impl Client {
         self.put_rows(table, rows, How { ack, ..When::Always.into() }).await
     }
 
-    /// Like [`put`](Self::put), for rows that may be put again later, also by another process: with the same `id` and the
-    /// same rows in the same order, nothing is stored twice. See [`PutRows::once`](super::PutRows::once).
+    /// Like [`put`](Self::put), with an idempotency key. If any process retries with the same `id` and the same rows in
+    /// the same order, nothing is stored twice. See [`PutRows::once`](super::PutRows::once).
     ///
     /// # Errors
-    /// The same as [`put`](Self::put).
+    /// See [`put`](Self::put).
     pub async fn put_once(
         &self,
         table: &TableHandle,
         rows: Vec<Row>,
         id: impl Into<String>,
     ) -> Result<PutOutcome, WriteError> {
-        let how = How { once: Some(id.into()), ..When::Always.into() };
-        self.put_rows(table, rows, how).await
+        let options = How { once: Some(id.into()), ..When::Always.into() };
+        self.put_rows(table, rows, options).await
     }
 
     /// Stores the rows that do not exist yet. A row exists if the same bytes are stored with the same time under the
     /// first of its keys in a partition. Each partition decides for its part.
     ///
     /// # Errors
-    /// The same as [`put`](Self::put).
+    /// See [`put`](Self::put).
     pub async fn put_if_absent(
         &self,
         table: &TableHandle,
@@ -192,21 +193,21 @@ impl Client {
         &'a self,
         table: &'a TableHandle,
         rows: Vec<Row>,
-        how: How,
+        options: How,
     ) -> Sending<'a, Result<PutOutcome, WriteError>> {
-        Box::pin(self.store(table, rows, how))
+        Box::pin(self.store(table, rows, options))
     }
 
     async fn store(
         &self,
         table: &TableHandle,
         mut rows: Vec<Row>,
-        how: How,
+        options: How,
     ) -> Result<PutOutcome, WriteError> {
-        let when = how.when;
-        let once = how.once.clone().map(|id| Once { id, ..Once::default() });
+        let mode = options.when;
+        let once = options.once.clone().map(|id| Once { id, ..Once::default() });
         let once = once.as_ref();
-        let ack = match how.ack {
+        let ack = match options.ack {
             None => pb::AckLevel::Table,
             Some(Ack::All) => pb::AckLevel::All,
             Some(Ack::Leader) => pb::AckLevel::Leader,
@@ -223,15 +224,16 @@ impl Client {
         if filling.is_some() {
             table.routes.watch_filling(&self.0);
         }
-        // The job that fills an index may bring the same rows, which must not be stored twice.
-        let placed = |index| if Some(index) == filling { when.max(When::Absent) } else { when };
-        let of_schema = rows.iter().filter(|_| definition.has_schema());
-        let kept: Vec<(u64, Bytes)> = of_schema.map(|r| (r.time, r.value.clone())).collect();
+        // The backfill job may write the same rows, which must not be stored twice.
+        let mode_for_index =
+            |index| if Some(index) == filling { mode.max(When::Absent) } else { mode };
+        let typed_rows = rows.iter().filter(|_| definition.has_schema());
+        let kept: Vec<(u64, Bytes)> = typed_rows.map(|r| (r.time, r.value.clone())).collect();
         let first = rows.first().and_then(|row| Some(row.dimensions.first()?.0));
-        let mut parts = parts_of(table, &definition, rows, ack, placed);
+        let mut parts = parts_of(table, &definition, rows, ack, mode_for_index);
         let mut outcome = PutOutcome::default();
-        if let Some(newest) = how.newest {
-            // The part with the first key decides about the others.
+        if let Some(newest) = options.newest {
+            // Write the part with the first key first, because its comparison decides whether the others are written.
             let decides = |(_, part): &(u32, Part)| part.has_index(first);
             let (pid, part) = parts.swap_remove(parts.iter().position(decides).unwrap_or(0));
             let deciding = vec![(pid, part.if_newest(newest))];
@@ -261,8 +263,8 @@ impl Client {
             if newest.version() <= since {
                 return Ok(outcome);
             }
-            // An index was added meanwhile, and the leader of a part knew it. The job that fills the index may bring
-            // the rows there as well.
+            // An index was added concurrently, and a leader already knew about it. Write the rows to that index only if
+            // absent, because the backfill job may write them too.
             let row = |(time, value): &(u64, Bytes)| Row {
                 time: *time,
                 dimensions: vec![],
@@ -270,7 +272,7 @@ impl Client {
             };
             let mut rows: Vec<Row> = kept.iter().map(row).collect();
             let late = |e: &dyn std::fmt::Display| {
-                WriteError::Unknown(format!("{e} (by an index that is new)"))
+                WriteError::Unknown(format!("{e} (while writing to a newly added index)"))
             };
             complete(&newest, &mut rows).map_err(|e| late(&e))?;
             let added: Vec<u32> = added_since(&newest, since).map(|(at, _)| at).collect();
@@ -282,12 +284,12 @@ impl Client {
         }
     }
 
-    /// Stores a row if `newest` is still the newest row of its first key, as [`get`](Self::get) returned it: its time and
-    /// its stored bytes. `None`: the key must have no row. [`PutOutcome::existed`] says that it was not stored, since
-    /// another row is the newest.
+    /// Compare-and-put: stores `row` if `newest` is still the newest row of its first key. `newest` is the time and
+    /// stored bytes that [`get`](Self::get) returned, or `None` if the key must have no row. [`PutOutcome::existed`] is
+    /// set if the comparison failed and nothing was stored.
     ///
     /// # Errors
-    /// The same as [`put`](Self::put). A row that is older than `newest` is refused.
+    /// Fails like [`put`](Self::put). A row older than `newest` is rejected.
     pub async fn put_if_newest(
         &self,
         table: &TableHandle,
@@ -322,7 +324,7 @@ impl Client {
         Box::pin(self.write_once(table, parts, size, None))
     }
 
-    /// Writes one part under an id that a retry by another process has too.
+    /// Writes to one partition, with a request id derived from the idempotency key `id` if there is one.
     pub(super) async fn write_with_id(
         &self,
         table: &TableHandle,
@@ -342,7 +344,7 @@ impl Client {
         once: Option<&Once>,
     ) -> Result<PutOutcome, WriteError> {
         let deadline = Instant::now() + self.0.timeout;
-        let Some(_room) = self.0.driver.room(size, deadline).await else {
+        let Some(_permit) = self.0.driver.room(size, deadline).await else {
             return Err(WriteError::Refused(Code::Busy.into()));
         };
         let results = match <[_; 1]>::try_from(parts) {
@@ -360,8 +362,8 @@ impl Client {
     }
 }
 
-fn too_large(what: &str, len: usize, most: usize) -> Refusal {
-    Refusal::new(Code::TooLarge, format!("{what} of {len} bytes is too large: at most {most}"))
+fn too_large(what: &str, len: usize, limit: usize) -> Refusal {
+    Refusal::new(Code::TooLarge, format!("{what} of {len} bytes is too large: at most {limit}"))
 }
 
 /// Checks the limits of keys and values. Returns the size of the row in bytes.
@@ -390,55 +392,56 @@ fn check_all(rows: &[Row]) -> Result<usize, Refusal> {
     Ok(size)
 }
 
-/// Dimensions of a row with the same place travel together: partition, condition, and the index if it is on its own.
+/// Groups the dimensions of a row that are sent together: by partition, by put mode, and by index if that is checked
+/// separately.
 type Place = (u32, When, Option<u32>);
 
-/// Splits rows by partition: each part has the dimensions that belong there. Rows with different conditions (`when`)
-/// are different parts.
+/// Splits rows by partition and put mode. Each part has only the dimensions that belong to its partition.
 fn parts_of(
     table: &TableHandle,
     definition: &Table,
     rows: Vec<Row>,
     ack: pb::AckLevel,
-    when: impl Fn(u32) -> When,
+    mode: impl Fn(u32) -> When,
 ) -> Vec<(u32, Part)> {
-    // Whether a row exists is decided by its first key. For an index that was added later, that says nothing about
-    // other indexes.
-    let alone = |index: u32, when| {
+    // A tablet checks only a row's first key for existence. That says nothing about an index added later, so such a key
+    // is sent as a separate row.
+    let separate_index = |index: u32, mode| {
         let added = definition.indexes.get(index as usize).is_some_and(|i| i.added.version > 0);
-        (when != When::Always && added).then_some(index)
+        (mode != When::Always && added).then_some(index)
     };
     let mut parts: BTreeMap<(u32, When), Vec<pb::Row>> = BTreeMap::new();
     for Row { time, dimensions, value } in rows {
-        let mut of_row: Vec<(Place, Vec<pb::Dimension>)> = Vec::with_capacity(1);
+        let mut groups: Vec<(Place, Vec<pb::Dimension>)> = Vec::with_capacity(1);
         for (index, key) in dimensions {
-            let when = when(index);
-            let place = (table.partition_of(&key), when, alone(index, when));
+            let mode = mode(index);
+            let group = (table.partition_of(&key), mode, separate_index(index, mode));
             let dimension = pb::Dimension { index, key };
-            match of_row.iter_mut().find(|(p, _)| *p == place) {
+            match groups.iter_mut().find(|(p, _)| *p == group) {
                 Some((_, there)) => there.push(dimension),
-                None => of_row.push((place, vec![dimension])),
+                None => groups.push((group, vec![dimension])),
             }
         }
-        for ((pid, when, _), dimensions) in of_row {
+        for ((pid, mode, _), dimensions) in groups {
             let row = pb::Row { time, dimensions, value: value.clone() };
-            parts.entry((pid, when)).or_default().push(row);
+            parts.entry((pid, mode)).or_default().push(row);
         }
     }
     let version = definition.version();
-    let part = |((pid, when), rows)| (pid, Part::Rows { rows, ack, when, version, newest: None });
+    let part =
+        |((pid, mode), rows)| (pid, Part::Rows { rows, ack, when: mode, version, newest: None });
     parts.into_iter().map(part).collect()
 }
 
 fn merge(results: Vec<Result<(WriteToken, bool), WriteError>>) -> Result<PutOutcome, WriteError> {
     let several = results.len() > 1;
     let (mut parts, mut errors) = (Vec::with_capacity(results.len()), Vec::new());
-    let mut all_there = !results.is_empty();
+    let mut all_existed = !results.is_empty();
     for result in results {
         match result {
             Ok((stored, existed)) => {
                 parts.push(stored);
-                all_there &= existed;
+                all_existed &= existed;
             }
             Err(error) => errors.push(error),
         }
@@ -446,7 +449,7 @@ fn merge(results: Vec<Result<(WriteToken, bool), WriteError>>) -> Result<PutOutc
     let unknown = errors.iter().any(|e| matches!(e, WriteError::Unknown(_)));
     match errors.into_iter().reduce(|a, b| if matches!(a, WriteError::Unknown(_)) { a } else { b })
     {
-        None => Ok(PutOutcome { parts, existed: all_there }),
+        None => Ok(PutOutcome { parts, existed: all_existed }),
         Some(error) if !several || (parts.is_empty() && !unknown) => Err(error),
         Some(error) => {
             let stored: Vec<String> = parts.iter().map(|p| p.pid.to_string()).collect();
@@ -506,11 +509,11 @@ fn request(
     }
 }
 
-/// The request id of a part.
+/// The request id of a write to one partition.
 enum Id<'a> {
-    /// Of the table's session with the partition.
+    /// An id from the client's session with the partition.
     Slot(Slot<'a>),
-    /// Of this part alone.
+    /// An id derived from an idempotency key.
     Once(u64),
 }
 
@@ -523,8 +526,8 @@ impl Id<'_> {
     }
 }
 
-/// May the write be in the log although it was refused? A leader that steps down or loses its lease answers waiting
-/// writes with these codes, and its successor may still commit them (H13).
+/// Returns whether a write may be in the log even though it was rejected. A leader that steps down or loses its lease
+/// fails pending writes with these codes, but its successor may still commit them (H13).
 fn taken_up(code: Code) -> bool {
     matches!(code, Code::TableIsFollower | Code::LeaseExpired | Code::WriteDataFailed)
 }
@@ -542,8 +545,8 @@ async fn write_part(
         return Err(WriteError::Refused(Code::PidNotFound.into()));
     };
     let mut attempts = Attempts::new(shared, table, pid, deadline);
-    // An earlier attempt may have been applied, or may still be.
-    let mut exposed = false;
+    // Whether an earlier attempt may have been applied, or still may be.
+    let mut maybe_applied = false;
     let mut sessions = 0;
     let mut id = match once {
         Some(once) => Id::Once(once.next(pid)),
@@ -554,25 +557,25 @@ async fn write_part(
             if attempts.nobody().await {
                 continue;
             }
-            return Err(over(attempts, exposed));
+            return Err(over(attempts, maybe_applied));
         };
         let reply = match attempts
-            .ask(&link, request(table, pid, epoch, &id, &part, exposed), size)
+            .ask(&link, request(table, pid, epoch, &id, &part, maybe_applied), size)
             .await
         {
             Ok(pb::answer::Kind::Put(reply)) => reply,
             Ok(_) => {
                 return Err(WriteError::Unknown(format!(
-                    "{} answers a write with something else",
+                    "{} sent an unexpected reply to a write",
                     link.endpoint()
                 )));
             }
             Err(lost) => {
-                exposed |= lost.sent;
+                maybe_applied |= lost.sent;
                 if attempts.lost(&lost).await {
                     continue;
                 }
-                return Err(over(attempts, exposed));
+                return Err(over(attempts, maybe_applied));
             }
         };
         let refusal = match wire::outcome(reply.status.as_ref()) {
@@ -580,7 +583,7 @@ async fn write_part(
                 if let Id::Slot(slot) = &mut id {
                     slot.acknowledged();
                 }
-                // Servers of earlier versions say it in the text alone.
+                // Older servers report this only in the status message.
                 let existed = reply.existed || reply.status.is_some_and(|s| s.msg == wire::EXISTED);
                 let (offset, epoch, uncleans) = (reply.offset, reply.epoch, reply.uncleans);
                 return Ok((WriteToken { pid, offset, epoch, uncleans }, existed));
@@ -592,28 +595,28 @@ async fn write_part(
                 let Id::Slot(slot) = &id else { return Err(WriteError::Unknown(refusal.text)) };
                 slot.forgotten();
                 sessions += 1;
-                // Only if there was no earlier attempt is it certain that nothing was applied.
-                if exposed || sessions == SESSIONS {
+                // A new session is safe only if no earlier attempt can have been applied.
+                if maybe_applied || sessions == SESSIONS {
                     return Err(WriteError::Unknown(refusal.text));
                 }
                 id = Id::Slot(begin(shared, session, deadline).await?);
             }
-            // Repeat the request with the newer version: the caller stores the rows in the new index afterwards.
+            // Retry with the newer schema version. The caller writes the rows to the new index afterwards.
             (Code::StaleTable, _) => match &mut part {
                 Part::Rows { version, .. } => match attempts.newer_than(*version, refusal).await {
                     Some(newer) => *version = newer,
-                    None => return Err(over(attempts, exposed)),
+                    None => return Err(over(attempts, maybe_applied)),
                 },
-                // The caller sends another request that deletes more. Whether this one was applied does not matter.
+                // The caller retries with a broader delete, so it does not matter whether this one was applied.
                 Part::Delete(_) => return Err(WriteError::Refused(refusal)),
             },
-            (_, Advice::Final) if exposed => return Err(WriteError::Unknown(refusal.text)),
+            (_, Advice::Final) if maybe_applied => return Err(WriteError::Unknown(refusal.text)),
             (Code::WriteDataFailed, _) => return Err(WriteError::Unknown(refusal.text)),
             (_, Advice::Final) => return Err(WriteError::Refused(refusal)),
             (code, _) => {
-                exposed |= taken_up(code);
+                maybe_applied |= taken_up(code);
                 if !attempts.refused(refusal, &reply.leader, reply.epoch).await {
-                    return Err(over(attempts, exposed));
+                    return Err(over(attempts, maybe_applied));
                 }
             }
         }
@@ -635,9 +638,9 @@ async fn begin<'a>(
     }
 }
 
-fn over(attempts: Attempts, exposed: bool) -> WriteError {
+fn over(attempts: Attempts, maybe_applied: bool) -> WriteError {
     let refusal = attempts.over();
-    if exposed {
+    if maybe_applied {
         WriteError::Unknown(format!("{}: {refusal}", Code::UnknownOutcome.text()))
     } else {
         WriteError::Refused(refusal)
@@ -648,7 +651,7 @@ fn over(attempts: Attempts, exposed: bool) -> WriteError {
 mod tests {
     use super::*;
 
-    /// Clients in other languages follow the text.
+    /// Clients in other languages are implemented from the protocol's README.
     #[test]
     fn the_description_of_the_protocol_names_the_codes_that_leave_the_outcome_open() {
         let text = include_str!("../../proto/README.md").replace('\n', " ");

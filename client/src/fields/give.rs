@@ -1,4 +1,4 @@
-//! Gives stored rows to a program, as serde asks for them.
+//! A serde deserializer for stored rows.
 
 use bytes::Bytes;
 use serde::de::value::{MapDeserializer, SeqDeserializer};
@@ -8,7 +8,7 @@ use stela_types::row::Value;
 
 use super::Mismatch;
 
-/// A stored row: a map of its columns by name, or a list of their values, in order. Last comes its time.
+/// Deserializes a stored row as a map by column name, or as a sequence in column order. The row's time comes last.
 pub(super) struct RowReader<'a>(pub(super) Vec<Cell<'a>>);
 
 impl<'de> Deserializer<'de> for RowReader<'_> {
@@ -77,7 +77,7 @@ impl<'de> Deserializer<'de> for Cell<'_> {
     type Error = Mismatch;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mismatch> {
-        let seen = match self.content {
+        let result = match self.content {
             Content::Time(ms) => visitor.visit_u64(ms),
             Content::Bytes(bytes) => match std::str::from_utf8(&bytes) {
                 Ok(text) => visitor.visit_str(text),
@@ -89,14 +89,14 @@ impl<'de> Deserializer<'de> for Cell<'_> {
                 Value::SmallInt(n) => visitor.visit_i16(n),
                 Value::Int(n) => visitor.visit_i32(n),
                 Value::BigInt(n) | Value::Timestamp(n) => visitor.visit_i64(n),
-                // As a decimal it stays what it was: 21.1, and not 21.100000381469727.
+                // Convert through the decimal form, so that 21.1 does not become 21.100000381469727.
                 Value::Float(n) => visitor.visit_f64(n.to_string().parse().unwrap_or(f64::from(n))),
                 Value::Double(n) => visitor.visit_f64(n),
                 Value::Varchar(text) => visitor.visit_string(text),
                 Value::Date(_) => visitor.visit_string(value.text()),
             },
         };
-        seen.map_err(|e: Mismatch| Mismatch(format!("column {}: {e}", self.name)))
+        result.map_err(|e: Mismatch| Mismatch(format!("column {}: {e}", self.name)))
     }
 
     fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mismatch> {
@@ -121,7 +121,7 @@ impl<'de> Deserializer<'de> for Cell<'_> {
         visitor.visit_newtype_struct(self)
     }
 
-    /// A `Vec<u8>` is a sequence for serde.
+    /// Serde treats a `Vec<u8>` as a sequence.
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mismatch> {
         match self.content {
             Content::Bytes(bytes) => visitor.visit_seq(SeqDeserializer::new(bytes.into_iter())),
@@ -140,7 +140,7 @@ impl<'de> Deserializer<'de> for Cell<'_> {
         self.deserialize_bytes(visitor)
     }
 
-    /// A variant without content is its name.
+    /// A unit variant is stored as its name.
     fn deserialize_enum<V: Visitor<'de>>(
         self,
         _: &'static str,

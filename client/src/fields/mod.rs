@@ -1,7 +1,7 @@
-//! Rows as values of the program's own types: a struct or a map, whose fields are the columns of the table by name.
+//! Converts between stored rows and application types: structs or maps whose fields match the table's columns by name.
 //!
-//! A table without a schema has the fields `key` and `value`. If an index takes the time of a row from no column, it is
-//! the field `time`, in ms since 1970. Conversions never lose anything silently: a number that does not fit its column is an error.
+//! A schemaless table has the fields `key` and `value`. If an index has no time column, the row's time is the field
+//! `time`, in ms since 1970. Conversions are never silently lossy: a number that does not fit its column is an error.
 
 use std::fmt;
 
@@ -22,15 +22,15 @@ mod tests;
 use self::give::{Cell, Content, RowReader};
 use self::take::{RowWriter, Taken};
 
-/// The field with the time of a row, unless a column has that name.
+/// The field that holds a row's time, unless a column has this name.
 const TIME: &str = "time";
 const MILLIS: &str = "a time in ms since 1970";
-/// The fields of a table without a schema.
+/// The fields of a schemaless table.
 const KEY: &str = "key";
 const VALUE: &str = "value";
 const PLAIN: [&str; 2] = [KEY, VALUE];
 
-/// Why a value of the program is no row of the table, or a row no value of its type.
+/// An error converting between an application value and a row.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Mismatch(String);
 
@@ -60,16 +60,16 @@ impl From<Mismatch> for Refusal {
     }
 }
 
-/// A row of the program, by the columns of a table.
+/// An application row, converted to the column types of a table.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) enum Fields {
     /// One value for each column.
     Columns(Vec<Value>),
-    /// Of a table without a schema.
+    /// A row of a schemaless table.
     Plain { key: Bytes, value: Bytes },
 }
 
-/// Converts a row of the program. Returns its time as well, if it has a field with it.
+/// Converts an application row. Also returns its time, if it has a time field.
 pub(super) fn read<T: Serialize + ?Sized>(
     table: &Table,
     row: &T,
@@ -100,16 +100,18 @@ pub(super) fn read<T: Serialize + ?Sized>(
     Ok((fields?, time))
 }
 
-/// Converts a row that is to be stored. If an index takes the time of a row from no column, and one of type `timestamp` is
-/// called `time`, it comes from there: what is in the field `time` is the time of the row. In tables of earlier releases
-/// such rows have the time at which they arrived, and it stays like that.
+/// Converts a row that is about to be written. If an index has no time column and the table has a `timestamp` column
+/// named `time`, that column supplies the row's time. Tables created by earlier releases keep using the arrival time
+/// for such rows.
 pub(super) fn read_new<T: Serialize + ?Sized>(
     table: &Table,
     row: &T,
 ) -> Result<(Fields, Option<u64>), Mismatch> {
     let (fields, mut time) = read(table, row)?;
-    let is_meant = table.created > 0 && table.live_indexes().any(|(_, index)| index.ts.is_none());
-    if let (Fields::Columns(values), Some(at), true) = (&fields, table.column(TIME), is_meant)
+    let uses_time_column =
+        table.created > 0 && table.live_indexes().any(|(_, index)| index.ts.is_none());
+    if let (Fields::Columns(values), Some(at), true) =
+        (&fields, table.column(TIME), uses_time_column)
         && let Value::Timestamp(ms) = values[at]
     {
         time = Some(u64::try_from(ms).map_err(|_| before_1970(TIME))?);
@@ -119,10 +121,10 @@ pub(super) fn read_new<T: Serialize + ?Sized>(
 }
 
 fn before_1970(column: &str) -> Mismatch {
-    Mismatch(format!("column {column}: a row has no time before 1970"))
+    Mismatch(format!("column {column}: the time of a row must not be before 1970"))
 }
 
-/// Converts the rows of a request. If one of several does not fit, the error says which.
+/// Converts the rows of a request. If there are several, the error names the invalid row.
 pub(super) fn read_all<'r, T: Serialize + ?Sized + 'r>(
     table: &Table,
     rows: impl IntoIterator<Item = &'r T>,
@@ -138,7 +140,8 @@ pub(super) fn read_all<'r, T: Serialize + ?Sized + 'r>(
     Ok(done)
 }
 
-/// Whether a row has a time beside its columns: if an index takes it from there.
+/// Returns whether rows have a separate `time` field, which is the case if an index has no time column and no column
+/// has that name.
 fn has_time(table: &Table) -> bool {
     let mut indexes = table.live_indexes();
     table.column(TIME).is_none() && indexes.any(|(_, index)| index.ts.is_none())
@@ -154,11 +157,11 @@ fn columns(table: &Table, fields: Vec<(String, Field)>) -> Result<Fields, Mismat
         |(value, column): (Option<Value>, _)| value.map_or_else(|| Field::Null.fit(column), Ok);
     let values: Vec<Value> =
         values.into_iter().zip(&table.columns).map(absent).collect::<Result<_, _>>()?;
-    // A tablet would refuse these as well, but the parts of the row at other tablets would be stored.
+    // A tablet would reject these values too, but the row's entries on other tablets would still be stored.
     for index in table.live_indexes().map(|(_, index)| index) {
         let Some(at) = index.ts.as_ref().and_then(|ts| table.column(ts)) else { continue };
         let name = &table.columns[at].name;
-        let wrong = |why: &dyn fmt::Display| Mismatch(format!("column {name}: {why}"));
+        let wrong = |reason: &dyn fmt::Display| Mismatch(format!("column {name}: {reason}"));
         let (Value::Timestamp(time) | Value::BigInt(time)) = values[at] else {
             return Err(wrong(&"it has the time of the row, and may not be null"));
         };
@@ -191,14 +194,14 @@ fn plain(table: &Table, mut fields: Vec<(String, Field)>) -> Result<Fields, Mism
     }
 }
 
-/// Refuses the time of a row that is in another unit: the present in seconds would be a day in 1970, and in
-/// microseconds one in many thousand years.
+/// Rejects a row time that appears to be in another unit. The current time in seconds would be a day in 1970, and in
+/// microseconds it would be thousands of years in the future.
 pub(super) fn check_time(time: u64) -> Result<(), Mismatch> {
     let Some(unit) = time_unit::of_row(time) else { return Ok(()) };
     Err(Mismatch(format!("{time} seems to be in {unit}: the time of a row is in ms since 1970")))
 }
 
-/// Refuses a bound of a range that is in another unit than the times of the index, by the rule for rows. A deletion of
+/// Rejects a range bound that is in another unit than the index, using the same rule as for rows. Otherwise, deleting
 /// "the last hour" in seconds would delete everything since 1970.
 pub(super) fn check_bound(table: &Table, index: &Index, time: u64) -> Result<(), Mismatch> {
     index.check_unit(time).map_err(|e| Mismatch(e.text))?;
@@ -209,7 +212,7 @@ pub(super) fn check_bound(table: &Table, index: &Index, time: u64) -> Result<(),
     }
 }
 
-/// Whether the times of an index are certainly in ms. A column of integers may have any unit.
+/// Returns whether the times of an index are known to be in ms. An integer column may have any unit.
 fn is_in_ms(table: &Table, index: &Index) -> bool {
     let column = index.ts.as_ref().and_then(|ts| table.column(ts));
     column.is_none_or(|at| table.columns[at].kind == ColumnType::Timestamp)
@@ -227,14 +230,14 @@ fn wrong(column: &str, wanted: &str) -> Mismatch {
     Mismatch(format!("column {column} takes {wanted}"))
 }
 
-/// The names of the fields that a stored row has, in order.
+/// Returns the field names of a stored row, in order.
 pub(super) fn names(table: &Table) -> Vec<&str> {
     let columns = table.columns.iter().map(|c| c.name.as_str());
     let plain = PLAIN.into_iter().filter(|_| !table.has_schema());
     columns.chain(plain).chain(has_time(table).then_some(TIME)).collect()
 }
 
-/// Converts a stored row to a value of the program.
+/// Converts a stored row to an application value.
 pub(super) fn write<T: DeserializeOwned>(
     table: &Table,
     key: &[u8],
@@ -257,7 +260,7 @@ pub(super) fn write<T: DeserializeOwned>(
     T::deserialize(RowReader(cells))
 }
 
-/// A field of the program's row.
+/// A field of an application row.
 #[derive(Clone, PartialEq, Debug)]
 enum Field {
     Null,
@@ -269,7 +272,7 @@ enum Field {
 }
 
 impl Field {
-    /// The value for a column.
+    /// Converts the field to the type of `column`.
     fn fit(self, column: &Column) -> Result<Value, Mismatch> {
         let wanted = |what: &str| Err(wrong(&column.name, what));
         macro_rules! integer {

@@ -1,4 +1,4 @@
-//! Takes the rows of a program apart, as serde shows them.
+//! A serde serializer that splits an application row into fields.
 
 use serde::ser::{
     Impossible, Serialize, SerializeMap, SerializeSeq, SerializeStruct, SerializeTuple,
@@ -7,25 +7,25 @@ use serde::ser::{
 
 use super::{Field, Mismatch};
 
-/// Takes a struct or a map apart.
+/// Splits a struct, map, tuple or sequence into fields.
 pub(super) struct RowWriter;
 
 /// The fields of a row.
 pub(super) enum Taken {
-    /// Of a struct or a map.
+    /// The fields of a struct or a map, by name.
     Named(Vec<(String, Field)>),
-    /// Of a tuple or a list, in the order of the columns.
+    /// The fields of a tuple or a sequence, in column order.
     Listed(Vec<Field>),
 }
 
-/// The named fields that were taken so far.
+/// Collects the fields of a struct or a map.
 #[derive(Default)]
 pub(super) struct Named {
     fields: Vec<(String, Field)>,
     key: Option<String>,
 }
 
-/// The values that were taken so far.
+/// Collects the elements of a tuple or a sequence.
 pub(super) struct Listed(Vec<Field>);
 
 const NO_ROW: &str =
@@ -110,7 +110,7 @@ impl SerializeMap for Named {
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Mismatch> {
         match key.serialize(FieldWriter)? {
             Field::Text(name) => self.key = Some(name),
-            _ => return Err(Mismatch("the keys of a map are the names of columns".into())),
+            _ => return Err(Mismatch("map keys must be column names".into())),
         }
         Ok(())
     }
@@ -173,10 +173,10 @@ fn field<T: Serialize + ?Sized>(name: String, value: &T) -> Result<(String, Fiel
     }
 }
 
-/// Converts one field.
+/// Serializes the value of one field.
 struct FieldWriter;
 
-/// The bytes of a sequence of numbers from 0 to 255: that is how serde sees a `Vec<u8>`.
+/// Collects a sequence of integers from 0 to 255, which is how serde presents a `Vec<u8>`.
 struct ByteWriter(Vec<u8>);
 
 const NO_FIELD: &str = "a column takes a single value";
@@ -237,7 +237,7 @@ impl Serializer for FieldWriter {
         value.serialize(self)
     }
 
-    /// A variant without content is its name.
+    /// A unit variant is stored as its name.
     fn serialize_unit_variant(
         self,
         _: &'static str,

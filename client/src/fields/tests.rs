@@ -1,4 +1,4 @@
-//! Rows of a program and what is stored of them.
+//! Tests the conversion between application rows and stored rows.
 
 use std::collections::BTreeMap;
 
@@ -117,7 +117,7 @@ fn what_does_not_fit_is_refused_with_the_column() {
         (r#"{"at": 1766200000}"#, "column at: 1766200000 seems to be in seconds"),
         (r#"{"time": 5}"#, "table t has no column 'time'"),
         (r#"{"text": "a"}"#, "column at: it has the time of the row, and may not be null"),
-        (r#"{"at": -1}"#, "column at: a row has no time before 1970"),
+        (r#"{"at": -1}"#, "column at: the time of a row must not be before 1970"),
         (r#"[1, 2]"#, "2 values for the columns flag, small"),
         (r#""a""#, "a row is a struct or a map"),
     ] {

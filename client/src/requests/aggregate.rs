@@ -1,4 +1,4 @@
-//! Questions that are answered where the rows are.
+//! Aggregate queries. Each tablet computes partial aggregates over its own rows, and the client merges them.
 
 use std::collections::BTreeMap;
 use std::future::IntoFuture;
@@ -21,38 +21,38 @@ use super::{Place, Sending, placed};
 
 placed!(AggregateRows<T>, conditions);
 
-/// How many partitions or keys are asked about at a time.
+/// The number of partitions or keys that are queried concurrently.
 const AT_ONCE: usize = 4;
-/// The memory that a field of a converted row takes besides its value.
+/// The memory overhead of one field of a converted row, in addition to its value.
 const FIELD_BYTES: usize = 96;
-/// For how long rows of an answer are computed before other tasks get their turn.
+/// How long result rows are computed before yielding to other tasks.
 const TURN: Duration = Duration::from_micros(500);
 
-/// A question about rows: see [`TableHandle::aggregate`](super::super::TableHandle::aggregate).
-#[must_use = "nothing is asked until it is awaited"]
+/// An aggregate query: see [`TableHandle::aggregate`](super::super::TableHandle::aggregate).
+#[must_use = "the query does not run until it is awaited"]
 pub struct AggregateRows<'a, T> {
-    /// Its key does not count.
+    /// The selector's own key is ignored in favor of `keys`.
     at: Place<'a>,
-    /// `None`: all of them.
+    /// The keys to aggregate, or `None` for the whole table.
     keys: Option<Vec<GivenKey>>,
-    /// The first time of the range, and the first one behind it.
+    /// The time range, with an inclusive start and an exclusive end.
     pub(super) range: (Option<u64>, Option<u64>),
     text: QuestionText,
-    /// A further filter for a query about all keys.
+    /// An additional filter for a query over all keys.
     matching: Option<Condition>,
-    /// Is told of each growth of the memory that the query takes. An error ends the query.
+    /// Called whenever the query's memory use grows. An error aborts the query.
     pub(crate) meter: Option<&'a Meter<'a>>,
     of: PhantomData<fn() -> T>,
 }
 
 pub(crate) type Meter<'a> = dyn Fn(usize) -> Result<(), Refusal> + Sync + 'a;
 
-/// Rows of one partition.
+/// The rows in one partition that a single sequence of requests aggregates.
 struct Source {
     pid: u32,
-    /// `None`: all keys.
+    /// The encoded key, or `None` for all keys.
     key: Option<Bytes>,
-    /// Tells them from others that are stored under the same key.
+    /// An additional filter, for example to exclude other rows with the same encoded key.
     only: Option<Condition>,
 }
 
@@ -74,123 +74,128 @@ impl<'a, T> AggregateRows<'a, T> {
         Self { matching: Some(filter), ..self }
     }
 
-    /// Only rows that are not older than this time, in ms since 1970.
+    /// Includes only rows at or after `time`, in ms since 1970.
     pub fn start(mut self, time: u64) -> Self {
         self.at.times[0] = Some(time);
         self.range.0 = Some(time);
         self
     }
 
-    /// Only rows that are older than this time, in ms since 1970.
+    /// Includes only rows before `time`, in ms since 1970.
     pub fn end(mut self, time: u64) -> Self {
         self.at.times[1] = Some(time);
         self.range.1 = Some(time);
         self
     }
 
-    /// Only rows that are newer than this time, in ms since 1970.
+    /// Includes only rows after `time`, in ms since 1970.
     pub fn after(mut self, time: u64) -> Self {
         self.at.times[0] = Some(time);
         self.range.0 = Some(time.saturating_add(1));
         self
     }
 
-    /// Only rows that are not newer than this time, in ms since 1970.
+    /// Includes only rows at or before `time`, in ms since 1970.
     pub fn until(mut self, time: u64) -> Self {
         self.at.times[1] = Some(time);
         self.range.1 = time.checked_add(1);
         self
     }
 
-    /// An answer for each bucket of time with rows, such as `15m`, `1h`, `1d`, `1w` or `1mo`.
+    /// Groups rows into time buckets of this length, such as `15m`, `1h`, `1d`, `1w` or `1mo`. Each non-empty bucket
+    /// yields a result row.
     pub fn every(mut self, length: impl Into<String>) -> Self {
         self.text.every = Some(length.into());
         self
     }
 
-    /// The time zone of days, weeks, months and years, such as `Europe/Lisbon`. Without one it is UTC.
+    /// Sets the time zone for day, week, month and year buckets, such as `Europe/Lisbon`. The default is UTC.
     pub fn zone(mut self, name: impl Into<String>) -> Self {
         self.text.zone = Some(name.into());
         self
     }
 
-    /// Answers for the buckets without rows as well: from the first to the last one, or in the range.
+    /// Also returns empty buckets, within the time range if there is one, and otherwise between the first and the last
+    /// bucket.
     pub fn fill(mut self) -> Self {
         self.text.fill = true;
         self
     }
 
-    /// Each answer is about the rows of this length of time before the end of its bucket: `every("1h").window("24h")` is a
-    /// moving day. Rows before the start of the range do not count.
+    /// Aggregates over a moving window of this length that ends with each bucket. For example,
+    /// `every("1h").window("24h")` returns the last day for every hour. Rows before the start of the range are
+    /// excluded.
     pub fn window(mut self, length: impl Into<String>) -> Self {
         self.text.window = Some(length.into());
         self
     }
 
-    /// Answers of their own for each value of this column, which they have as a field. It can be given several times.
+    /// Groups by a column, which becomes a field of the result rows. Call it repeatedly to group by several columns.
     pub fn by(mut self, column: impl Into<String>) -> Self {
         self.text.by.push(column.into());
         self
     }
 
-    /// The aggregates, groups and buckets of a question that a user has written, in the place of those so far.
+    /// Replaces the aggregates, groups and buckets with those of a user-written query.
     pub fn asking(self, text: QuestionText) -> Self {
         Self { text, ..self }
     }
 
-    /// The number of rows: the field `count`.
+    /// Adds the number of rows, as the field `count`.
     pub fn count(mut self) -> Self {
         self.text.aggregates.push((Function::Count, None));
         self
     }
 
-    /// A function of a column. The field is called `avg_celsius` for the average of `celsius`.
+    /// Adds an aggregate function of a column. The field is named after both, such as `avg_celsius`.
     pub fn of(mut self, function: Function, column: impl Into<String>) -> Self {
         self.text.aggregates.push((function, Some(column.into())));
         self
     }
 
-    /// The sum of a column: the field `sum_<column>`.
+    /// Adds the sum of a column, as the field `sum_<column>`.
     pub fn sum(self, column: impl Into<String>) -> Self {
         self.of(Function::Sum, column)
     }
 
-    /// The average of a column: the field `avg_<column>`.
+    /// Adds the average of a column, as the field `avg_<column>`.
     pub fn avg(self, column: impl Into<String>) -> Self {
         self.of(Function::Avg, column)
     }
 
-    /// The smallest value of a column: the field `min_<column>`.
+    /// Adds the minimum of a column, as the field `min_<column>`.
     pub fn min(self, column: impl Into<String>) -> Self {
         self.of(Function::Min, column)
     }
 
-    /// The greatest value of a column: the field `max_<column>`.
+    /// Adds the maximum of a column, as the field `max_<column>`.
     pub fn max(self, column: impl Into<String>) -> Self {
         self.of(Function::Max, column)
     }
 
-    /// The value of a column in the oldest row: the field `first_<column>`.
+    /// Adds a column's value in the oldest row, as the field `first_<column>`.
     pub fn first(self, column: impl Into<String>) -> Self {
         self.of(Function::First, column)
     }
 
-    /// The value of a column in the newest row: the field `last_<column>`.
+    /// Adds a column's value in the newest row, as the field `last_<column>`.
     pub fn last(self, column: impl Into<String>) -> Self {
         self.of(Function::Last, column)
     }
 
-    /// The number of different values of a column: the field `distinct_<column>`. Above 2,000 it is an estimate.
+    /// Adds the number of distinct values of a column, as the field `distinct_<column>`. Counts above 2,000 are
+    /// estimates.
     pub fn distinct(self, column: impl Into<String>) -> Self {
         self.of(Function::Distinct, column)
     }
 
-    /// The median of a column: the field `median_<column>`. Of more than 2,000 values it is an estimate.
+    /// Adds the median of a column, as the field `median_<column>`. With more than 2,000 values, it is an estimate.
     pub fn median(self, column: impl Into<String>) -> Self {
         self.of(Function::Median, column)
     }
 
-    /// A percentile from 0 to 100: the field `p99_9_<column>` for 99.9. Of more than 2,000 values it is an estimate.
+    /// Adds a percentile from 0 to 100, as a field such as `p99_9_<column>` for 99.9. With more than 2,000 values, it
+    /// is an estimate.
     pub fn percentile(self, percent: f64, column: impl Into<String>) -> Self {
         self.of(Function::percentile(percent), column)
     }
@@ -199,19 +204,19 @@ impl<'a, T> AggregateRows<'a, T> {
         self.meter.map_or(Ok(()), |meter| meter(more_bytes))
     }
 
-    /// Where the rows are. A key that is given twice counts once.
+    /// Returns the sources to query. Duplicate keys count once.
     fn sources(&self) -> Result<Vec<Source>, Refusal> {
         let table = self.at.table;
         let Some(keys) = &self.keys else {
-            let whole = |pid| Source { pid, key: None, only: self.matching.clone() };
-            return Ok((0..table.schema().partition_num).map(whole).collect());
+            let all_keys = |pid| Source { pid, key: None, only: self.matching.clone() };
+            return Ok((0..table.schema().partition_num).map(all_keys).collect());
         };
         let mut stored = BTreeMap::<Bytes, Vec<Option<Condition>>>::new();
         for key in keys {
-            let place = Place { key: key.clone(), ..self.at.clone() };
-            let sought = place.sought()?;
+            let selector = Place { key: key.clone(), ..self.at.clone() };
+            let resolved = selector.sought()?;
             let (only, known) =
-                (place.own_columns(&sought)?, stored.entry(sought.key).or_default());
+                (selector.own_columns(&resolved)?, stored.entry(resolved.key).or_default());
             if !known.contains(&only) {
                 known.push(only);
             }
@@ -224,11 +229,11 @@ impl<'a, T> AggregateRows<'a, T> {
         Ok(stored.into_iter().map(source).collect())
     }
 
-    /// Asks about all rows of a source, some at a time.
+    /// Fetches and merges the partial aggregates of one source, page by page.
     async fn gather(&self, schema: &Table, index: u32, source: Source) -> Result<Parts, Refusal> {
         let Place { table, replicas, .. } = self.at;
-        let question = self.text.question(&schema.columns, source.only)?;
-        let mut answer = Answer::new(&question, &schema.columns);
+        let query = self.text.question(&schema.columns, source.only)?;
+        let mut answer = Answer::new(&query, &schema.columns);
         let q = read::Question { table, pid: source.pid, index, size: 0 };
         let mut request = pb::AggregateRequest {
             target: Some(q.target()),
@@ -236,7 +241,7 @@ impl<'a, T> AggregateRows<'a, T> {
             key: source.key,
             start: self.range.0.unwrap_or(0),
             end: self.range.1,
-            question: Some(Box::new((&question).into())),
+            question: Some(Box::new((&query).into())),
             columns: u32::try_from(schema.columns.len()).unwrap_or(u32::MAX),
             ..read::aggregate_request(replicas)
         };
@@ -245,7 +250,7 @@ impl<'a, T> AggregateRows<'a, T> {
             let reply: pb::AggregateReply =
                 table.client.ask_for(&q, replicas, Duration::ZERO, call).await?;
             let before = answer.bytes();
-            answer.merge(question.read_parts(&reply.buckets, &schema.columns)?)?;
+            answer.merge(query.read_parts(&reply.buckets, &schema.columns)?)?;
             self.meter(answer.bytes().saturating_sub(before))?;
             if reply.cursor.is_empty() {
                 return Ok(answer.into_parts());
@@ -254,7 +259,8 @@ impl<'a, T> AggregateRows<'a, T> {
         }
     }
 
-    /// The columns of the answer as those of a table, and the time and the bytes of its rows.
+    /// Runs the query. Returns the result's schema as a table definition, and the time and encoded bytes of each result
+    /// row.
     pub(crate) async fn ask(mut self) -> Result<(Table, Vec<(u64, Bytes)>), Refusal> {
         let (index, (start, end)) = (self.at.locate().await?.index, self.range);
         if let Some((start, end)) = start.zip(end).filter(|(start, end)| start > end) {
@@ -263,36 +269,36 @@ impl<'a, T> AggregateRows<'a, T> {
         }
         self.text.conditions.append(&mut self.at.conditions);
         let make = |schema: Arc<Table>| Ok((self.text.question(&schema.columns, None)?, schema));
-        let (question, schema) = self.at.table.prepare(make).await?;
+        let (query, schema) = self.at.table.prepare(make).await?;
         let unit = schema
             .indexes
             .get(index as usize)
             .and_then(|index| index.time_unit)
             .unwrap_or_default();
-        let question = question.in_unit(unit);
-        let mut answer = Answer::new(&question, &schema.columns);
+        let query = query.in_unit(unit);
+        let mut answer = Answer::new(&query, &schema.columns);
         let gather = |source| self.gather(&schema, index, source);
-        let mut gathered = stream::iter(self.sources()?).map(gather).buffered(AT_ONCE);
-        while let Some(parts) = gathered.next().await {
+        let mut partials = stream::iter(self.sources()?).map(gather).buffered(AT_ONCE);
+        while let Some(parts) = partials.next().await {
             answer.merge(parts?)?;
         }
         let before = answer.bytes();
         answer.complete(&self.text, start, end)?;
         self.meter(answer.bytes().saturating_sub(before))?;
         let (columns, mut rows) = (answer.columns().to_vec(), Vec::new());
-        let mut turn = Instant::now();
+        let mut last_yield = Instant::now();
         for bucket in answer.rows() {
             let (time, values) = bucket?;
             let time =
                 if self.text.every.is_some() { time } else { unit.to_millis(start.unwrap_or(0)) };
             let value = row::encode(&columns, &values)
                 .map_err(|e| Refusal::new(Code::InvalidParameter, e.to_string()))?;
-            // A row exists encoded, converted, and in the form in which it is passed on.
+            // Each row is held three times: encoded, converted, and in the caller's output format.
             self.meter(3 * value.len() + FIELD_BYTES * (columns.len() + 1))?;
             rows.push((time, value.into()));
-            if turn.elapsed() > TURN {
+            if last_yield.elapsed() > TURN {
                 tokio::task::yield_now().await;
-                turn = Instant::now();
+                last_yield = Instant::now();
             }
         }
         let indexes = vec![Index::new("time", &[])];
@@ -301,10 +307,11 @@ impl<'a, T> AggregateRows<'a, T> {
 }
 
 impl<T: DeserializeOwned> AggregateRows<'_, T> {
-    /// The answer with its columns, which are those of the returned table: for programs that do not know them before.
+    /// Runs the query and also returns the result's columns as a table definition, for applications that do not know
+    /// them in advance.
     ///
     /// # Errors
-    /// The same as without them.
+    /// Fails in the same cases as awaiting the query.
     pub async fn with_columns(self) -> Result<(Table, Vec<T>), Refusal> {
         let (table, rows) = self.ask().await?;
         let rows = rows.iter().map(|(time, value)| fields::write(&table, &[], *time, value));

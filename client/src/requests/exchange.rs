@@ -1,4 +1,4 @@
-//! Compare and put: a row is stored if another one is still the newest of its key.
+//! Compare-and-put: stores a row only if the expected row is still the newest of its key.
 
 use serde::Serialize;
 use stela_proto::tablet as pb;
@@ -12,7 +12,7 @@ use super::super::write::{How, When};
 use super::super::{TableHandle, WriteError};
 use super::write::{now, refused, row};
 
-/// Whether two values are the same. NaN is, although it does not equal itself.
+/// Returns whether two values are equal, treating NaN as equal to itself.
 fn are_same(one: &Value, other: &Value) -> bool {
     let are_nan = match (one, other) {
         (Value::Float(one), Value::Float(other)) => one.is_nan() && other.is_nan(),
@@ -22,7 +22,7 @@ fn are_same(one: &Value, other: &Value) -> bool {
     are_nan || one == other
 }
 
-/// Whether a program that has numbers of 53 bits, as JavaScript, has this one for that which is stored.
+/// Returns whether `given` could be `stored` rounded to 53 bits, as happens in JavaScript.
 fn stands_for(given: &Value, stored: &Value) -> bool {
     match (given, stored) {
         (Value::BigInt(given), Value::BigInt(stored)) => {
@@ -32,8 +32,9 @@ fn stands_for(given: &Value, stored: &Value) -> bool {
     }
 }
 
-/// See [`TableHandle::put_if_newest`]. `rounded`: the columns whose integers may have been rounded to 53 bits. If such a
-/// number is the same in both rows, the new one has what is stored. A retry with the same `id` gets the first result.
+/// Implements [`TableHandle::put_if_newest`]. `rounded` names the columns whose integers may have been rounded to 53
+/// bits. If both rows have the same rounded value, the new row keeps the exact stored value. A retry with the same `id`
+/// gets the first result.
 pub(in super::super) async fn put_if_newest<T: Serialize + ?Sized>(
     table: &TableHandle,
     expected: Option<&T>,
@@ -50,11 +51,11 @@ pub(in super::super) async fn put_if_newest<T: Serialize + ?Sized>(
         return Err(WriteError::Refused(Code::InvalidDimension.into()));
     };
     let once = id.map(|id| format!("exchange {id} {key:?}"));
-    // The stored bytes are what the cluster compares. They depend on the version of the table that wrote them.
+    // Read the stored bytes, because the cluster compares those, and they depend on the schema version that wrote them.
     let (client, get) = (&table.client, Get::default());
     let newest = client.find(table, *index, key, get, ReadFrom::Leader).await;
     let newest = newest.map_err(WriteError::Refused)?;
-    // What the cluster compares is the newest row of the key as it is stored.
+    // The cluster compares the newest row of the encoded key, which may belong to other column values.
     let definition = table.routes.definition();
     if let Some((_, value)) = &newest
         && Only::like(&definition, *index, &new.value).is_some_and(|only| !only.has(value))
@@ -86,8 +87,8 @@ pub(in super::super) async fn put_if_newest<T: Serialize + ?Sized>(
         _ => false,
     };
     if !same && once.is_some() {
-        // An earlier attempt may have stored the row. The leader answers a known id with its first result, and records an
-        // unknown one as not stored, because no row meets this condition.
+        // An earlier attempt may have stored the row. For a known id the leader returns the original result. It records
+        // an unknown id as not stored, because no row matches this random expected value.
         let newest =
             Some(Some(pb::ScanRow { ts: 0, value: rand::random::<[u8; 16]>().to_vec().into() }));
         let how = How { newest, once, ..When::Always.into() };
@@ -104,7 +105,7 @@ pub(in super::super) async fn put_if_newest<T: Serialize + ?Sized>(
     Ok(!client.put_if_newest_once(table, new, newest, once).await?.existed)
 }
 
-/// Gives the new row the stored numbers, where it has those that stand for them.
+/// Replaces unchanged rounded integers in the new row with their exact stored values.
 fn restore(
     table: &TableHandle,
     (expected, stored): (&[Value], &[Value]),

@@ -1,6 +1,6 @@
-//! Requests on an open table, whose rows are values of the program's own types.
+//! Typed requests on an open table, whose rows are the application's own types.
 //!
-//! Each is a builder that sends the request when it is awaited.
+//! Each request is a builder that is sent when it is awaited.
 
 mod aggregate;
 pub(super) mod exchange;
@@ -34,7 +34,6 @@ use super::watch::WatchRows;
 use super::write::When;
 use super::{Deletion, GivenKey, Key, TableHandle, WriteError};
 
-/// How many keys are read at a time.
 const AT_ONCE: usize = 256;
 
 /// The key, the time and the stored bytes of a row.
@@ -42,22 +41,22 @@ type ScannedRow = (Bytes, u64, Bytes);
 pub(super) type Sending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 impl TableHandle {
-    /// Stores a row: a struct or a map whose fields are columns of the table. In a table without a schema, the fields
-    /// are `key` and `value`. If an index takes the time of the row from no column, it is the field `time`, or else the
-    /// present.
+    /// Stores a row: a struct or a map whose fields are columns of the table. In a schemaless table, the fields are
+    /// `key` and `value`. For an index without a time column, the row's time is its `time` field, or the current time
+    /// if it has none.
     ///
     /// # Errors
-    /// [`WriteError::Refused`]: nothing was stored, for example as there is no such column.
-    /// [`WriteError::Unknown`]: it may have been stored.
+    /// After [`WriteError::Refused`], for example for an unknown column, nothing was stored. After
+    /// [`WriteError::Unknown`], the row may have been stored.
     pub fn put<T: Serialize + ?Sized>(&self, row: &T) -> PutRows<'_> {
         self.put_all([row])
     }
 
-    /// Stores rows, in as few requests as possible, one after the other.
+    /// Stores rows in as few requests as possible, which are sent sequentially.
     ///
     /// # Errors
-    /// The same as [`put`](Self::put). If some rows were stored before the error, it is [`WriteError::Unknown`], and
-    /// its text says how many are certainly there.
+    /// Fails like [`put`](Self::put). If some rows were stored before the failure, the error is
+    /// [`WriteError::Unknown`], and its message gives the number of rows known to be stored.
     pub fn put_all<'r, T: Serialize + ?Sized + 'r>(
         &self,
         rows: impl IntoIterator<Item = &'r T>,
@@ -66,18 +65,18 @@ impl TableHandle {
         PutRows { table: self, rows, time: None, how: When::Always.into(), stop: None }
     }
 
-    /// Reads the newest row of a key, or `None`.
+    /// Reads the newest row of a key. The result is `None` if the key has no rows.
     ///
     /// # Errors
-    /// The refusal of the cluster, or that the row does not fit the type.
+    /// Fails if the cluster returns an error or the row cannot be converted to `T`.
     pub fn get<T: DeserializeOwned>(&self, key: impl Key) -> FindRow<'_, T> {
         FindRow { at: self.place(key), get: Get::default(), of: PhantomData }
     }
 
-    /// Reads the rows of a key, newest first: all of them, if there is no limit.
+    /// Reads the rows of a key, newest first. Without a limit, all rows are returned.
     ///
     /// # Errors
-    /// The same as [`get`](Self::get).
+    /// See [`get`](Self::get).
     pub fn scan<T: DeserializeOwned>(&self, key: impl Key) -> ScanRows<'_, T> {
         ScanRows::new(self.place(key), Range::default(), usize::MAX)
     }
@@ -85,13 +84,13 @@ impl TableHandle {
     /// Counts the rows of a key.
     ///
     /// # Errors
-    /// The refusal of the cluster.
+    /// Returns the error reported by the cluster.
     pub fn count(&self, key: impl Key) -> CountRows<'_> {
         CountRows { at: self.place(key), filter: Filter::default() }
     }
 
-    /// Asks about the rows of a key: their number, averages and other aggregates, all of them or for each hour or month.
-    /// The tablets compute them where the rows are. Each answer has the field `time`, at which its bucket begins.
+    /// Computes aggregates, such as counts and averages, over the rows of a key, either in total or per time bucket.
+    /// The tablets aggregate their own rows. Each result row has a `time` field with the start of its bucket.
     ///
     /// ```no_run
     /// # async fn f(readings: &stela_client::TableHandle) -> Result<(), stela_client::Refusal> {
@@ -105,16 +104,17 @@ impl TableHandle {
     /// ```
     ///
     /// # Errors
-    /// The refusal of the cluster, for example as there is no such column, or that an answer does not fit the type.
+    /// Fails if the query is rejected, for example for an unknown column, or if a result row cannot be converted to
+    /// `T`.
     pub fn aggregate<T: DeserializeOwned>(&self, key: impl Key) -> AggregateRows<'_, T> {
         self.aggregate_keys([key])
     }
 
-    /// Asks about the rows of several keys together, or with [`by`](AggregateRows::by) about each. Otherwise it is like
-    /// [`aggregate`](Self::aggregate).
+    /// Like [`aggregate`](Self::aggregate), over the rows of several keys. Use [`by`](AggregateRows::by) to get a
+    /// result for each key.
     ///
     /// # Errors
-    /// The same.
+    /// See [`aggregate`](Self::aggregate).
     pub fn aggregate_keys<T: DeserializeOwned>(
         &self,
         keys: impl IntoIterator<Item = impl Key>,
@@ -125,10 +125,10 @@ impl TableHandle {
         )
     }
 
-    /// Asks about all rows of the table. Otherwise it is like [`aggregate`](Self::aggregate).
+    /// Like [`aggregate`](Self::aggregate), over all rows of the table.
     ///
     /// # Errors
-    /// The same.
+    /// See [`aggregate`](Self::aggregate).
     pub fn aggregate_all<T: DeserializeOwned>(&self) -> AggregateRows<'_, T> {
         AggregateRows::new(self.place(Bytes::new()), None)
     }
@@ -136,18 +136,19 @@ impl TableHandle {
     /// Deletes the rows of a key, from all indexes.
     ///
     /// # Errors
-    /// [`WriteError::Refused`]: nothing was deleted. [`WriteError::Unknown`]: some rows may have been deleted.
+    /// After [`WriteError::Refused`], nothing was deleted. After [`WriteError::Unknown`], some rows may have been
+    /// deleted.
     pub fn delete(&self, key: impl Key) -> DeleteRows<'_> {
         DeleteRows { at: self.place(key), which: Deletion::default(), id: None }
     }
 
-    /// Stores a row if `expected` is still the newest row of its key in the first index, or if the key has no row and
-    /// `expected` is `None`. Returns whether it was stored. So of several programs that have read the same row, only one
-    /// replaces it.
+    /// Compare-and-put: stores `row` if `expected` is still the newest row of its key in the first index, or if the key
+    /// has no rows and `expected` is `None`. Returns whether the row was stored. If several clients have read the same
+    /// row, only one of them succeeds.
     ///
     /// # Errors
-    /// The same as [`put`](Self::put). [`LevelTooLow`](Code::LevelTooLow) while a server of the first release belongs to
-    /// the cluster.
+    /// Fails like [`put`](Self::put), or with [`LevelTooLow`](Code::LevelTooLow) while the cluster has a server of the
+    /// first release.
     pub async fn put_if_newest<T: Serialize + ?Sized>(
         &self,
         expected: Option<&T>,
@@ -156,10 +157,11 @@ impl TableHandle {
         exchange::put_if_newest(self, expected, row, &[], None).await
     }
 
-    /// Reads the newest row of each of these keys, in their order. It takes hardly longer than that of one key.
+    /// Reads the newest row of each key, in the order of the keys. The reads run concurrently, so this takes little
+    /// longer than a single read.
     ///
     /// # Errors
-    /// The same as [`get`](Self::get).
+    /// See [`get`](Self::get).
     pub async fn get_all<T: DeserializeOwned>(
         &self,
         keys: impl IntoIterator<Item = impl Key>,
@@ -180,14 +182,13 @@ impl TableHandle {
         self.read(newest)
     }
 
-    /// Reads every row of the table, except expired ones, in no particular order. Rows that are written meanwhile may
-    /// be missing.
+    /// Reads every unexpired row of the table, in no particular order. Rows written concurrently may be missed.
     #[must_use]
     pub fn rows<T: DeserializeOwned + Send>(&self) -> BoxStream<'_, Result<T, Refusal>> {
         self.read(self.pages(false, None))
     }
 
-    /// Reads the newest row of every key, if that row meets a condition such as `celsius > 20`.
+    /// Reads the newest row of every key, if that row matches a filter such as `celsius > 20`.
     #[must_use]
     pub fn newest_where<T: DeserializeOwned + Send>(
         &self,
@@ -196,7 +197,7 @@ impl TableHandle {
         self.read_where(true, condition.into())
     }
 
-    /// Reads the [`rows`](Self::rows) that meet a condition such as `celsius > 20`.
+    /// Reads the [`rows`](Self::rows) that match a filter such as `celsius > 20`.
     #[must_use]
     pub fn rows_where<T: DeserializeOwned + Send>(
         &self,
@@ -214,7 +215,7 @@ impl TableHandle {
         self.read(filter.map_ok(move |filter| self.pages(newest, filter)).try_flatten())
     }
 
-    /// The rows of the first index, partition by partition. Those of a key follow each other, newest first.
+    /// Streams the rows of the first index, partition by partition. The rows of a key are adjacent, newest first.
     fn pages(
         &self,
         newest: bool,
@@ -245,17 +246,17 @@ impl TableHandle {
         .boxed()
     }
 
-    /// Watches the table: returns its new rows as they are committed.
+    /// Watches the table for new rows, which are returned as they are committed.
     pub fn watch<T: DeserializeOwned>(&self) -> WatchRows<'_, T> {
         WatchRows::new(self)
     }
 
-    /// Finds the index with exactly these columns, in any order. Returns its name, and the key that a row with these
-    /// values has there. Values are text, as in `ns_client`; `null` is null.
+    /// Finds the index with exactly these columns, in any order. Returns its name and the key for the given values.
+    /// Values are strings as in `ns_client`, with `null` for null.
     ///
     /// # Errors
-    /// There is no such index, a text is no value of its column, or the key is null and no text stands for
-    /// that: [`key_of`](Self::key_of) returns it.
+    /// Fails if there is no such index, if a value is invalid for its column, or if the key is null and cannot be
+    /// written as a string. Use [`key_of`](Self::key_of) for null keys.
     pub fn key_by(&self, columns: &[(&str, &str)]) -> Result<(String, String), Refusal> {
         let (name, key) = self.key_of(columns)?;
         let (definition, index) = (self.routes.definition(), self.index(Some(&name))?);
@@ -266,34 +267,34 @@ impl TableHandle {
         };
         let text = text.unwrap_or_else(|| stored.clone());
         if GivenKey::Text(text.clone()).stored(&definition, index).0 != stored {
-            let text = format!("no text is null in index {name}: take the key None");
+            let text = format!("null has no string form in index {name}: use the key None");
             return Err(Refusal::new(Code::InvalidParameter, text));
         }
         Ok((name, String::from_utf8_lossy(&text).into_owned()))
     }
 
-    /// Finds the index with exactly these columns, in any order, like [`key_by`](Self::key_by). The key that it returns
-    /// also tells rows with these values from others that the index stores under the same key.
+    /// Like [`key_by`](Self::key_by), but returns a structured key, which also distinguishes these values from others
+    /// that have the same encoding in the index.
     ///
     /// # Errors
-    /// There is no such index, or a text is no value of its column.
+    /// Fails if there is no such index, or if a value is invalid for its column.
     pub fn key_of(&self, columns: &[(&str, &str)]) -> Result<(String, GivenKey), Refusal> {
-        let refuse = |code, text: String| Err(Refusal::new(code, text));
+        let reject = |code, text: String| Err(Refusal::new(code, text));
         let definition = self.routes.definition();
         let named = |name: &str| columns.iter().find(|(column, _)| *column == name);
         let all = |index: &&Index| {
             index.columns.len() == columns.len() && index.columns.iter().all(|c| named(c).is_some())
         };
         let Some(index) = definition.live_indexes().map(|(_, index)| index).find(all) else {
-            let asked: Vec<&str> = columns.iter().map(|(name, _)| *name).collect();
+            let requested: Vec<&str> = columns.iter().map(|(name, _)| *name).collect();
             let indexes = definition.live_indexes().map(|(_, index)| index.columns.join(" and "));
             let text = format!(
                 "table {} has no index of {}: its indexes have {}",
                 self.name(),
-                asked.join(" and "),
+                requested.join(" and "),
                 indexes.collect::<Vec<_>>().join("; ")
             );
-            return refuse(Code::IndexNotFound, text);
+            return reject(Code::IndexNotFound, text);
         };
         let mut key = Vec::with_capacity(index.columns.len());
         for name in &index.columns {
@@ -304,23 +305,23 @@ impl TableHandle {
             match Value::parse(text, &column) {
                 Ok(Value::Null) => key.push(None),
                 Ok(value) => key.push(Some(value.text().into())),
-                Err(e) => return refuse(Code::InvalidParameter, e.to_string()),
+                Err(e) => return reject(Code::InvalidParameter, e.to_string()),
             }
         }
         Ok((index.name.clone(), GivenKey::Columns(key)))
     }
 
-    /// The names of the fields that rows have when they are read, in order: the columns, or `key` and `value`; then `time`,
-    /// if an index takes the time of a row from no column.
+    /// Returns the field names of the rows that reads return, in order: the columns (or `key` and `value`), followed by
+    /// `time` if an index has no time column.
     #[must_use]
     pub fn fields(&self) -> Vec<&str> {
         fields::names(self.schema())
     }
 
-    /// Converts a stored row that was read with [`Client`](super::Client). A plain table needs its key as well.
+    /// Converts a stored row that was read through [`Client`](super::Client). `key` is needed for a schemaless table.
     ///
     /// # Errors
-    /// The row does not fit the type.
+    /// Fails if the row cannot be converted to `T`.
     pub fn convert<T: DeserializeOwned>(
         &self,
         key: &[u8],
@@ -330,7 +331,7 @@ impl TableHandle {
         Ok(fields::write(self.schema(), key, time, value)?)
     }
 
-    /// The number of an index; `None`: of the first one.
+    /// Returns the id of the named index, or of the first index if `name` is `None`.
     pub(super) fn index(&self, name: Option<&str>) -> Result<u32, Refusal> {
         let Some(name) = name else { return Ok(self.first_index()) };
         let definition = self.routes.definition();
@@ -344,10 +345,11 @@ impl TableHandle {
         })
     }
 
-    /// Like [`index`](Self::index), but asks the nameservers for an unknown name, because the index may have been added.
+    /// Like [`index`](Self::index), but refreshes the schema if the name is unknown, because the index may have been
+    /// added since.
     pub(super) async fn find_index(&self, name: Option<&str>) -> Result<u32, Refusal> {
         if self.index(name).is_err() {
-            // Without a nameserver, the error is that of the known indexes.
+            // If no nameserver responds, report the error for the cached schema.
             let _ = Box::pin(self.refresh()).await;
         }
         self.index(name)
@@ -371,7 +373,7 @@ impl TableHandle {
 macro_rules! placed {
     ($name:ident$(<$row:ident>)?) => {
         impl<'a$(, $row)?> $name<'a$(, $row)?> {
-            /// The name of the index that has the key. The default is the first one.
+            /// Selects the index that the key belongs to. The default is the first index.
             pub fn index(mut self, name: &str) -> Self {
                 self.at.index = Some(name.to_owned());
                 self
@@ -382,7 +384,8 @@ macro_rules! placed {
         placed!($name$(<$row>)?);
 
         impl<'a$(, $row)?> $name<'a$(, $row)?> {
-            /// The replicas that may answer. By default only the leader does, which has every acknowledged write.
+            /// Selects the replicas that may serve the read. The default is the leader, which has every acknowledged
+            /// write.
             pub fn read_from(mut self, replicas: ReadFrom) -> Self {
                 self.at.replicas = replicas;
                 self
@@ -393,8 +396,7 @@ macro_rules! placed {
         placed!($name$(<$row>)?, replicas);
 
         impl<'a$(, $row)?> $name<'a$(, $row)?> {
-            /// Only rows that meet a condition, such as `celsius > 20 and room in ('hall', 'attic')`. If there are several,
-            /// rows must meet all.
+            /// Adds a filter, such as `celsius > 20 and room in ('hall', 'attic')`. Rows must match all filters.
             pub fn filter(mut self, condition: impl Into<String>) -> Self {
                 self.at.conditions.push(condition.into());
                 self

@@ -1,4 +1,4 @@
-//! The newest row of each key, where an index without escapes has several keys in one.
+//! Finds the newest row of each key in an index without escaping, where several keys can have the same encoding.
 
 use std::collections::HashSet;
 
@@ -12,19 +12,21 @@ use super::super::key::Only;
 use super::super::read::{Range, Traversed};
 use super::{Place, ScanRows};
 
-/// Whether a text in this key has a `|`, so that rows with other columns may have the same key. Null and the text `-` have the same
-/// key as well. But there all rows of a key would have to be read, of which there are many where null is common.
+/// Returns whether a value in this key contains `|`, so that other column values may have the same encoding. Null and
+/// the string `-` collide too, but that case is ignored: it would require reading all rows of the key, and null keys
+/// can have many.
 fn is_shared(table: &Table, index: usize, key: &[u8]) -> bool {
     may_share(table, index)
         && key.iter().filter(|b| **b == b'|').count() >= table.indexes[index].columns.len()
 }
 
-/// Whether an index can have such keys.
+/// Returns whether an index can have ambiguous keys.
 pub(crate) fn may_share(table: &Table, index: usize) -> bool {
     table.indexes.get(index).is_some_and(|index| !index.escaped && index.columns.len() > 1)
 }
 
-/// Adds the newest rows of other columns to a page that has the newest row of each key. Their keys have escapes.
+/// Expands each ambiguous key in a page of newest rows into the newest row of every key that shares its encoding. The
+/// expanded rows have escaped keys.
 pub(crate) async fn apart(
     table: &TableHandle,
     index: u32,

@@ -1,7 +1,7 @@
-//! Where the rows of a request are.
+//! Selects the rows that a request applies to: a key, an index, a time range and filters.
 //!
-//! An index without escapes may store rows of other columns under the same key. Only where that is possible, the values
-//! of the rows are looked at, and it takes more than one request to find the newest row, or to count them.
+//! An index without escaping may store different column values under the same encoded key. Only when that is possible
+//! does the client inspect row values, in which case finding the newest row or counting rows can take several requests.
 
 use bytes::Bytes;
 use stela_query::{Comparison, Condition, Test};
@@ -15,44 +15,44 @@ use super::super::read::{Filter, Get, Range, ReadFrom, Scanned, TimeMatch};
 use super::super::{GivenKey, TableHandle};
 use super::{AggregateRows, ScanRows, ScannedRow};
 
-/// How many rows are read at least where others may be among them.
+/// The minimum page size when rows of colliding keys have to be filtered out.
 const SOME: usize = 256;
 
-/// Where the rows of a request are.
+/// The rows that a request applies to.
 #[derive(Clone)]
 pub(super) struct Place<'a> {
     pub(super) table: &'a TableHandle,
     pub(super) key: GivenKey,
     /// The name of the index.
     pub(super) index: Option<String>,
-    /// The bounds of the range that the program has named, in ms since 1970.
+    /// The range bounds as given by the application, in ms since 1970.
     pub(super) times: [Option<u64>; 2],
-    /// No row can be in the range.
+    /// Whether the range cannot contain any row.
     pub(super) is_empty: bool,
-    /// Rows with the time 0 are not in the range. For tablets, 0 is no bound.
+    /// Whether the range excludes time 0. Tablets treat a bound of 0 as unbounded.
     pub(super) above_zero: bool,
     pub(super) replicas: ReadFrom,
-    /// What the values of a row must meet.
+    /// The filters that rows must match.
     pub(super) conditions: Vec<String>,
 }
 
-/// A key as its index stores it.
+/// A key resolved to its index and encoding.
 pub(super) struct Sought {
-    /// The number of the index.
+    /// The id of the index.
     pub(super) index: u32,
     pub(super) key: Bytes,
-    /// Which of the rows with that key are meant; `None`: all.
+    /// Selects the rows of the requested key if the encoded key is ambiguous.
     pub(super) only: Option<Only>,
 }
 
 impl Place<'_> {
-    /// Like [`sought`](Self::sought), also for an index that was added after the table was opened.
+    /// Like [`sought`](Self::sought), but also finds an index that was added after the table was opened.
     pub(super) async fn locate(&self) -> Result<Sought, Refusal> {
         self.table.find_index(self.index.as_deref()).await?;
         self.sought()
     }
 
-    /// Looks up the index. Refuses a range whose bounds are in another unit than its times.
+    /// Resolves the key using the cached schema. Rejects range bounds that are in another unit than the index.
     pub(super) fn sought(&self) -> Result<Sought, Refusal> {
         let at = self.table.index(self.index.as_deref())?;
         let table = self.table.routes.definition();
@@ -65,13 +65,14 @@ impl Place<'_> {
         Ok(Sought { index: at, key, only })
     }
 
-    /// The condition that tells the rows of the key from those of other columns that are stored under the same key, if there
-    /// can be any.
-    pub(super) fn own_columns(&self, sought: &Sought) -> Result<Option<Condition>, Refusal> {
-        let (Some(_), GivenKey::Columns(key)) = (&sought.only, &self.key) else { return Ok(None) };
+    /// Returns a filter that excludes the rows of colliding keys, or `None` if the encoded key is unambiguous.
+    pub(super) fn own_columns(&self, resolved: &Sought) -> Result<Option<Condition>, Refusal> {
+        let (Some(_), GivenKey::Columns(key)) = (&resolved.only, &self.key) else {
+            return Ok(None);
+        };
         let table = self.table.routes.definition();
         let names =
-            table.indexes.get(sought.index as usize).map_or(&[][..], |index| &index.columns);
+            table.indexes.get(resolved.index as usize).map_or(&[][..], |index| &index.columns);
         let tests = names.iter().zip(key).filter_map(|(name, text)| {
             let at = table.column(name)?;
             let column = &table.columns[at];
@@ -90,19 +91,18 @@ impl Place<'_> {
         Ok(Some(Condition::All(tests)))
     }
 
-    /// Finds a row.
     pub(super) async fn find(&self, get: Get) -> Result<Option<ScannedRow>, Refusal> {
         let Sought { index, key, only } = self.locate().await?;
         if only.is_none() {
             let found = self.table.client.find(self.table, index, &key, get, self.replicas).await?;
             return Ok(found.map(|(time, value)| (key, time, value)));
         }
-        let of_zero = get.kind == TimeMatch::Lt;
-        let is_exact = get.ts != 0 && !of_zero && get.kind != TimeMatch::Le;
+        let only_time_zero = get.kind == TimeMatch::Lt;
+        let is_exact = get.ts != 0 && !only_time_zero && get.kind != TimeMatch::Le;
         let range = Range::default().newest(get.ts);
         let range = if is_exact { range.oldest(get.ts - 1) } else { range };
         let scan = self.scan(range, 1);
-        let mut rest = Some(if of_zero { scan.until(0) } else { scan });
+        let mut rest = Some(if only_time_zero { scan.until(0) } else { scan });
         while let Some(scan) = rest {
             let (rows, more) = scan.fetch().await?;
             if let Some((time, value)) = rows.into_iter().next() {
@@ -113,7 +113,6 @@ impl Place<'_> {
         Ok(None)
     }
 
-    /// Counts rows.
     pub(super) async fn count(&self, filter: Filter) -> Result<u64, Refusal> {
         let Sought { index, key, only } = self.locate().await?;
         if self.is_empty {
@@ -132,8 +131,8 @@ impl Place<'_> {
         }
         let range = Range::default().newest(filter.st).oldest(filter.et);
         let scan = self.scan(range, usize::MAX);
-        let of_zero = filter.st_kind == TimeMatch::Lt;
-        let (mut count, mut rest) = (0, Some(if of_zero { scan.until(0) } else { scan }));
+        let only_time_zero = filter.st_kind == TimeMatch::Lt;
+        let (mut count, mut rest) = (0, Some(if only_time_zero { scan.until(0) } else { scan }));
         while let Some(scan) = rest {
             let (rows, more) = scan.fetch().await?;
             count += rows.len() as u64;
@@ -142,9 +141,9 @@ impl Place<'_> {
         Ok(count)
     }
 
-    /// Counts the rows that meet the conditions.
+    /// Counts the rows that match the filters, using an aggregate query.
     async fn count_where(&self, filter: Filter) -> Result<u64, Refusal> {
-        let mut question =
+        let mut query =
             AggregateRows::<(u64, u64)>::new(self.clone(), Some(vec![self.key.clone()]));
         let start = self.above_zero.then(|| filter.et.saturating_add(1));
         let end = match (filter.st, filter.st_kind) {
@@ -152,8 +151,8 @@ impl Place<'_> {
             (end, TimeMatch::Lt) => Some(end),
             (last, _) => last.checked_add(1),
         };
-        question.range = (start, end);
-        Ok(question.count().await?.iter().map(|(count, _time)| count).sum())
+        query.range = (start, end);
+        Ok(query.count().await?.iter().map(|(count, _time)| count).sum())
     }
 
     fn scan(&self, range: Range, limit: usize) -> ScanRows<'_, ()> {
@@ -162,22 +161,22 @@ impl Place<'_> {
 }
 
 impl Sought {
-    /// How many rows to read for that many.
+    /// Returns how many rows to request in order to find `limit` matching ones.
     pub(super) fn room(&self, limit: usize) -> usize {
         if self.only.is_some() { limit.max(SOME) } else { limit }
     }
 
-    /// The rows of a page that are meant, at most `limit`, if it may have others. The page then ends with the last of
-    /// them that was looked at.
+    /// Returns up to `limit` rows of the page that have the exact key, or `None` if the key is unambiguous. Truncates
+    /// the page after the last examined row.
     pub(super) fn only_in(&self, page: &mut Scanned, limit: usize) -> Option<Vec<(u64, Bytes)>> {
         let only = self.only.as_ref()?;
-        let (mut meant, mut seen) = (Vec::new(), 0);
-        while let Some(row) = page.rows.get(seen).filter(|_| meant.len() < limit) {
-            meant.extend(only.has(&row.1).then(|| row.clone()));
+        let (mut matching, mut seen) = (Vec::new(), 0);
+        while let Some(row) = page.rows.get(seen).filter(|_| matching.len() < limit) {
+            matching.extend(only.has(&row.1).then(|| row.clone()));
             seen += 1;
         }
         page.finished &= seen == page.rows.len();
         page.rows.truncate(seen);
-        Some(meant)
+        Some(matching)
     }
 }

@@ -20,10 +20,10 @@ placed!(FindRow<T>, replicas);
 placed!(ScanRows<T>, conditions);
 placed!(CountRows, conditions);
 
-/// About how many bytes of rows a page has.
+/// The approximate maximum size of the rows in a page.
 const PAGE_BYTES: usize = 4 << 20;
 
-/// A row to be read: see [`TableHandle::get`].
+/// A request for a single row: see [`TableHandle::get`].
 #[must_use = "nothing is read until it is awaited"]
 pub struct FindRow<'a, T> {
     pub(super) at: Place<'a>,
@@ -32,10 +32,10 @@ pub struct FindRow<'a, T> {
 }
 
 impl<T> FindRow<'_, T> {
-    /// Only the row with exactly this time, in ms since 1970.
+    /// Selects the row with exactly this time, in ms since 1970.
     pub fn at(mut self, time: u64) -> Self {
         self.at.times = [Some(time), None];
-        // For a tablet, the time 0 is that of the newest row.
+        // A tablet treats time 0 as a request for the newest row.
         self.get = match time {
             0 => Get { ts: 1, kind: TimeMatch::Lt, ..Get::default() },
             _ => Get { ts: time, ..Get::default() },
@@ -43,7 +43,7 @@ impl<T> FindRow<'_, T> {
         self
     }
 
-    /// The newest row that is not newer than this time, in ms since 1970.
+    /// Selects the newest row at or before `time`, in ms since 1970.
     pub fn until(mut self, time: u64) -> Self {
         self.at.times = [None, Some(time)];
         self.get = match time {
@@ -53,7 +53,7 @@ impl<T> FindRow<'_, T> {
         self
     }
 
-    /// The newest row that is older than this time, in ms since 1970.
+    /// Selects the newest row before `time`, in ms since 1970.
     pub fn end(mut self, time: u64) -> Self {
         self.at.is_empty = time == 0;
         let mut find = self.until(time.saturating_sub(1));
@@ -77,7 +77,7 @@ impl<'a, T: DeserializeOwned + 'a> IntoFuture for FindRow<'a, T> {
     }
 }
 
-/// Rows to be read: see [`TableHandle::scan`].
+/// A scan of one key: see [`TableHandle::scan`].
 #[must_use = "nothing is read until it is awaited"]
 pub struct ScanRows<'a, T> {
     at: Place<'a>,
@@ -85,13 +85,13 @@ pub struct ScanRows<'a, T> {
     /// See [`Way::left`].
     left: Option<u32>,
     oldest_first: bool,
-    /// Of a scan that begins with the oldest row: the time from which on it continues.
+    /// The time at which an oldest-first scan resumes.
     first: Option<u64>,
-    /// Only rows with the time 0, for which tablets have no range.
+    /// Whether only rows with time 0 are selected, which a tablet range cannot express.
     of_zero: bool,
-    /// How many rows with the time 0 were returned, newest first.
+    /// The number of rows with time 0 that a newest-first scan has already returned.
     zeros_read: usize,
-    /// The newest time of the range is that of a page token.
+    /// Whether the range's upper bound comes from a page token.
     is_resumed: bool,
     limit: usize,
     of: PhantomData<fn() -> T>,
@@ -116,7 +116,7 @@ impl<'a, T> ScanRows<'a, T> {
 }
 
 impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
-    /// Only rows that are not older than this time, in ms since 1970.
+    /// Includes only rows at or after `time`, in ms since 1970.
     pub fn start(mut self, time: u64) -> Self {
         self.at.times[0] = Some(time);
         self.at.above_zero = time > 0;
@@ -124,7 +124,7 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
         self
     }
 
-    /// Only rows that are older than this time, in ms since 1970.
+    /// Includes only rows before `time`, in ms since 1970.
     pub fn end(mut self, time: u64) -> Self {
         self.at.is_empty = time == 0;
         let mut scan = self.until(time.saturating_sub(1));
@@ -132,7 +132,7 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
         scan
     }
 
-    /// Only rows that are newer than this time, in ms since 1970.
+    /// Includes only rows after `time`, in ms since 1970.
     pub fn after(mut self, time: u64) -> Self {
         self.at.times[0] = Some(time);
         self.at.above_zero = true;
@@ -140,7 +140,7 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
         self
     }
 
-    /// Only rows that are not newer than this time, in ms since 1970.
+    /// Includes only rows at or before `time`, in ms since 1970.
     pub fn until(mut self, time: u64) -> Self {
         self.at.times[1] = Some(time);
         if self.is_resumed && (self.of_zero || time >= self.range.st) {
@@ -154,7 +154,7 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
         self
     }
 
-    /// The most rows.
+    /// Sets the maximum number of rows.
     pub fn limit(self, rows: usize) -> Self {
         Self { limit: rows, ..self }
     }
@@ -164,16 +164,16 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
         Self { oldest_first: true, ..self }
     }
 
-    /// Reads some of the rows, as many as fit into a reply or as the limit allows, and says where the next page begins.
-    /// Rows that arrive meanwhile change nothing at that.
+    /// Reads one page, bounded by the reply size and the limit, and returns a token for the next page. Rows written in
+    /// the meantime do not shift the token's position.
     ///
     /// # Errors
-    /// The same as [`get`](super::super::TableHandle::get).
+    /// See [`get`](super::super::TableHandle::get).
     pub async fn page(self) -> Result<Page<T>, Refusal> {
         let (table, key) = (self.at.table, self.at.key.to_key());
         let is_filtered = !self.at.conditions.is_empty();
         let (mut rows, mut bytes, mut rest) = (Vec::new(), 0, Some(self));
-        // A tablet examines only so many rows for one reply, however few of them pass.
+        // A tablet examines a limited number of rows per reply, however few of them match.
         while let Some(scan) = rest
             .take_if(|scan| rows.is_empty() || is_filtered && scan.limit > 0 && bytes < PAGE_BYTES)
         {
@@ -188,8 +188,9 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
         Ok(Page { rows: rows.into_iter().map(read).collect::<Result<_, _>>()?, next })
     }
 
-    /// Where the scan goes on: `time.skip.left`, or `otime.skip` from the oldest row on. Released versions only know
-    /// `time.skip`. In a table that is newer than those it says that none is left.
+    /// Returns the token at which the scan resumes: `time.skip.left`, or `otime.skip` for an oldest-first scan.
+    /// Released versions know only `time.skip`. For a table created after those versions, that form means that `left`
+    /// is 0.
     fn place(&self) -> String {
         let (st, skip) = (self.range.st, self.range.skip);
         match (self.first, self.left) {
@@ -202,15 +203,15 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
         }
     }
 
-    /// Begins where an earlier page of the same scan has ended: [`Page::next`].
+    /// Resumes after an earlier page of the same scan, given its [`Page::next`] token.
     ///
     /// # Errors
-    /// The text is from somewhere else.
+    /// Fails if `next` is not a page token of this scan.
     pub fn from_page(mut self, next: &str) -> Result<Self, Refusal> {
-        let wrong = || {
+        let invalid_token = || {
             Refusal::new(
                 Code::InvalidParameter,
-                format!("'{next}' is not from a page of this scan"),
+                format!("'{next}' is not a page token of this scan"),
             )
         };
         let (oldest_first, numbers) =
@@ -223,13 +224,13 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
             }
             [time, skip, ""] => (time, skip),
             [time, skip, left] => {
-                self.left = Some(left.parse().map_err(|_| wrong())?);
+                self.left = Some(left.parse().map_err(|_| invalid_token())?);
                 (time, skip)
             }
-            _ => return Err(wrong()),
+            _ => return Err(invalid_token()),
         };
-        let time = time.parse().map_err(|_| wrong())?;
-        self.range.skip = skip.parse().map_err(|_| wrong())?;
+        let time = time.parse().map_err(|_| invalid_token())?;
+        self.range.skip = skip.parse().map_err(|_| invalid_token())?;
         match (oldest_first, self.oldest_first) {
             (true, true) => self.first = Some(time),
             (false, false) if time == 0 => {
@@ -242,13 +243,13 @@ impl<'a, T: DeserializeOwned + Send + 'a> ScanRows<'a, T> {
                 return Ok(self);
             }
             (false, false) => self.range.st = time,
-            _ => return Err(wrong()),
+            _ => return Err(invalid_token()),
         }
         self.is_resumed = !oldest_first;
         Ok(self)
     }
 
-    /// Reads the rows as they are taken, a page at a time, for more than fit into memory.
+    /// Streams the rows, fetching one page at a time, for results that do not fit in memory.
     #[must_use]
     pub fn stream(self) -> BoxStream<'a, Result<T, Refusal>> {
         let (table, key) = (self.at.table, self.at.key.to_key());
@@ -276,47 +277,49 @@ impl<T> ScanRows<'_, T> {
         self.at.table.schema().created > 0
     }
 
-    /// Reads a page. Returns what is left of the scan as well.
+    /// Reads a page. Also returns the remainder of the scan, if any.
     pub(crate) async fn fetch(mut self) -> Result<(Vec<(u64, Bytes)>, Option<Self>), Refusal> {
-        let mut sought = self.at.locate().await?;
+        let mut resolved = self.at.locate().await?;
         let mut filter = None;
         if !self.at.conditions.is_empty() {
-            // The tablet then also leaves out the rows of other columns.
-            let own = self.at.own_columns(&sought)?;
+            // With a filter, the tablet can also exclude the rows of colliding keys.
+            let own = self.at.own_columns(&resolved)?;
             filter = self.at.table.row_filter(&self.at.conditions, own).await?;
-            sought.only = None;
+            resolved.only = None;
         }
         if self.limit == 0 || self.at.is_empty {
             return Ok((Vec::new(), None));
         }
         let limit = if self.of_zero { usize::MAX } else { self.limit };
-        // More rows than that do not fit into a page.
-        self.range.limit = u32::try_from(sought.room(limit)).unwrap_or(0);
+        // A limit above `u32::MAX` becomes 0, which means as many rows as fit in a page.
+        self.range.limit = u32::try_from(resolved.room(limit)).unwrap_or(0);
         let mut range = self.range;
         if self.oldest_first {
             let zero = range.et == 0 && !self.at.above_zero;
             let first = if zero { Some(0) } else { range.et.checked_add(1) };
             if self.first.take_if(|resumed| first.is_none_or(|first| *resumed < first)).is_some() {
-                // The range begins after the page does, so none of its rows was returned yet.
+                // The range starts after the token's position, so none of its rows has been returned yet.
                 (self.range.skip, range.skip) = (0, 0);
             }
-            // The last time may be the one before the first: no row is in between.
+            // The range is empty if its upper bound is immediately before its lower bound.
             let is_empty = |first: &u64| range.st != 0 && range.st.checked_add(1) == Some(*first);
             let Some(first) = self.first.or(first).filter(|first| !is_empty(first)) else {
                 return Ok((Vec::new(), None));
             };
             range.et = first;
         } else if range.et == 0 && !self.at.above_zero {
-            // Tablets leave out rows of the time 0, unless there must be so many.
+            // Tablets omit rows with time 0 unless `at_least` requires them.
             range.at_least = if range.limit == 0 { u32::MAX } else { range.limit };
         }
         let Place { table, replicas, .. } = &self.at;
-        let way = Way { left: self.left, oldest_first: self.oldest_first, filter: filter.as_ref() };
-        let scan = table.client.scan_page(table, sought.index, &sought.key, range, way, *replicas);
+        let options =
+            Way { left: self.left, oldest_first: self.oldest_first, filter: filter.as_ref() };
+        let scan =
+            table.client.scan_page(table, resolved.index, &resolved.key, range, options, *replicas);
         let (mut page, end) = scan.await?;
         table.keep_up(page.rows.iter().map(|(_, value)| value)).await;
-        let only = sought.only_in(&mut page, limit);
-        // Not all rows of the page may have been looked at.
+        let only = resolved.only_in(&mut page, limit);
+        // The tablet's count does not apply if the client may have truncated the page.
         let left = end.left.filter(|_| only.is_none());
         let (last, same) = match end.last_examined {
             Some(last) => (Some(last.ts), last.same as usize),
@@ -336,13 +339,13 @@ impl<T> ScanRows<'_, T> {
         }
         self.limit = self.limit.saturating_sub(rows.len());
         if has_more && !self.oldest_first {
-            // A tablet takes that time for the present, so each page begins with the first of these rows.
+            // A tablet treats time 0 as unbounded, so every page restarts at the first row with time 0.
             self.zeros_read += rows.iter().filter(|(time, _)| *time == 0).count();
             if self.limit > 0 {
                 let text = format!("more than {} rows of a key have the time 0", self.zeros_read);
                 return Err(Refusal::new(Code::TooLarge, text));
             }
-            // Released versions would begin again with the newest row.
+            // Released versions would restart at the newest row when given such a token.
             let has_next = self.zeros_read > 0 && self.is_new();
             return Ok((rows, has_next.then_some(self)));
         }
@@ -368,17 +371,17 @@ impl<'a, T: DeserializeOwned + Send + 'a> IntoFuture for ScanRows<'a, T> {
     }
 }
 
-/// Some of the rows of a scan.
+/// One page of a scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Page<T> {
     /// The rows, in the order of the scan.
     pub rows: Vec<T>,
-    /// Where the next page begins. `None`: this is the last one.
+    /// The token of the next page, or `None` if this is the last page.
     pub next: Option<String>,
 }
 
-/// Rows to be counted: see [`TableHandle::count`].
+/// A count of the rows of one key: see [`TableHandle::count`].
 #[must_use = "nothing is counted until it is awaited"]
 pub struct CountRows<'a> {
     pub(super) at: Place<'a>,
@@ -386,7 +389,7 @@ pub struct CountRows<'a> {
 }
 
 impl CountRows<'_> {
-    /// Only rows that are not older than this time, in ms since 1970.
+    /// Counts only rows at or after `time`, in ms since 1970.
     pub fn start(mut self, time: u64) -> Self {
         self.at.times[0] = Some(time);
         self.at.above_zero = time > 0;
@@ -394,7 +397,7 @@ impl CountRows<'_> {
         self
     }
 
-    /// Only rows that are older than this time, in ms since 1970.
+    /// Counts only rows before `time`, in ms since 1970.
     pub fn end(mut self, time: u64) -> Self {
         self.at.is_empty = time == 0;
         let mut count = self.until(time.saturating_sub(1));
@@ -402,7 +405,7 @@ impl CountRows<'_> {
         count
     }
 
-    /// Only rows that are newer than this time, in ms since 1970.
+    /// Counts only rows after `time`, in ms since 1970.
     pub fn after(mut self, time: u64) -> Self {
         self.at.times[0] = Some(time);
         self.at.above_zero = true;
@@ -410,10 +413,10 @@ impl CountRows<'_> {
         self
     }
 
-    /// Only rows that are not newer than this time, in ms since 1970.
+    /// Counts only rows at or before `time`, in ms since 1970.
     pub fn until(mut self, time: u64) -> Self {
         self.at.times[1] = Some(time);
-        // For a tablet, the time 0 is no bound.
+        // A tablet treats time 0 as unbounded.
         (self.filter.st, self.filter.st_kind) = match time {
             0 => (1, TimeMatch::Lt),
             _ => (time, TimeMatch::default()),

@@ -1,4 +1,4 @@
-//! Writes.
+//! The builders for puts and deletes.
 
 use std::collections::HashMap;
 use std::future::IntoFuture;
@@ -14,15 +14,15 @@ use super::super::{Deletion, PutOutcome, Row, TableHandle, WriteError};
 use super::place::{Place, Sought};
 use super::{Sending, placed};
 
-/// Rows are sent in requests of about this size, in bytes.
+/// The approximate size of the batches in which rows are sent.
 const REQUEST: usize = 1 << 20;
-/// With an id, each request has as many rows. If their sizes decided, a change of the table between two attempts would
-/// give other rows the same id. It never changes.
+/// The number of rows per batch of a put with an idempotency key. Batching by size would let a schema change between
+/// two attempts give the same id to different rows. This value must never change.
 const ONCE: usize = 1000;
 
 placed!(DeleteRows);
 
-/// Rows to be stored: see [`TableHandle::put`].
+/// A request to store rows: see [`TableHandle::put`].
 #[must_use = "nothing is stored until it is awaited"]
 pub struct PutRows<'a> {
     pub(super) table: &'a TableHandle,
@@ -34,25 +34,26 @@ pub struct PutRows<'a> {
 }
 
 impl PutRows<'_> {
-    /// The time of rows that have none, in ms since 1970. The default is the present.
+    /// Sets the time of rows that have none, in ms since 1970. The default is the current time.
     pub fn at(self, time: u64) -> Self {
         Self { time: Some(time), ..self }
     }
 
-    /// The replicas that must have the rows, instead of what the table says.
+    /// Overrides the table's setting for which replicas must have the rows before they are acknowledged.
     pub fn ack(self, ack: Ack) -> Self {
         Self { how: How { ack: Some(ack), ..self.how }, ..self }
     }
 
-    /// Stores only rows that do not exist yet: with the same key, time and content. So rows of which it is not known
-    /// whether they were stored can be put again.
+    /// Skips rows that already exist with the same key, time and content. This makes it safe to retry a put whose
+    /// outcome is unknown.
     pub fn if_absent(self) -> Self {
         Self { how: How { when: When::Absent, ..self.how }, ..self }
     }
 
-    /// Identifies the request, for example by the name of the file that the rows come from. If it is put again with the
-    /// same id and the same rows in the same order, by any process, nothing is stored twice. Other rows with an id that was
-    /// used are acknowledged, and not stored. A partition remembers an id while fewer than 65,536 other requests follow.
+    /// Sets an idempotency key, such as the name of the file that the rows come from. If any process retries the put
+    /// with the same id and the same rows in the same order, nothing is stored twice. Different rows with an id that
+    /// was already used are acknowledged but not stored. A partition remembers an id until 65,536 other requests have
+    /// followed it.
     pub fn once(self, id: impl Into<String>) -> Self {
         Self { how: How { once: Some(id.into()), ..self.how }, ..self }
     }
@@ -63,7 +64,7 @@ impl PutRows<'_> {
         let given = match self.rows {
             Ok(given) => given,
             Err(e) => {
-                // It may have a column that was added: then it can be put again.
+                // The row may use a newly added column. Refresh the schema so that a retry can succeed.
                 let _ = table.refresh().await;
                 return Err(refused(e));
             }
@@ -82,22 +83,22 @@ impl PutRows<'_> {
         });
         let rows = rows.collect::<Result<Vec<Row>, _>>()?;
         check_distinct(table, &rows, &untimed).map_err(WriteError::Refused)?;
-        let (all, mut stored, mut sent) = (rows.len(), 0, 0);
-        let mut outcome = PutOutcome { parts: Vec::new(), existed: all > 0 };
+        let (total, mut stored, mut sent) = (rows.len(), 0, 0);
+        let mut outcome = PutOutcome { parts: Vec::new(), existed: total > 0 };
         let mut rows = rows.into_iter().peekable();
         while rows.peek().is_some() {
-            let (mut some, mut size): (Vec<Row>, usize) = (Vec::new(), 0);
+            let (mut batch, mut size): (Vec<Row>, usize) = (Vec::new(), 0);
             let once = self.how.once.is_some();
             while let Some(row) = rows.next_if(|row| match once {
-                true => some.len() < ONCE,
+                true => batch.len() < ONCE,
                 false => size == 0 || size + row.size() <= REQUEST,
             }) {
                 size += row.size();
-                some.push(row);
+                batch.push(row);
             }
-            let count = some.len();
+            let count = batch.len();
             sent += 1;
-            // Each of the requests has an id of its own.
+            // Each batch has its own id.
             let once = self.how.once.as_ref().map(|id| format!("{sent} {id}"));
             let how = How { once, ..self.how.clone() };
             let result = match &self.stop {
@@ -105,7 +106,7 @@ impl PutRows<'_> {
                     Code::RpcFailed,
                     "the caller has disconnected",
                 ))),
-                _ => table.client.put_rows(table, some, how).await,
+                _ => table.client.put_rows(table, batch, how).await,
             };
             match result {
                 Ok(done) => outcome.add(done),
@@ -117,7 +118,7 @@ impl PutRows<'_> {
                     };
                     let e = e.refusal();
                     let text =
-                        format!("{e} (of {all} rows, the first {stored} are stored, {rest})");
+                        format!("{e} (of {total} rows, the first {stored} are stored, {rest})");
                     return Err(WriteError::Unknown(text));
                 }
             }
@@ -136,7 +137,7 @@ impl<'a> IntoFuture for PutRows<'a> {
     }
 }
 
-/// Rows to be deleted: see [`TableHandle::delete`].
+/// A request to delete rows: see [`TableHandle::delete`].
 #[must_use = "nothing is deleted until it is awaited"]
 pub struct DeleteRows<'a> {
     pub(super) at: Place<'a>,
@@ -145,20 +146,20 @@ pub struct DeleteRows<'a> {
 }
 
 impl DeleteRows<'_> {
-    /// Identifies the request, as [`PutRows::once`] does: a retry by any process deletes no rows that were put after the
-    /// first attempt succeeded. Below format level 4 the id is ignored.
+    /// Sets an idempotency key, as [`PutRows::once`] does. A retry by any process then does not delete rows that were
+    /// written after the first attempt succeeded. Below format level 4, the id is ignored.
     pub fn once(self, id: impl Into<String>) -> Self {
         Self { id: Some(id.into()), ..self }
     }
 
-    /// Only rows that are not older than this time, in ms since 1970.
+    /// Deletes only rows at or after `time`, in ms since 1970.
     pub fn start(mut self, time: u64) -> Self {
         self.at.times[0] = Some(time);
         self.which.oldest = time.checked_sub(1);
         self
     }
 
-    /// Only rows that are older than this time, in ms since 1970.
+    /// Deletes only rows before `time`, in ms since 1970.
     pub fn end(mut self, time: u64) -> Self {
         self.at.is_empty = time == 0;
         self.at.times[1] = Some(time);
@@ -166,14 +167,14 @@ impl DeleteRows<'_> {
         self
     }
 
-    /// Only rows that are newer than this time, in ms since 1970.
+    /// Deletes only rows after `time`, in ms since 1970.
     pub fn after(mut self, time: u64) -> Self {
         self.at.times[0] = Some(time);
         self.which.oldest = Some(time);
         self
     }
 
-    /// Only rows that are not newer than this time, in ms since 1970.
+    /// Deletes only rows at or before `time`, in ms since 1970.
     pub fn until(mut self, time: u64) -> Self {
         self.at.times[1] = Some(time);
         self.which.newest = Some(time);
@@ -211,8 +212,8 @@ impl<'a> IntoFuture for DeleteRows<'a> {
     }
 }
 
-/// Rejects a batch whose rows would replace each other only because they all get the present as their time. `untimed` marks
-/// the rows that have no time of their own.
+/// Rejects a batch whose rows would replace each other only because they all default to the current time. `untimed`
+/// marks the rows that have no time of their own.
 fn check_distinct(table: &TableHandle, rows: &[Row], untimed: &[bool]) -> Result<(), Refusal> {
     let schema = table.schema();
     if schema.options.replace.is_nothing() || !schema.time_from_request() {
@@ -232,7 +233,7 @@ fn check_distinct(table: &TableHandle, rows: &[Row], untimed: &[bool]) -> Result
     Ok(())
 }
 
-/// The present, in ms since 1970.
+/// Returns the current time in ms since 1970.
 pub(super) fn now() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
@@ -242,7 +243,7 @@ pub(super) fn refused(e: Mismatch) -> WriteError {
     WriteError::Refused(e.into())
 }
 
-/// Builds the row. Its time is its own, if it has one, or else `time`.
+/// Encodes a row, using `time` if it has no time of its own. Rejects empty keys.
 pub(super) fn row(
     table: &TableHandle,
     (fields, own): (Fields, Option<u64>),

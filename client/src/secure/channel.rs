@@ -1,4 +1,4 @@
-//! A channel for gRPC whose requests say who sends them.
+//! A gRPC channel that authenticates its requests.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,12 +16,13 @@ use super::Security;
 use super::stream::Connector;
 use crate::requests::Sending;
 
-/// A connection to a server, as the clients that are made from the protocol files take it.
+/// A connection to a server, for use with the generated gRPC clients.
 #[derive(Clone, Debug)]
 pub struct Channel {
     inner: transport::Channel,
     security: Security,
-    /// Requests on the connection say who sends them. Otherwise it has proven that, or gets no secret.
+    /// Whether requests carry an `Authorization` header. They do not if the handshake authenticated the connection, or
+    /// if the server must not receive secrets.
     says_who: Arc<AtomicBool>,
     encrypted: Arc<AtomicBool>,
     /// The ID of the cluster that the requests are meant for.
@@ -32,14 +33,14 @@ pub struct Channel {
 pub const CLUSTER_ID_HEADER: &str = "stela-cluster-id";
 
 impl Channel {
-    /// The same connection, on which a server of a cluster with another ID rejects every request with `FailedPrecondition`.
-    /// An empty ID accepts any cluster.
+    /// Returns the same connection, tagged so that a server with another cluster ID rejects every request with
+    /// `FailedPrecondition`. An empty ID accepts any cluster.
     #[must_use]
     pub fn for_cluster(self, id: &str) -> Self {
         Self { cluster_id: HeaderValue::from_str(id).ok().filter(|id| !id.is_empty()), ..self }
     }
 
-    /// Whether it was encrypted when it was opened.
+    /// Returns whether the connection was opened with TLS.
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
         self.encrypted.load(Ordering::Acquire)
@@ -50,15 +51,15 @@ impl Security {
     /// Opens a connection.
     ///
     /// # Errors
-    /// The server does not answer, or not as it should.
+    /// Fails if the server is unreachable or the handshake fails.
     pub async fn connect(&self, to: &Endpoint) -> Result<Channel, Error> {
         self.connect_from(to, None).await
     }
 
-    /// The same from a local address.
+    /// Opens a connection from the local address `source`.
     ///
     /// # Errors
-    /// As above.
+    /// See [`connect`](Self::connect).
     pub async fn connect_from(
         &self,
         to: &Endpoint,
@@ -67,20 +68,28 @@ impl Security {
         self.open(to, source).await
     }
 
-    /// Not async, so that the transport is compiled here and not in each crate that connects.
+    /// Returns a boxed future, so that the transport is compiled in this crate rather than in every crate that
+    /// connects.
     fn open<'a>(
         &'a self,
         to: &'a Endpoint,
         source: Option<IpAddr>,
     ) -> Sending<'a, Result<Channel, Error>> {
         Box::pin(async move {
-            let (says_who, encrypted) = (Arc::new(AtomicBool::new(true)), Arc::default());
+            let (sends_auth_header, encrypted) = (Arc::new(AtomicBool::new(true)), Arc::default());
             let inner = if self.opens_plainly() {
                 to.clone().local_address(source).connect().await?
             } else {
-                to.connect_with_connector(self.connector(source, &says_who, &encrypted)).await?
+                to.connect_with_connector(self.connector(source, &sends_auth_header, &encrypted))
+                    .await?
             };
-            Ok(Channel { inner, security: self.clone(), says_who, encrypted, cluster_id: None })
+            Ok(Channel {
+                inner,
+                security: self.clone(),
+                says_who: sends_auth_header,
+                encrypted,
+                cluster_id: None,
+            })
         })
     }
 
@@ -91,50 +100,69 @@ impl Security {
         source: Option<IpAddr>,
         received: Arc<AtomicU64>,
     ) -> Result<Channel, Error> {
-        let (says_who, encrypted) = (Arc::new(AtomicBool::new(true)), Arc::default());
-        let connector = Connector { received, ..self.connector(source, &says_who, &encrypted) };
+        let (sends_auth_header, encrypted) = (Arc::new(AtomicBool::new(true)), Arc::default());
+        let connector =
+            Connector { received, ..self.connector(source, &sends_auth_header, &encrypted) };
         let inner = to.connect_with_connector(connector).await?;
-        Ok(Channel { inner, security: self.clone(), says_who, encrypted, cluster_id: None })
+        Ok(Channel {
+            inner,
+            security: self.clone(),
+            says_who: sends_auth_header,
+            encrypted,
+            cluster_id: None,
+        })
     }
 
-    /// A connection that is opened when there is something to send.
+    /// Returns a channel that connects on its first request.
     #[must_use]
     pub fn connect_lazy(&self, to: &Endpoint) -> Channel {
         self.connect_lazy_from(to, None)
     }
 
-    /// The same from a local address.
+    /// Like [`connect_lazy`](Self::connect_lazy), from the local address `source`.
     #[must_use]
     pub fn connect_lazy_from(&self, to: &Endpoint, source: Option<IpAddr>) -> Channel {
-        let (says_who, encrypted) = (Arc::new(AtomicBool::new(true)), Arc::default());
+        let (sends_auth_header, encrypted) = (Arc::new(AtomicBool::new(true)), Arc::default());
         let inner = if self.opens_plainly() {
             to.clone().local_address(source).connect_lazy()
         } else {
-            to.connect_with_connector_lazy(self.connector(source, &says_who, &encrypted))
+            to.connect_with_connector_lazy(self.connector(source, &sends_auth_header, &encrypted))
         };
-        Channel { inner, security: self.clone(), says_who, encrypted, cluster_id: None }
+        Channel {
+            inner,
+            security: self.clone(),
+            says_who: sends_auth_header,
+            encrypted,
+            cluster_id: None,
+        }
     }
 
     fn connector(
         &self,
         source: Option<IpAddr>,
-        says_who: &Arc<AtomicBool>,
+        sends_auth_header: &Arc<AtomicBool>,
         encrypted: &Arc<AtomicBool>,
     ) -> Connector {
-        let (says_who, encrypted) = (says_who.clone(), encrypted.clone());
-        Connector { security: self.clone(), says_who, encrypted, source, received: Arc::default() }
+        let (sends_auth_header, encrypted) = (sends_auth_header.clone(), encrypted.clone());
+        Connector {
+            security: self.clone(),
+            says_who: sends_auth_header,
+            encrypted,
+            source,
+            received: Arc::default(),
+        }
     }
 }
 
-/// Opens a connection with the security of the process.
+/// Opens a connection with the process-wide security settings.
 ///
 /// # Errors
-/// The server does not answer, or not as it should.
+/// Fails if the server is unreachable or the handshake fails.
 pub async fn connect(to: &Endpoint) -> Result<Channel, Error> {
     Security::of_process().connect(to).await
 }
 
-/// A connection with the security of the process, which is opened when there is something to send.
+/// Returns a channel with the process-wide security settings that connects on its first request.
 #[must_use]
 pub fn connect_lazy(to: &Endpoint) -> Channel {
     Security::of_process().connect_lazy(to)
@@ -153,7 +181,7 @@ impl Service<Request<Body>> for Channel {
         if self.says_who.load(Ordering::Acquire)
             && let Some(proof) = self.security.proof()
         {
-            // Somebody else's may be passed on.
+            // Keep an existing header, which belongs to a forwarded request.
             request.headers_mut().entry(AUTHORIZATION).or_insert(proof);
         }
         if let Some(id) = &self.cluster_id {

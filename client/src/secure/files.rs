@@ -1,14 +1,15 @@
-//! Values that are made from files, and made again when these change.
+//! Values that are loaded from files and reloaded when the files change.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-/// How often files are checked, at most.
+/// The minimum interval between checks for changed files.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// What tells that a file has changed: its length and time. A link leads to another file with others.
+/// A file's length and modification time, used to detect changes. Symlinks are followed, so retargeting one is a change
+/// too.
 type Stamp = Option<(u64, SystemTime)>;
 type ParseError = Box<dyn std::error::Error + Send + Sync>;
 type Make<T> = Box<dyn Fn(&[Vec<u8>]) -> Result<T, ParseError> + Send + Sync>;
@@ -40,7 +41,8 @@ fn join_paths(paths: &[PathBuf]) -> String {
     names.join(" and ")
 }
 
-/// A value that is made from files. A change that cannot be used is logged, and the last value that could be stays.
+/// A value that is parsed from files and reloaded when they change. An invalid change is logged, and the last valid
+/// value is kept.
 pub struct Reloaded<T> {
     paths: Vec<PathBuf>,
     make: Make<T>,
@@ -60,10 +62,10 @@ impl<T> fmt::Debug for Reloaded<T> {
 }
 
 impl<T> Reloaded<T> {
-    /// Makes the value for the first time. `make` gets the bytes of the files, in order.
+    /// Loads the initial value. `make` receives the contents of the files, in order.
     ///
     /// # Errors
-    /// A file cannot be read or used. The text names it.
+    /// Fails if a file is unreadable or invalid. The message names the file.
     pub fn new(
         paths: Vec<PathBuf>,
         make: impl Fn(&[Vec<u8>]) -> Result<T, String> + Send + Sync + 'static,
@@ -85,22 +87,23 @@ impl<T> Reloaded<T> {
         Ok(Self { paths, make, state: Mutex::new(State { value, stamps, looked: Instant::now() }) })
     }
 
-    /// The value of the files as they are now, or were a second ago.
+    /// Returns the current value, which lags the files by at most a second.
     pub fn get(&self) -> Arc<T> {
         let mut state = self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         if state.looked.elapsed() >= LOOK {
             state.looked = Instant::now();
             let now = stamps(&self.paths);
             if now != state.stamps {
-                // Of a pair of files, the second one may come later: it is another change.
+                // Record the stamps even if parsing fails. If the second file of a pair is updated later, that triggers
+                // another reload.
                 state.stamps = now;
                 match made(&self.paths, &self.make) {
                     Ok(value) => {
-                        tracing::info!(files = ?self.paths, "changed files are in use");
+                        tracing::info!(files = ?self.paths, "reloaded changed files");
                         state.value = Arc::new(value);
                     }
-                    Err(why) => {
-                        tracing::warn!("{why}; what it had before stays in use");
+                    Err(error) => {
+                        tracing::warn!("{error}; keeping the previous contents");
                     }
                 }
             }
@@ -118,7 +121,7 @@ fn stamps(paths: &[PathBuf]) -> Vec<Stamp> {
 }
 
 fn made<T>(paths: &[PathBuf], make: &Make<T>) -> Result<T, FileError> {
-    #[expect(clippy::disallowed_methods, reason = "it is no data of the cluster")]
+    #[expect(clippy::disallowed_methods, reason = "configuration files are not cluster data")]
     let read = |path: &PathBuf| {
         std::fs::read(path).map_err(|cause| FileError::Unreadable { path: path.clone(), cause })
     };

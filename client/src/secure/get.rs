@@ -1,4 +1,4 @@
-//! A single request over HTTP, as for the figures of a server.
+//! A single HTTP GET request, for example to fetch a server's metrics.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,19 +13,17 @@ use super::stream::Connector;
 use crate::link::describe;
 use crate::requests::Sending;
 
-/// How long the whole request may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest answer, in bytes.
 const LONGEST: usize = 16 << 20;
 
 impl Security {
-    /// Asks a server (`host:port`) for a path. Returns the text.
+    /// Sends a GET request for `path` to a server (`host:port`) and returns the response body.
     ///
     /// # Errors
-    /// It does not answer, or with another status than 200.
+    /// Fails if the server does not respond, or responds with an unsuccessful status.
     pub async fn get(&self, endpoint: &str, path: &str) -> Result<String, String> {
-        let asked = tokio::time::timeout(REQUEST_TIMEOUT, self.ask(endpoint, path)).await;
-        asked.unwrap_or_else(|_| Err("it does not answer".into()))
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.ask(endpoint, path)).await;
+        response.unwrap_or_else(|_| Err("it does not answer".into()))
     }
 
     fn ask<'a>(&'a self, endpoint: &'a str, path: &'a str) -> Sending<'a, Result<String, String>> {
@@ -36,11 +34,11 @@ impl Security {
         use tonic::codegen::Service as _;
 
         let to: Uri = format!("http://{endpoint}").parse().map_err(|e| format!("{e}"))?;
-        let says_who = Arc::<AtomicBool>::default();
-        let (security, has_to_say) = (self.clone(), says_who.clone());
+        let sends_auth_header = Arc::<AtomicBool>::default();
+        let (security, needs_auth_header) = (self.clone(), sends_auth_header.clone());
         let wire = Connector {
             security,
-            says_who,
+            says_who: sends_auth_header,
             encrypted: Arc::default(),
             source: None,
             received: Arc::default(),
@@ -52,7 +50,7 @@ impl Security {
             hyper::client::conn::http1::handshake(wire).await.map_err(|e| describe(&e))?;
         tokio::spawn(connection);
         let mut request = Request::get(path).header(HOST, endpoint);
-        if has_to_say.load(Ordering::Acquire)
+        if needs_auth_header.load(Ordering::Acquire)
             && let Some(proof) = self.proof()
         {
             request = request.header(AUTHORIZATION, proof);

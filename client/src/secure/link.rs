@@ -1,7 +1,7 @@
-//! A link: a connection between two servers that carries their own messages, and nothing of HTTP after its beginning.
+//! Links: server-to-server connections that carry Stela's own messages instead of HTTP.
 //!
-//! It is opened as any other, with TLS and the proof of a server. Then the first request asks for it, in the form in which
-//! HTTP/1.1 switches to another protocol. A server that has no links answers that as it answers other requests.
+//! A link is opened like any other connection, with TLS and peer authentication. Its first request is an HTTP/1.1
+//! protocol upgrade. A server that does not support links handles that like any other request.
 
 use std::io;
 
@@ -13,7 +13,7 @@ use super::peer::{begins_with, headers};
 use super::stream::open;
 use super::wire::Wire;
 
-/// The first bytes of the request.
+/// The request line of the upgrade request.
 const HELLO: &[u8] = b"GET /stela-link HTTP/1.1\r\n";
 const ACCEPTED: &[u8] = b"HTTP/1.1 101 ";
 
@@ -21,7 +21,7 @@ impl Security {
     /// Opens a link to a server (`host:port`).
     ///
     /// # Errors
-    /// The server does not answer, or refuses. The text has its reason.
+    /// Fails if the server is unreachable or rejects the link. The message includes the server's reason.
     pub async fn open_link(&self, endpoint: &str) -> io::Result<Wire> {
         let to: Uri = format!("http://{endpoint}").parse().map_err(io::Error::other)?;
         let (mut wire, _) = open(self, None, &to).await?;
@@ -36,19 +36,20 @@ async fn ask(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), host: &str) -> 
         format!("{first}host: {host}\r\nconnection: upgrade\r\nupgrade: stela-link\r\n\r\n");
     stream.write_all(hello.as_bytes()).await?;
     stream.flush().await?;
-    // The other side sends nothing of its own before the first message from here.
-    let (answer, why) = headers(stream, Vec::new()).await?;
+    // The server sends no link data before our first message, so anything after the headers is a rejection reason.
+    let (answer, reason) = headers(stream, Vec::new()).await?;
     if answer.starts_with(ACCEPTED) {
         return Ok(());
     }
-    let why = String::from_utf8_lossy(&why);
-    Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("it refuses a link: {why}")))
+    let reason = String::from_utf8_lossy(&reason);
+    Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("it refuses a link: {reason}")))
 }
 
-/// Whether an accepted connection, of which this was `read`, asks for a link. Nothing that was read is lost if not.
+/// Returns whether an accepted connection requests a link. `read` holds the bytes received so far. If the result is
+/// `false`, all received bytes remain in `read`.
 ///
 /// # Errors
-/// The connection ends, or the request is wrong.
+/// Fails if the connection closes or the request is invalid.
 pub async fn asks_for_link(
     stream: &mut (impl AsyncRead + Unpin),
     read: &mut Vec<u8>,
@@ -60,13 +61,13 @@ pub async fn asks_for_link(
     if rest.is_empty() {
         return Ok(true);
     }
-    Err(io::Error::new(io::ErrorKind::InvalidData, "something follows before the answer"))
+    Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected data before the upgrade response"))
 }
 
-/// Answers who asks for a link. `refusal`: why there is none.
+/// Responds to a link request. Accepts it if `refusal` is `None`, and otherwise rejects it with that reason.
 ///
 /// # Errors
-/// The connection has ended.
+/// Fails if the connection is closed.
 pub async fn answer_link(
     stream: &mut (impl AsyncWrite + Unpin),
     refusal: Option<&str>,

@@ -1,12 +1,13 @@
-//! Encrypted connections, and how a program proves who it is.
+//! TLS and authentication for outgoing connections.
 //!
-//! A [`Security`] belongs to the connections of one client, or to those of the whole process
+//! A [`Security`] applies to the connections of one client, or to all connections of the process
 //! ([`Security::for_process`]).
 //!
 //! **Invariants**
-//! * Who asks for TLS gets it, or an error: only servers that are being switched to it talk to others without it.
-//! * Certificates, keys and secrets are read again when their files change, so nothing has to be restarted.
-//! * Secrets appear in no log and no error.
+//! * If TLS is configured, a connection uses it or fails. Only servers of a cluster that is migrating to TLS fall back
+//!   to plaintext.
+//! * Certificates, keys and secrets are reloaded when their files change, so rotating them needs no restart.
+//! * Secrets never appear in logs or errors.
 
 mod channel;
 mod counted;
@@ -37,20 +38,20 @@ pub use self::stream::canonical;
 pub use self::tls::{SYSTEM, certificates, key, provider, roots, trusted};
 pub use self::wire::Wire;
 
-/// What a program needs to connect to a cluster that is not open to everybody.
+/// The credentials for a cluster that requires TLS or authentication.
 #[derive(Clone, Default)]
 pub struct Credentials {
-    /// The file with the certificates of the authorities that servers are verified with, or [`SYSTEM`] for those of this
-    /// machine. `None`: connections are not encrypted.
+    /// The file of CA certificates that servers are verified against, or [`SYSTEM`] for the system's trust store.
+    /// `None` disables TLS.
     pub tls_ca: Option<PathBuf>,
-    /// The file with the certificate of this program, and the one with its key.
+    /// The paths of the client certificate and its private key.
     pub tls_cert: Option<(PathBuf, PathBuf)>,
     /// The name and the password of a user.
     pub user: Option<(String, String)>,
-    /// A token, instead of these.
+    /// A bearer token, which takes precedence over `user`.
     pub token: Option<String>,
-    /// The file with the secrets of the cluster's servers, one in a line. Who connects proves to know one of them, and so
-    /// does the server.
+    /// The file of secrets shared by the cluster's servers, one per line. Both ends of a connection prove that they
+    /// know one of them.
     pub peer_secrets: Option<PathBuf>,
 }
 
@@ -73,17 +74,17 @@ pub enum CredentialsError {
     #[error(transparent)]
     File(#[from] FileError),
     /// A client certificate is given without a CA certificate.
-    #[error("a certificate needs the one of the authority, too: give --tls_ca")]
+    #[error("a client certificate requires a CA certificate: give --tls_ca")]
     MissingCa,
     /// The user name contains a colon, which basic authentication uses as its separator.
-    #[error("the name of a user has no colon")]
+    #[error("invalid user name: it must not contain ':'")]
     ColonInUserName(String),
     /// A secret or token cannot be sent in an HTTP header.
-    #[error("a secret or token has only visible ASCII characters")]
+    #[error("a secret or token must contain only visible ASCII characters")]
     InvalidCharacters,
 }
 
-/// How this side proves who it is.
+/// How this side authenticates.
 #[derive(Default)]
 enum Proof {
     #[default]
@@ -92,15 +93,16 @@ enum Proof {
     Secrets(Reloaded<Vec<String>>),
 }
 
-/// Which servers of an older version get the secret itself, as they do not know the proof.
+/// Selects the older servers that are sent the peer secret itself, because they do not support the challenge-response
+/// handshake.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum SendsSecret {
-    /// None: the cluster has none of them.
+    /// No server, because the cluster has no older ones.
     #[default]
     ToNobody,
-    /// These: nothing is known of the cluster yet.
+    /// Only the listed servers, while nothing is known about the cluster yet.
     To(Vec<String>),
-    /// All of them.
+    /// Every older server.
     ToAll,
 }
 
@@ -108,17 +110,17 @@ pub enum SendsSecret {
 struct Inner {
     tls: Option<Reloaded<Arc<ClientConfig>>>,
     proof: Proof,
-    /// A server that does not speak TLS is talked to without it.
+    /// Whether to fall back to plaintext for a server that does not support TLS.
     plain_too: AtomicBool,
-    /// But not one of these, which have spoken it.
+    /// The servers that have used TLS before. The plaintext fallback never applies to them.
     spoke_tls: Mutex<HashSet<(String, u16)>>,
-    /// A server that cannot prove to be one of the cluster is not talked to.
+    /// Whether to reject servers that cannot prove that they belong to the cluster.
     closed: AtomicBool,
     sends_secret: Mutex<SendsSecret>,
     anonymous: Option<Security>,
 }
 
-/// How connections are made. Clones share it.
+/// The TLS and authentication settings of outgoing connections. Clones share their state.
 #[derive(Clone, Default)]
 pub struct Security(Arc<Inner>);
 
@@ -131,10 +133,10 @@ impl fmt::Debug for Security {
 static OF_PROCESS: RwLock<Option<Security>> = RwLock::new(None);
 
 impl Security {
-    /// Reads the files that the credentials name.
+    /// Loads the files that the credentials refer to.
     ///
     /// # Errors
-    /// One of them cannot be read or used. The text names it, and says what to do.
+    /// Fails if a file is unreadable or invalid. The message names the file and the remedy.
     pub fn new(credentials: &Credentials) -> Result<Self, String> {
         Self::load(credentials).map_err(|error| error.to_string())
     }
@@ -142,14 +144,15 @@ impl Security {
     /// Like [`new`](Self::new), with a typed error.
     ///
     /// # Errors
-    /// The credentials are invalid, or one of their files cannot be loaded.
+    /// Fails if the credentials are invalid or one of their files cannot be loaded.
     pub fn load(credentials: &Credentials) -> Result<Self, CredentialsError> {
-        // A certificate that only servers may show proves nothing here.
-        let otherwise = credentials.peer_secrets.is_some()
+        // A server-only certificate cannot authenticate a client, so it is accepted only together with other
+        // credentials.
+        let has_other_credentials = credentials.peer_secrets.is_some()
             || credentials.token.is_some()
             || credentials.user.is_some();
         let tls = match (&credentials.tls_ca, &credentials.tls_cert) {
-            (Some(ca), cert) => Some(tls::client(ca, cert.as_ref(), otherwise)?),
+            (Some(ca), cert) => Some(tls::client(ca, cert.as_ref(), has_other_credentials)?),
             (None, Some(_)) => {
                 return Err(CredentialsError::MissingCa);
             }
@@ -184,32 +187,33 @@ impl Security {
         Ok(Self(Arc::new(Inner { tls, proof, anonymous, ..Inner::default() })))
     }
 
-    /// The one for all connections of this process that have no other one.
+    /// Returns the process-wide default, which applies to connections without settings of their own.
     #[must_use]
     pub fn of_process() -> Self {
         OF_PROCESS.read().ok().and_then(|set| set.clone()).unwrap_or_default()
     }
 
-    /// Makes this the one for all later connections of the process that have no other one.
+    /// Makes these settings the process-wide default for future connections.
     pub fn for_process(self) {
         if let Ok(mut of_process) = OF_PROCESS.write() {
             *of_process = Some(self);
         }
     }
 
-    /// Says whether a server that does not speak TLS is talked to without it. That is for servers of a cluster that is
-    /// being switched to TLS.
+    /// Sets whether to fall back to plaintext for servers that do not support TLS. The servers of a cluster use this
+    /// while it migrates to TLS.
     pub fn allow_plain(&self, allowed: bool) {
         self.0.plain_too.store(allowed, Ordering::Relaxed);
         self.0.anonymous.iter().for_each(|anonymous| anonymous.allow_plain(allowed));
     }
 
-    /// Says whether only servers are talked to that prove to be of the cluster, if this side can do so.
-    pub fn close(&self, closed: bool) {
-        self.0.closed.store(closed, Ordering::Relaxed);
+    /// Sets whether servers must prove that they belong to the cluster. It has an effect only if this side has peer
+    /// secrets.
+    pub fn close(&self, required: bool) {
+        self.0.closed.store(required, Ordering::Relaxed);
     }
 
-    /// Says which servers of an older version get the secret itself.
+    /// Sets which older servers are sent the peer secret itself.
     pub fn sends_secret(&self, to: SendsSecret) {
         *self.0.sends_secret.lock() = to;
     }
@@ -222,18 +226,18 @@ impl Security {
         }
     }
 
-    /// Whether connections need nothing that the library does not do.
+    /// Returns whether tonic's default connector suffices, which is the case without TLS and peer secrets.
     fn opens_plainly(&self) -> bool {
         self.0.tls.is_none() && !matches!(self.0.proof, Proof::Secrets(_))
     }
 
-    /// The same encryption, with nothing that says who asks.
+    /// Returns the same TLS settings without any credentials.
     #[must_use]
     pub fn anonymous(&self) -> Self {
         self.0.anonymous.clone().unwrap_or_default()
     }
 
-    /// What requests say of their sender.
+    /// Returns the value of the `Authorization` header for requests.
     fn proof(&self) -> Option<HeaderValue> {
         match &self.0.proof {
             Proof::Nothing => None,
@@ -243,7 +247,7 @@ impl Security {
     }
 }
 
-/// What servers of the first versions expect from others.
+/// Builds the `Authorization` header that older servers expect from their peers.
 fn peer_header(secret: &str) -> Result<HeaderValue, CredentialsError> {
     header(&format!("Peer {secret}"))
 }
@@ -255,10 +259,10 @@ fn header(text: &str) -> Result<HeaderValue, CredentialsError> {
     Ok(header)
 }
 
-/// The secrets in a file, one in a line. There is at least one.
+/// Parses a secrets file, which has one secret per line. The result is never empty.
 ///
 /// # Errors
-/// There is none, or one is so short that it can be guessed.
+/// Fails if the file has no secret, or one that is short enough to be guessed.
 pub fn secrets(file: &[u8]) -> Result<Vec<String>, String> {
     const SHORTEST: usize = 16;
     let text = std::str::from_utf8(file).map_err(|_| "it is not text".to_owned())?;
@@ -269,7 +273,7 @@ pub fn secrets(file: &[u8]) -> Result<Vec<String>, String> {
         return Err("it has no secret: write one into its first line".into());
     }
     if secrets.iter().any(|secret| secret.len() < SHORTEST) {
-        return Err(format!("a secret has fewer than {SHORTEST} characters"));
+        return Err(format!("a secret must not have fewer than {SHORTEST} characters"));
     }
     Ok(secrets)
 }

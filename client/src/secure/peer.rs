@@ -1,14 +1,14 @@
-//! How two servers prove to each other that they know a secret of their cluster, before anything else is sent.
+//! The peer handshake, in which two servers prove to each other that they know a cluster secret before sending anything
+//! else.
 //!
-//! Nobody sends the secret. Each side draws a random number, and answers that of the other one with a hash that needs the
-//! secret. The first message is a request of HTTP/1.1, so that an older version answers it with an error. Afterwards the
-//! connection begins as any other does, with or without a proof.
+//! This is a mutual challenge-response, so the secret is never sent. Each side generates a nonce and answers the
+//! other's with an HMAC keyed by the secret. The first message is an HTTP/1.1 request, so that an older version replies
+//! with an error. Afterwards the connection proceeds like any other, whether or not it was authenticated.
 //!
 //! **Invariants**
-//! * A proof is valid for one connection only: it contains both random numbers and what identifies the connection. With
-//!   TLS that is a value that both ends derive from its keys. Without TLS it is the address to which the connection was
-//!   made: whoever passes the messages on has another one.
-//! * Nothing that was read too early is lost.
+//! * A proof is valid for one connection only, because it covers both nonces and a channel binding. With TLS, the
+//!   binding is exported keying material. Without TLS, it is the address that was dialed, which differs for a relay.
+//! * Bytes that were read ahead are never lost.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,33 +19,30 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
-/// The first bytes of a connection that begins with a proof.
+/// The request line that starts a peer handshake.
 const HELLO: &[u8] = b"GET /stela-peer HTTP/1.1\r\n";
-/// The header that has the values.
+/// The prefix of the header that carries the handshake values.
 const VALUES: &str = "\r\nstela-peer: ";
-/// The end of the headers.
 const END: &[u8] = b"\r\n\r\n";
-/// The longest headers, in bytes.
 const LONGEST: usize = 2048;
-/// The most secrets that are offered.
 const SECRETS: usize = 16;
-/// What TLS derives the value for a connection from.
+/// The TLS exporter label for the channel binding.
 const EXPORTER: &[u8] = b"EXPORTER-stela-peer";
 
-/// What identifies a connection to both of its ends.
+/// A channel binding: a value that identifies the connection to both of its ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Binding {
-    /// A value that TLS derives from the keys of the connection.
+    /// Keying material exported from the TLS session.
     Keys([u8; 32]),
     /// The address to which the connection was made.
     Address(SocketAddr),
 }
 
 impl Binding {
-    /// That of a connection with TLS.
+    /// Returns the binding of a TLS connection.
     ///
     /// # Errors
-    /// The handshake has not ended.
+    /// Fails if the TLS handshake is not complete.
     pub fn of_tls(stream: &TlsStream<TcpStream>) -> io::Result<Self> {
         let keys = match stream {
             TlsStream::Client(own) => {
@@ -66,18 +63,18 @@ impl Binding {
     }
 }
 
-/// What a server answered.
+/// The result of a peer handshake, as seen by the connecting side.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Outcome {
     /// Both sides have proven that they know a secret.
     Proven,
-    /// Neither has, for this reason. The connection can be used.
+    /// Neither side was authenticated, for the given reason. The connection is still usable.
     Unproven(String),
-    /// It is of a version that does not know this. The connection cannot be used.
+    /// The server is too old to support the handshake. The connection is not usable.
     Older,
 }
 
-/// One exchange: both random numbers and the binding.
+/// The inputs of one handshake's proofs: both nonces and the channel binding.
 struct Exchange<'a> {
     asker: &'a str,
     answerer: &'a str,
@@ -104,10 +101,10 @@ fn drawn() -> String {
     hex(&rand::random::<[u8; 32]>())
 }
 
-/// What tells which secret is meant, to those who know it.
-fn mark(secret: &str, asker: &str) -> String {
+/// Returns a fingerprint that identifies a secret only to those who know it.
+fn mark(secret: &str, client_nonce: &str) -> String {
     let key = hmac::Key::new(HMAC_SHA256, secret.as_bytes());
-    hex(&hmac::sign(&key, format!("mark {asker}").as_bytes()).as_ref()[..8])
+    hex(&hmac::sign(&key, format!("mark {client_nonce}").as_bytes()).as_ref()[..8])
 }
 
 fn same(one: &str, other: &str) -> bool {
@@ -118,14 +115,14 @@ fn wrong(text: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text.into())
 }
 
-/// The values in the headers of a message.
+/// Parses the handshake values from a message's headers.
 fn values(headers: &[u8]) -> Option<Vec<&str>> {
     let text = std::str::from_utf8(headers).ok()?;
     let (_, rest) = text.split_once(VALUES)?;
     Some(rest.lines().next()?.split(' ').collect())
 }
 
-/// Reads up to the end of the headers. Returns what follows them, too.
+/// Reads through the end of the headers. Returns the headers and any bytes read after them.
 pub(super) async fn headers(
     stream: &mut (impl AsyncRead + Unpin),
     mut read: Vec<u8>,
@@ -144,22 +141,23 @@ pub(super) async fn headers(
     }
 }
 
-/// Proves to a server that this side knows one of the secrets, and asks for the same.
+/// Runs the client side of the handshake: proves knowledge of one of the secrets and verifies the server's proof.
 pub(super) async fn prove(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     secrets: &[String],
     binding: Binding,
 ) -> io::Result<Outcome> {
-    let asker = drawn();
-    let marks: Vec<String> = secrets.iter().take(SECRETS).map(|s| mark(s, &asker)).collect();
+    let client_nonce = drawn();
+    let fingerprints: Vec<String> =
+        secrets.iter().take(SECRETS).map(|s| mark(s, &client_nonce)).collect();
     let to = match binding {
         Binding::Keys(_) => "-".to_owned(),
         Binding::Address(to) => to.to_string(),
     };
     let first = String::from_utf8_lossy(HELLO);
     let hello = format!(
-        "{first}host: stela\r\nconnection: upgrade\r\nupgrade: stela-peer{VALUES}{asker} {to} {}\r\n\r\n",
-        marks.join(",")
+        "{first}host: stela\r\nconnection: upgrade\r\nupgrade: stela-peer{VALUES}{client_nonce} {to} {}\r\n\r\n",
+        fingerprints.join(",")
     );
     stream.write_all(hello.as_bytes()).await?;
     stream.flush().await?;
@@ -168,12 +166,14 @@ pub(super) async fn prove(
         return Ok(Outcome::Older);
     }
     let values = values(&answer).filter(|_| rest.is_empty());
-    let (answerer, number, theirs) = match values.as_deref() {
-        Some(["none", why @ ..]) => return Ok(Outcome::Unproven(why.join(" "))),
-        Some([answerer, number, theirs]) => (*answerer, number.parse::<usize>().ok(), *theirs),
+    let (server_nonce, number, theirs) = match values.as_deref() {
+        Some(["none", reason @ ..]) => return Ok(Outcome::Unproven(reason.join(" "))),
+        Some([server_nonce, number, theirs]) => {
+            (*server_nonce, number.parse::<usize>().ok(), *theirs)
+        }
         _ => return Err(wrong("the server's proof cannot be read")),
     };
-    let exchange = Exchange { asker: &asker, answerer, binding };
+    let exchange = Exchange { asker: &client_nonce, answerer: server_nonce, binding };
     let secret = number.and_then(|number| secrets.get(number));
     let Some(secret) = secret.filter(|s| same(&exchange.proof(s, "answers"), theirs)) else {
         return Err(wrong("the server does not know the secret that it says it knows"));
@@ -183,21 +183,21 @@ pub(super) async fn prove(
     Ok(Outcome::Proven)
 }
 
-/// The beginning of a connection that was accepted.
+/// The result of the handshake on an accepted connection.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Greeted {
-    /// What was read and belongs to what follows.
+    /// Bytes that were read ahead and belong to the protocol that follows.
     pub rest: Vec<u8>,
-    /// The secret that the other side has proven to know.
+    /// The secret that the peer proved to know, if any.
     pub secret: Option<String>,
 }
 
-/// Reads the beginning of a connection. If it asks for a proof, both sides prove themselves, with one of the secrets that
-/// `secrets` returns. `bind` is called with the address to which the other side says that it has connected, and says why
-/// that is none of this server.
+/// Reads the start of an accepted connection. If it is a peer handshake, both sides authenticate with one of the
+/// secrets that `secrets` returns. `bind` receives the address that the peer claims to have dialed, and returns the
+/// channel binding or the reason why that address is not this server's.
 ///
 /// # Errors
-/// The connection ends, or a proof is wrong.
+/// Fails if the connection closes or a proof is invalid.
 pub async fn greet(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     secrets: impl FnOnce() -> Vec<String>,
@@ -208,30 +208,31 @@ pub async fn greet(
         return Ok(Greeted { rest: read, secret: None });
     }
     let (hello, rest) = headers(stream, read).await?;
-    let Some([asker, to, marks]) = values(&hello).and_then(|v| <[&str; 3]>::try_from(v).ok())
+    let Some([client_nonce, to, fingerprints]) =
+        values(&hello).and_then(|v| <[&str; 3]>::try_from(v).ok())
     else {
         return Err(wrong("the request for a proof cannot be read"));
     };
     if !rest.is_empty() {
-        return Err(wrong("something follows before the proof"));
+        return Err(wrong("unexpected data before the peer's proof"));
     }
     let known = secrets();
     let find = |(number, theirs): (usize, &str)| {
-        let secret = known.iter().find(|secret| same(&mark(secret, asker), theirs))?;
+        let secret = known.iter().find(|secret| same(&mark(secret, client_nonce), theirs))?;
         Some((number, secret.clone()))
     };
-    let (secret, answer) = match marks.split(',').take(SECRETS).enumerate().find_map(find) {
+    let (secret, answer) = match fingerprints.split(',').take(SECRETS).enumerate().find_map(find) {
         None if known.is_empty() => (None, "none it was started without --peer_secrets".into()),
         None => (None, "none it has none of these secrets in its --peer_secrets".into()),
-        // Finding out its own address may cost something.
+        // Call `bind` only after a secret has matched, because resolving this server's address can be expensive.
         Some((number, secret)) => match bind(to.parse().ok()).await {
-            Err(why) => (None, format!("none {why}")),
+            Err(reason) => (None, format!("none {reason}")),
             Ok(binding) => {
-                let answerer = drawn();
-                let exchange = Exchange { asker, answerer: &answerer, binding };
+                let server_nonce = drawn();
+                let exchange = Exchange { asker: client_nonce, answerer: &server_nonce, binding };
                 let ours = exchange.proof(&secret, "answers");
                 let theirs = exchange.proof(&secret, "asks");
-                (Some((secret, theirs)), format!("{answerer} {number} {ours}"))
+                (Some((secret, theirs)), format!("{server_nonce} {number} {ours}"))
             }
         },
     };
@@ -247,7 +248,7 @@ pub async fn greet(
     Ok(Greeted { rest: Vec::new(), secret: Some(secret) })
 }
 
-/// Whether a connection begins like this. Reads on until that is known; what was read stays in `read`.
+/// Returns whether the connection starts with `hello`, reading as much as needed to decide. The bytes remain in `read`.
 pub(super) async fn begins_with(
     hello: &[u8],
     stream: &mut (impl AsyncRead + Unpin),
@@ -279,7 +280,8 @@ mod tests {
         all.iter().map(|&secret| secret.to_owned()).collect()
     }
 
-    /// One side asks with `ours`, and the other one answers with `theirs` at `at`.
+    /// Runs a handshake between a client with the secrets `ours` and a server at address `at` with the secrets
+    /// `theirs`.
     async fn meet(ours: &[&str], theirs: &[&str], at: &str) -> (Outcome, Greeted) {
         let (mut one, mut other) = duplex(4096);
         let binding = Binding::Address(ADDRESS.parse().unwrap());
@@ -322,7 +324,7 @@ mod tests {
         assert_eq!(greeted, Greeted::default());
     }
 
-    /// Both ends of a connection that somebody in the middle passes on, and what went over it.
+    /// Relays a handshake through a man in the middle and inspects the traffic.
     #[tokio::test]
     async fn no_secret_is_sent_and_nobody_in_the_middle_is_taken_for_a_server() {
         let ((mut one, mut middle), (mut beyond, mut other)) = (duplex(4096), duplex(4096));
@@ -335,7 +337,7 @@ mod tests {
             seen.truncate(read);
             let hello = String::from_utf8(seen).unwrap();
             assert!(!hello.contains("the secret"));
-            // The server would refuse the address of the one in the middle.
+            // Rewrite the address, because the server would reject the relay's.
             beyond.write_all(hello.replace("10.0.0.9:1", ADDRESS).as_bytes()).await.unwrap();
             let mut answer = vec![0; 4096];
             let read = beyond.read(&mut answer).await.unwrap();

@@ -1,4 +1,4 @@
-//! Opens a connection to a server, with TLS if that is asked for.
+//! Opens connections to servers, with TLS if it is configured.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -21,14 +21,14 @@ use super::peer::{self, Binding, Outcome};
 use super::wire::Wire;
 use super::{Proof, Security};
 
-/// Opens connections for the library that speaks HTTP/2 on them.
+/// The connector that opens tonic's HTTP/2 connections.
 pub(super) struct Connector {
     pub(super) security: Security,
-    /// Set while requests on the connection have to say who sends them.
+    /// Set while requests on the connection need an `Authorization` header.
     pub(super) says_who: Arc<AtomicBool>,
     /// Set while the connection is encrypted.
     pub(super) encrypted: Arc<AtomicBool>,
-    /// The local address.
+    /// The local address to bind to.
     pub(super) source: Option<IpAddr>,
     /// Counts the bytes that its connections receive.
     pub(super) received: Arc<AtomicU64>,
@@ -46,28 +46,29 @@ impl Service<Uri> for Connector {
     fn call(&mut self, to: Uri) -> Self::Future {
         let (security, source, received) =
             (self.security.clone(), self.source, self.received.clone());
-        let (says_who, encrypted) = (self.says_who.clone(), self.encrypted.clone());
+        let (sends_auth_header, encrypted) = (self.says_who.clone(), self.encrypted.clone());
         Box::pin(async move {
-            let (wire, has_to_say) = open(&security, source, &to).await?;
-            says_who.store(has_to_say, Ordering::Release);
+            let (wire, needs_auth_header) = open(&security, source, &to).await?;
+            sends_auth_header.store(needs_auth_header, Ordering::Release);
             encrypted.store(matches!(wire, Wire::Tls(_)), Ordering::Release);
             Ok(TokioIo::new(Counted { wire, received }))
         })
     }
 }
 
-/// Opens a connection. Returns also whether requests on it have to say who sends them.
+/// Opens a connection and runs the peer handshake if there are peer secrets. Also returns whether requests need an
+/// `Authorization` header.
 pub(super) async fn open(
     security: &Security,
     source: Option<IpAddr>,
     to: &Uri,
 ) -> io::Result<(Wire, bool)> {
-    let wrong = |what: &str| io::Error::new(io::ErrorKind::InvalidInput, what);
-    let host = to.host().ok_or_else(|| wrong("the address has no host"))?;
+    let invalid = |what: &str| io::Error::new(io::ErrorKind::InvalidInput, what);
+    let host = to.host().ok_or_else(|| invalid("the address has no host"))?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    let port = to.port_u16().ok_or_else(|| wrong("the address has no port"))?;
+    let port = to.port_u16().ok_or_else(|| invalid("the address has no port"))?;
     let mut wire = encrypted(security, source, host, port).await?;
-    // What was to be encrypted gets no password, token or secret without that.
+    // Never send a password, token or secret over a connection that fell back to plaintext.
     let fell_back = security.0.tls.is_some() && matches!(wire, Wire::Plain(_));
     let Proof::Secrets(secrets) = &security.0.proof else { return Ok((wire, !fell_back)) };
     let binding = match &wire {
@@ -76,26 +77,26 @@ pub(super) async fn open(
     };
     match peer::prove(&mut wire, &secrets.get(), binding).await? {
         Outcome::Proven => Ok((wire, false)),
-        Outcome::Unproven(why) if security.0.closed.load(Ordering::Relaxed) => {
-            Err(io::Error::other(format!("{host}:{port} is not a server of this cluster: {why}")))
-        }
+        Outcome::Unproven(reason) if security.0.closed.load(Ordering::Relaxed) => Err(
+            io::Error::other(format!("{host}:{port} is not a server of this cluster: {reason}")),
+        ),
         Outcome::Unproven(_) => Ok((wire, false)),
-        // It waits for the secret itself.
+        // An older server expects the secret itself, in a header.
         Outcome::Older => {
             let address = to.authority().map_or("", |authority| authority.as_str());
-            let may_know = !fell_back && security.may_send_secret(address);
-            Ok((encrypted(security, source, host, port).await?, may_know))
+            let sends_secret = !fell_back && security.may_send_secret(address);
+            Ok((encrypted(security, source, host, port).await?, sends_secret))
         }
     }
 }
 
-/// The address as both ends write it.
+/// Returns the canonical form of an address, on which both ends of a connection agree.
 #[must_use]
 pub fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// Opens a connection, with TLS if this side asks for it.
+/// Opens a connection, with TLS if it is configured.
 async fn encrypted(
     security: &Security,
     source: Option<IpAddr>,
@@ -111,7 +112,7 @@ async fn encrypted(
         }
         Err(e) if speaks_tls(&e) => Err(e),
         Err(e) => {
-            // Somebody on the way may break handshakes: a server that has spoken TLS is never talked to without it.
+            // Prevent downgrade attacks: never fall back to plaintext for a server that has used TLS before.
             let spoke = security.0.spoke_tls.lock().contains(&(host.to_owned(), port));
             if !spoke && security.0.plain_too.load(Ordering::Relaxed) {
                 return connect(source, host, port).await.map(Wire::Plain);
@@ -154,7 +155,7 @@ async fn shake_hands(
     TlsConnector::from(config).connect(name, tcp).await
 }
 
-/// Whether the other side has answered as a server with TLS does, even if it refused.
+/// Returns whether a handshake error shows that the server supports TLS, even though the handshake failed.
 fn speaks_tls(error: &io::Error) -> bool {
     let cause = error.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>());
     match cause {

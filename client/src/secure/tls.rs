@@ -1,4 +1,4 @@
-//! The settings of TLS, from files in PEM.
+//! TLS configuration from PEM files.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,24 +11,25 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::files::{FileError, Reloaded};
 
-/// Instead of a file: the authorities that this machine trusts.
+/// The special CA path that selects the system's trust store.
 pub const SYSTEM: &str = "system";
 
 const FOR_SERVERS: &str = "the certificate is for servers only (its extended key usage lacks clientAuth), so it cannot prove who connects: give --peer_secrets, too, or another certificate";
 
-/// The cryptography that all connections use.
+/// Returns the crypto provider that all connections use.
 #[must_use]
 pub fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
-    // With P-384, the library would make every program that begins with X25519 begin again. TLS 1.3 requires P-256.
+    // With P-384 enabled, rustls would make every client that starts with X25519 retry its hello. TLS 1.3 requires only
+    // P-256.
     provider.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
     Arc::new(provider)
 }
 
-/// The certificates in a file, the first one that of its owner.
+/// Parses the certificates in a PEM file. The first one is the leaf certificate.
 ///
 /// # Errors
-/// There is none.
+/// Fails if the file is malformed or has no certificate.
 pub fn certificates(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(file).collect();
     match all {
@@ -38,18 +39,18 @@ pub fn certificates(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, String>
     }
 }
 
-/// The private key in a file.
+/// Parses the private key in a PEM file.
 ///
 /// # Errors
-/// There is none.
+/// Fails if the file has no private key.
 pub fn key(file: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(file).map_err(|e| format!("it has no private key in PEM: {e}"))
 }
 
-/// The authorities in a file, or with [`SYSTEM`] those of this machine.
+/// Returns the CA certificates in `file`, or the system's trust store if `ca` is [`SYSTEM`].
 ///
 /// # Errors
-/// There is none, or one cannot be used.
+/// Fails if there is no certificate, or if one in the file is invalid.
 pub fn trusted(ca: &Path, file: Option<&Vec<u8>>) -> Result<RootCertStore, String> {
     if let Some(file) = file.filter(|_| ca != Path::new(SYSTEM)) {
         return roots(file);
@@ -57,11 +58,15 @@ pub fn trusted(ca: &Path, file: Option<&Vec<u8>>) -> Result<RootCertStore, Strin
     let found = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();
     let (added, _) = roots.add_parsable_certificates(found.certs);
-    let why = found.errors.first().map(|e| format!(": {e}")).unwrap_or_default();
-    if added > 0 { Ok(roots) } else { Err(format!("this machine trusts no authority{why}")) }
+    let detail = found.errors.first().map(|e| format!(": {e}")).unwrap_or_default();
+    if added > 0 {
+        Ok(roots)
+    } else {
+        Err(format!("the system trust store has no CA certificate{detail}"))
+    }
 }
 
-/// Whether a certificate may prove who connects. Many authorities issue them for servers only.
+/// Returns whether a certificate may be used for client authentication. Many CAs issue server-only certificates.
 fn is_for_clients(certificate: &CertificateDer<'_>) -> bool {
     let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return true };
     match parsed.extended_key_usage() {
@@ -70,46 +75,47 @@ fn is_for_clients(certificate: &CertificateDer<'_>) -> bool {
     }
 }
 
-/// The authorities in a file.
+/// Parses the CA certificates in a PEM file.
 ///
 /// # Errors
-/// There is none, or one cannot be used.
+/// Fails if there is no certificate, or if one is invalid.
 pub fn roots(file: &[u8]) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(file)? {
-        roots.add(certificate).map_err(|e| format!("it has a certificate that is wrong: {e}"))?;
+        roots.add(certificate).map_err(|e| format!("it has an invalid certificate: {e}"))?;
     }
     Ok(roots)
 }
 
-/// The settings of connections to servers. `otherwise`: something else than the certificate proves who connects.
+/// Builds the TLS configuration for outgoing connections. A server-only certificate is an error unless
+/// `has_other_credentials` is set.
 pub(super) fn client(
     ca: &Path,
     cert: Option<&(PathBuf, PathBuf)>,
-    otherwise: bool,
+    has_other_credentials: bool,
 ) -> Result<Reloaded<Arc<ClientConfig>>, FileError> {
-    let of_system = ca == Path::new(SYSTEM);
-    let mut paths = if of_system { Vec::new() } else { vec![ca.to_owned()] };
+    let uses_system_roots = ca == Path::new(SYSTEM);
+    let mut paths = if uses_system_roots { Vec::new() } else { vec![ca.to_owned()] };
     let own = cert.is_some();
     paths.extend(cert.into_iter().flat_map(|(cert, key)| [cert.clone(), key.clone()]));
     Reloaded::load(paths, move |files| {
         let provider = provider();
-        let begun = ClientConfig::builder_with_provider(provider.clone())
+        let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()?;
-        let (begun, files) = if of_system {
+        let (builder, files) = if uses_system_roots {
             let verifier = rustls_platform_verifier::Verifier::new(provider)?;
-            let begun = begun.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-            (begun, files)
+            let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+            (builder, files)
         } else {
-            (begun.with_root_certificates(roots(&files[0])?), &files[1..])
+            (builder.with_root_certificates(roots(&files[0])?), &files[1..])
         };
         let own = if own { Some((certificates(&files[0])?, key(&files[1])?)) } else { None };
         let mut config = match own {
             Some((cert, key)) if is_for_clients(&cert[0]) => {
-                begun.with_client_auth_cert(cert, key)?
+                builder.with_client_auth_cert(cert, key)?
             }
-            Some(_) if !otherwise => return Err(FOR_SERVERS.into()),
-            _ => begun.with_no_client_auth(),
+            Some(_) if !has_other_credentials => return Err(FOR_SERVERS.into()),
+            _ => builder.with_no_client_auth(),
         };
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(Arc::new(config))

@@ -8,12 +8,12 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsStream, client, server};
 
-/// An open connection of either side.
+/// An open client-side or server-side connection.
 #[derive(Debug)]
 pub enum Wire {
-    /// Without TLS.
+    /// A plaintext TCP connection.
     Plain(TcpStream),
-    /// With TLS.
+    /// A TLS connection.
     Tls(Box<TlsStream<TcpStream>>),
 }
 

@@ -1,4 +1,4 @@
-//! The client against nameservers and tablets that answer as a test tells them to.
+//! Tests the client against scripted fake nameservers and tablets.
 
 mod scene;
 
@@ -13,7 +13,7 @@ use super::*;
 
 const SHORT: Duration = Duration::from_secs(5);
 
-/// A script that goes through its list, and then stores everything.
+/// Returns a script that performs the given actions in order, and then acknowledges every write.
 fn steps(list: Vec<Act>) -> impl FnMut(&pb::Call) -> Act + Send {
     let mut list = list.into_iter();
     move |_| list.next().unwrap_or_else(|| stored(1))
@@ -26,7 +26,7 @@ async fn a_redirect_follows_the_hint() {
     let old = Tablet::start(move |_| no(Code::TableIsFollower, &hint, 2));
     let (client, table, nameserver) =
         client(table_row(&[&old.endpoint], &[&old.endpoint]), SHORT).await;
-    // The nameserver is not needed for it.
+    // The redirect does not need the nameserver.
     drop(nameserver);
     let outcome = client.put(&table, vec![table.plain("k", "v", 1)]).await.unwrap();
     assert_eq!(outcome.parts[0].offset, 9);
@@ -38,8 +38,8 @@ async fn a_redirect_follows_the_hint() {
 
 #[tokio::test]
 async fn a_retry_keeps_the_request_id() {
-    // The first request establishes the session. Then come a lost connection, an unanswered request, and temporary
-    // refusals.
+    // The first request establishes the session. It is followed by a lost connection, an unanswered request, and
+    // retryable errors.
     let list = vec![
         stored(1),
         Act::HangUp,
@@ -148,7 +148,7 @@ async fn a_new_leader_is_learned_from_the_nameservers() {
     assert_eq!(put.await.unwrap().parts[0].offset, 2);
 }
 
-/// A delete that may have been sent before used to become uncertain as soon as the table got a new index.
+/// A delete that may already have been sent must not report an unknown outcome just because the table has a new index.
 #[tokio::test]
 async fn a_repeated_deletion_learns_of_a_new_index() {
     let mut attempts = 0;
@@ -174,7 +174,7 @@ async fn a_repeated_deletion_learns_of_a_new_index() {
     }
     let deleted = client.delete(&table, 0, b"k", Deletion::default()).await.unwrap();
     assert_eq!(deleted.parts[0].offset, 2);
-    // The nameservers do not have it in time: part of it may have been deleted.
+    // If the nameservers do not return the new schema in time, the delete may have been partly applied.
     let newer = Tablet::start(|_| no(Code::StaleTable, "", 1));
     let row = table_row(&[&newer.endpoint], &[&newer.endpoint]);
     let (client, table, _nameserver) = scene::client(row, Duration::from_millis(300)).await;
@@ -182,8 +182,8 @@ async fn a_repeated_deletion_learns_of_a_new_index() {
     assert!(matches!(error, WriteError::Unknown(_)), "{error:?}");
 }
 
-/// Whether a row exists used to be decided by its first key alone, even for an index that was added later. Such rows
-/// were missing there.
+/// Existence is checked separately for an index that was added later. Checking only the first key would leave rows
+/// missing from that index.
 #[tokio::test]
 async fn what_is_stored_if_it_is_absent_is_looked_for_in_an_added_index_too() {
     let fake = Tablet::start(|_| stored(1));
@@ -220,7 +220,7 @@ async fn a_dropped_table_is_a_refusal() {
 
 #[tokio::test]
 async fn at_most_64_are_unanswered_per_partition() {
-    // The first is answered at once, the others never.
+    // Only the first write gets a response.
     let fake = Tablet::start(steps(
         std::iter::once(stored(1)).chain((0..300).map(|_| Act::Ignore)).collect(),
     ));
@@ -228,8 +228,8 @@ async fn at_most_64_are_unanswered_per_partition() {
         client(table_row(&[&fake.endpoint], &[&fake.endpoint]), SHORT).await;
     let puts = (0..300).map(|n| client.put(&table, vec![table.plain("k", "v", n)])).map(Box::pin);
     let mut puts = std::pin::pin!(join_all(puts));
-    let mut arrived = async |count: usize, patience: Duration| {
-        let deadline = Instant::now() + patience;
+    let mut arrived = async |count: usize, timeout: Duration| {
+        let deadline = Instant::now() + timeout;
         while fake.calls.lock().len() < count && Instant::now() < deadline {
             let pause = tokio::time::sleep(Duration::from_millis(5));
             futures::future::select(&mut puts, std::pin::pin!(pause)).await;
@@ -284,7 +284,7 @@ async fn rows_are_one_request_per_partition() {
         .sum();
     assert_eq!((good.calls.lock().len(), total), (2, 20));
 
-    // The keys of the row are in two partitions. One of them refuses, so the row may be stored in the other (R33).
+    // The row's keys are in two partitions. One rejects the write, so the row may be stored only in the other (R33).
     table.routes.hint(&client.0.driver, 1, &bad.endpoint, 2);
     let (a, b) = (
         (0..).map(key).find(|k| table.partition_of(k) == 0),
@@ -347,7 +347,7 @@ async fn an_index_that_was_confirmed_as_filled_is_waited_for() {
     assert_eq!(get(0).await, Ok(Some((0, "".into()))));
     client.delete(&table, 0, b"k", Deletion::default()).await.unwrap();
 
-    // While another index is being filled, only that one cannot be read, and nothing can be deleted.
+    // During a backfill, only that index is unreadable, and deletes are rejected.
     let mut filling = row;
     let table = filling.table.as_mut().unwrap();
     table.indexes = ["first", "second"]
@@ -374,7 +374,7 @@ async fn one_caller_asks_the_nameservers_for_all() {
     let all = join_all((0..50).map(|_| client.get(&table, 0, b"k", 0, ReadFrom::Leader))).await;
     assert!(all.iter().all(|one| *one == Err(Code::IndexFilling.into())));
     let asked = nameserver.metadata.lock().shown - before;
-    assert!((1..10).contains(&asked), "{asked} questions for 50 callers");
+    assert!((1..10).contains(&asked), "{asked} requests for 50 callers");
 }
 
 #[cfg(feature = "internals")]
@@ -426,7 +426,7 @@ async fn connecting_names_cause_and_cure_in_time() {
     assert!(began.elapsed() < timeout / 2, "{:?}", began.elapsed());
 }
 
-/// A nameserver that does no metadata write.
+/// Returns the state of a nameserver that fails every metadata write.
 fn failing() -> Metadata {
     Metadata { refuse: stela_types::wire::refused(&Code::SetFailed.into()), ..Default::default() }
 }
@@ -462,7 +462,7 @@ async fn metadata_writes_go_to_the_leader_and_elsewhere_when_it_is_gone() {
     let client = Client::connect(Options::new(list)).await.unwrap();
     client.0.nameservers.refresh().await;
     let admin = client.admin();
-    // Two writes at the same time have two numbers, as only the answer to the last of each is remembered.
+    // Concurrent writes use different client numbers, because only the last reply per number is remembered.
     let both = tokio::join!(admin.conf_set("a", "1"), admin.conf_set("b", "1"));
     assert!(both.0.is_ok() && both.1.is_ok());
     admin.conf_set("a", "2").await.unwrap();

@@ -1,4 +1,4 @@
-//! A client with one table, and what tablets answer to it.
+//! Test fixtures: a client with one table, and scripted tablet replies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +13,14 @@ use stela_types::code::Code;
 use stela_types::schema::Table;
 use stela_types::wire;
 
-/// Table "t" without a schema, in epoch 1, with the leader of each partition.
+/// Returns the schemaless table "t" in epoch 1, with the given leader for each partition.
 pub fn table_row(leaders: &[&str], replicas: &[&str]) -> ns::TableRow {
     let partitions = u32::try_from(leaders.len()).unwrap();
     let table = Table { db: "db".into(), ..Table::new("t", partitions, 1) };
     stela_test_support::table_row((&table).into(), leaders, replicas)
 }
 
-/// A client of a cluster with table "t" as given, and the nameserver.
+/// Starts a fake nameserver with the given table "t", and connects a client to it.
 pub async fn client(
     row: ns::TableRow,
     timeout: Duration,
@@ -32,17 +32,17 @@ pub async fn client(
     (client, table, nameserver)
 }
 
-/// "stored".
+/// Returns a reply that acknowledges a put at `offset`.
 pub fn stored(offset: u64) -> Act {
     Act::Say(pb::answer::Kind::Put(put_reply(wire::ok(), offset, "", 1)))
 }
 
-/// "no".
+/// Returns a reply that rejects a put with `code` and a leader hint.
 pub fn no(code: Code, leader: &str, epoch: u64) -> Act {
     Act::Say(pb::answer::Kind::Put(put_reply(wire::refused(&code.into()), 0, leader, epoch)))
 }
 
-/// The request ids of the puts that a tablet received.
+/// Returns the request ids of the puts that a tablet received.
 pub fn ids(tablet: &Tablet) -> Vec<(u64, u64)> {
     let id = |c: &pb::Call| match &c.kind {
         Some(pb::call::Kind::Put(p)) => Some((p.session, p.seq)),
@@ -51,7 +51,7 @@ pub fn ids(tablet: &Tablet) -> Vec<(u64, u64)> {
     tablet.calls.lock().iter().filter_map(id).collect()
 }
 
-/// A key.
+/// Returns the key with number `n`.
 pub fn key(n: u32) -> Bytes {
     Bytes::from(format!("key{n}"))
 }
