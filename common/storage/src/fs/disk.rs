@@ -1,9 +1,9 @@
 //! [`Disk`] and [`File`]: the layer between durable data and the operating system.
 //!
 //! **Invariants**
-//! * The real disk costs one branch per call and nothing else.
-//! * A disk with a [`Hook`] runs the same operation on the same file, if the hook allows it. One that records notes the
-//!   operation (see [`Recorder`](super::Recorder)).
+//! * Without a hook, the overhead is one branch per call.
+//! * A disk with a [`Hook`] runs the same operation on the same file, if the hook allows it. A recording hook also logs
+//!   the operation (see [`Recorder`](super::Recorder)).
 
 use std::io;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -14,26 +14,26 @@ use super::hook::{self, Hook, Synced};
 use super::operation::{Handle, Op, Why};
 use super::record::Recorder;
 
-/// A disk: the file system, with an optional hook that sees each operation.
+/// The file system, with an optional hook that intercepts each operation.
 #[derive(Clone, Default)]
 pub struct Disk {
     hook: Option<Arc<dyn Hook>>,
 }
 
 impl Disk {
-    /// The real disk, with the hook of the process if a test has installed one.
+    /// Returns the real disk, with the process-wide hook if a test has installed one.
     #[must_use]
     pub fn real() -> Self {
         Self { hook: hook::of_the_process() }
     }
 
-    /// A disk that records all operations.
+    /// Returns a disk that records all operations.
     #[must_use]
     pub fn recording(recorder: Arc<Recorder>) -> Self {
         Self::with_hook(recorder)
     }
 
-    /// A disk with a hook of its own.
+    /// Returns a disk that uses `hook` instead of the process-wide one.
     #[must_use]
     pub fn with_hook(hook: Arc<dyn Hook>) -> Self {
         Self { hook: Some(hook) }
@@ -87,8 +87,7 @@ impl Disk {
         }
     }
 
-    /// Gives a file another name beside the one that it has. Fails if there is a file of that name. Durable after
-    /// [`sync_dir`](Self::sync_dir).
+    /// Creates a hard link. Fails if `to` exists. Durable after [`sync_dir`](Self::sync_dir).
     pub fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut run = || std::fs::hard_link(from, to);
         match &self.hook {
@@ -97,7 +96,7 @@ impl Disk {
         }
     }
 
-    /// Removes a name. The file exists as long as it is open or mapped. Durable after [`sync_dir`](Self::sync_dir).
+    /// Unlinks a file. Its contents remain while it is open or mapped. Durable after [`sync_dir`](Self::sync_dir).
     pub fn remove_file(&self, path: &Path) -> io::Result<()> {
         let mut run = || std::fs::remove_file(path);
         match &self.hook {
@@ -107,10 +106,10 @@ impl Disk {
     }
 
     /// Syncs a directory: names created, renamed or removed in `dir` before this call are on disk when it returns.
-    pub fn sync_dir(&self, dir: &Path, why: Why) -> io::Result<()> {
+    pub fn sync_dir(&self, dir: &Path, reason: Why) -> io::Result<()> {
         match &self.hook {
             None => sync_dir(dir),
-            Some(hook) => hook.sync(Synced::Dir(dir.to_owned()), why, &mut || sync_dir(dir)),
+            Some(hook) => hook.sync(Synced::Dir(dir.to_owned()), reason, &mut || sync_dir(dir)),
         }
     }
 }
@@ -131,8 +130,8 @@ impl File {
         self.write(bytes, at, false)
     }
 
-    /// Writes bytes that the file should already have. This makes the pages dirty, so that the next sync writes them
-    /// (H7).
+    /// Rewrites bytes that the file should already contain. This dirties the pages, so that the next sync writes them
+    /// even if an earlier sync failed (H7).
     pub fn write_again_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
         self.write(bytes, at, true)
     }
@@ -149,11 +148,11 @@ impl File {
 
     /// Calls `fdatasync`: bytes written and lengths set before this call are on disk when it returns. Must not be
     /// called again after an error.
-    pub fn sync(&self, why: Why) -> io::Result<()> {
+    pub fn sync(&self, reason: Why) -> io::Result<()> {
         match &self.hook {
             None => self.file.sync_data(),
             Some((hook, handle)) => {
-                hook.sync(Synced::File(*handle), why, &mut || self.file.sync_data())
+                hook.sync(Synced::File(*handle), reason, &mut || self.file.sync_data())
             }
         }
     }
@@ -163,23 +162,23 @@ impl File {
         self.file.read_exact_at(bytes, at)
     }
 
-    /// The length in bytes.
+    /// Returns the length in bytes.
     pub fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
 
-    /// The time of the last write, in ms since 1970.
+    /// Returns the modification time in ms since 1970.
     pub fn modified_ms(&self) -> io::Result<u64> {
         let since = self.file.metadata()?.modified()?.duration_since(std::time::UNIX_EPOCH);
         Ok(since.map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX)))
     }
 
-    /// Whether the file is empty.
+    /// Returns whether the file is empty.
     pub fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
 
-    /// Whether parts of the file have no blocks on disk yet.
+    /// Returns whether parts of the file have no blocks allocated yet.
     pub fn is_sparse(&self) -> io::Result<bool> {
         let metadata = self.file.metadata()?;
         Ok(metadata.blocks() * 512 < metadata.len())
@@ -194,7 +193,7 @@ impl File {
         }
     }
 
-    /// The file of the operating system, for what [`Hook`]s need not see.
+    /// Returns the underlying file, for operations that [`Hook`]s need not see.
     pub(crate) fn inner(&self) -> &std::fs::File {
         &self.file
     }

@@ -1,4 +1,4 @@
-//! Hooks between the program and its disk. For tests only: no released code installs one.
+//! Hooks that intercept disk operations. Only tests install them.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,27 +6,27 @@ use std::sync::{Arc, OnceLock};
 
 use super::{DiskSpace, Handle, Op, Why};
 
-/// The object of a sync.
+/// The target of a sync.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Synced {
-    /// The bytes and the length of an open file.
+    /// The contents and length of an open file.
     File(Handle),
-    /// The names in a directory.
+    /// The entries of a directory.
     Dir(PathBuf),
 }
 
-/// Sees every operation before it runs, and lets it run or fail.
+/// Intercepts every disk operation, and either runs it or injects a failure.
 pub trait Hook: Send + Sync {
-    /// Returns a number for a file that is about to be opened.
+    /// Allocates a handle for a file that is about to be opened.
     fn handle(&self) -> Handle;
 
-    /// An operation other than a sync. `run` executes it, and is called at most once.
+    /// Intercepts an operation other than a sync. `run` executes it and must be called at most once.
     ///
     /// # Errors
     /// The error of the operation, or an injected one.
     fn run(&self, op: Op, run: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()>;
 
-    /// A sync. `run` executes it, and is called at most once.
+    /// Intercepts a sync. `run` executes it and must be called at most once.
     ///
     /// # Errors
     /// The error of the sync, or an injected one.
@@ -41,8 +41,7 @@ pub trait Hook: Send + Sync {
 
 static PROCESS: OnceLock<Arc<dyn Hook>> = OnceLock::new();
 
-/// Installs a hook for every real disk of this process. Only the first call has an effect; returns whether it was this
-/// one.
+/// Installs a hook for every real disk of this process. Returns `false` and does nothing if one is already installed.
 pub fn install_hook(hook: Arc<dyn Hook>) -> bool {
     PROCESS.set(hook).is_ok()
 }

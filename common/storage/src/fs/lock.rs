@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::FlockOperation;
 
-/// A lock on a directory, held until this is dropped. The kernel releases it if the process ends in any way.
+/// An exclusive lock on a directory, held until it is dropped. The kernel releases it when the process exits or
+/// crashes.
 #[derive(Debug)]
 pub struct DirLock {
     _file: std::fs::File,
@@ -13,14 +14,14 @@ pub struct DirLock {
 }
 
 impl DirLock {
-    /// The locked directory.
+    /// Returns the locked directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 }
 
-/// Why a directory could not be locked.
+/// The reason a directory could not be locked.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
     /// The directory cannot be created or written.
@@ -31,12 +32,12 @@ pub enum LockError {
         /// The error of the operating system.
         source: io::Error,
     },
-    /// Another process has locked it.
+    /// Another process holds the lock.
     #[error("data directory {} is locked by {}; stop that process, or give this one another directory", dir.display(), holder(*pid))]
     Held {
         /// The directory.
         dir: PathBuf,
-        /// The id of that process, if it is recorded.
+        /// The id of the process that holds the lock, if it is recorded.
         pid: Option<u32>,
     },
 }
@@ -51,17 +52,17 @@ pub fn check_writable(dir: &Path) -> Result<(), LockError> {
     let absent: Vec<&Path> =
         dir.ancestors().take_while(|d| !d.as_os_str().is_empty() && !d.exists()).collect();
     let probe = dir.join(format!(".probe-{}", std::process::id()));
-    let tried = std::fs::create_dir_all(dir)
+    let result = std::fs::create_dir_all(dir)
         .and_then(|()| std::fs::write(&probe, []))
         .and_then(|()| std::fs::remove_file(&probe));
     for made in absent {
-        // Removes only what was created here. A directory that is in use by now stays.
+        // Remove only directories that were created here. Any that have since come into use are not empty and stay.
         let _ = std::fs::remove_dir(made);
     }
-    tried.map_err(unwritable)
+    result.map_err(unwritable)
 }
 
-/// Creates `dir` if necessary and locks it. The file `LOCK` has the id of the process.
+/// Creates `dir` if necessary and locks it. Writes the process id to the file `LOCK`.
 pub fn lock_dir(dir: &Path) -> Result<DirLock, LockError> {
     let unwritable = |source| LockError::Unwritable { dir: dir.to_owned(), source };
     super::create_dir_all(&super::Disk::real(), dir).map_err(unwritable)?;
@@ -82,10 +83,10 @@ pub fn lock_dir(dir: &Path) -> Result<DirLock, LockError> {
         let pid = file.read_to_string(&mut text).ok().and_then(|_| text.trim().parse().ok());
         return Err(LockError::Held { dir: dir.to_owned(), pid });
     }
-    let named = file
+    let pid_written = file
         .set_len(0)
         .and_then(|()| file.rewind())
         .and_then(|()| file.write_all(format!("{}\n", std::process::id()).as_bytes()));
-    named.map_err(unwritable)?;
+    pid_written.map_err(unwritable)?;
     Ok(DirLock { _file: file, dir: dir.to_owned() })
 }

@@ -1,14 +1,14 @@
-//! Disk access: the only code of the workspace that opens, writes, syncs, renames or removes files.
+//! Disk access. This is the only code in the workspace that opens, writes, syncs, renames or removes files.
 //!
 //! **Invariants**
-//! * Everything that must survive a crash goes through [`Disk`], so that crash tests can record it and replay every
-//!   moment. [`replace`] is the only way to change a small file durably.
-//! * Free functions that take a [`Disk`] are durable when they return. The others are for tools, logs for people and
-//!   files of other libraries: they only read, or are durable after [`sync_dir`].
-//! * Nothing here retries a sync. After a failed one the caller must stop, since the pages may be marked clean although
+//! * Everything that must survive a crash goes through [`Disk`], so that crash tests can record it and simulate a crash
+//!   at any point. [`replace`] is the only way to change a small file durably.
+//! * Free functions that take a [`Disk`] are durable when they return. The others serve tools, diagnostic logs and
+//!   files of other libraries. They are read-only, or durable only after [`sync_dir`].
+//! * A failed sync is never retried. The caller must stop, because the kernel may have marked the pages clean although
 //!   they are not on disk.
 //!
-//! All crates use it. It knows nothing of logs, snapshots or nodes.
+//! All crates use this module. It does not depend on logs, snapshots or nodes.
 #![allow(clippy::disallowed_methods)]
 
 mod disk;

@@ -1,15 +1,15 @@
-//! The description of disk operations, shared by the disk, its hooks and the recorder.
+//! Descriptions of disk operations, shared by the disk, its hooks and the recorder.
 
 use std::path::PathBuf;
 
-/// The purpose of a sync. It has no effect on a real disk; a test can leave out one sync by its purpose.
+/// The purpose of a sync. A real disk ignores it, but a test can use it to skip specific syncs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Why {
-    /// The log syncs appended records before it reports them.
+    /// The log syncs appended records before it reports them as durable.
     Commit,
-    /// The log syncs a full segment, or the directory, when it continues in a new one.
+    /// The log syncs a full segment, or the directory, when it rolls to a new segment.
     Roll,
-    /// Recovery syncs what it has rewritten or cut.
+    /// Recovery syncs the data that it has rewritten or truncated.
     Recover,
     /// A segment is freed.
     Purge,
@@ -19,7 +19,7 @@ pub enum Why {
     Replace,
 }
 
-/// The number of an open file in a recorded run.
+/// The id of an open file in a recording.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Handle(pub u64);
 
@@ -28,16 +28,16 @@ pub struct Handle(pub u64);
 pub enum Op {
     /// A file was created and opened.
     Create {
-        /// The number of the file in later operations.
+        /// The id of the file in later operations.
         handle: Handle,
         /// The path.
         path: PathBuf,
     },
     /// An existing file was opened.
     Open {
-        /// The number of the file in later operations.
+        /// The id of the file in later operations.
         handle: Handle,
-        /// The path at that time.
+        /// The path at the time the file was opened.
         path: PathBuf,
     },
     /// Bytes were written.
@@ -48,7 +48,7 @@ pub enum Op {
         at: u64,
         /// The bytes.
         bytes: Box<[u8]>,
-        /// Whether the file should already have had these bytes.
+        /// Whether this rewrites bytes that the file should already contain.
         again: bool,
     },
     /// The length was set.
@@ -58,27 +58,27 @@ pub enum Op {
         /// The new length in bytes.
         len: u64,
     },
-    /// A sync of a file began.
+    /// A sync of a file started.
     SyncStart {
-        /// The number of the sync.
+        /// The id of the sync.
         sync: u64,
         /// The file.
         handle: Handle,
-        /// The purpose.
+        /// The purpose of the sync.
         why: Why,
     },
-    /// A sync of a directory began.
+    /// A sync of a directory started.
     SyncDirStart {
-        /// The number of the sync.
+        /// The id of the sync.
         sync: u64,
         /// The directory.
         dir: PathBuf,
-        /// The purpose.
+        /// The purpose of the sync.
         why: Why,
     },
     /// A sync returned without an error.
     SyncDone {
-        /// The number of the sync.
+        /// The id of the sync.
         sync: u64,
     },
     /// A file was renamed.
@@ -88,11 +88,11 @@ pub enum Op {
         /// The new path.
         to: PathBuf,
     },
-    /// A file got another name beside the one that it has.
+    /// A hard link was created.
     Link {
-        /// The name that it has.
+        /// The existing path.
         from: PathBuf,
-        /// The other name.
+        /// The path of the new link.
         to: PathBuf,
     },
     /// A file was removed.
@@ -100,11 +100,11 @@ pub enum Op {
         /// The path.
         path: PathBuf,
     },
-    /// A remark of the test at this moment.
+    /// A marker that the test inserted at this point of the recording.
     Mark {
-        /// Defined by the test.
+        /// The kind of the marker, defined by the test.
         what: u32,
-        /// Defined by the test.
+        /// The value of the marker, defined by the test.
         value: u64,
     },
 }

@@ -1,4 +1,5 @@
-//! Files for everything but the log: whole reads, durable replacement of small files, directories.
+//! File helpers for everything except the log: reading entire files, durably replacing small files, and managing
+//! directories.
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -15,7 +16,8 @@ pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
     std::fs::read_to_string(path)
 }
 
-/// Writes a file that may be lost or incomplete after a crash. See [`replace`] for a durable one.
+/// Writes a file without syncing it, so it may be lost or incomplete after a crash. Use [`replace`] for a durable
+/// write.
 pub fn write(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> io::Result<()> {
     std::fs::write(path, bytes)
 }
@@ -24,20 +26,20 @@ pub fn write(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> io::Result<()> 
 /// when this returns. It is written to another file, synced and renamed; then the directory is synced.
 pub fn replace(disk: &Disk, path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> io::Result<()> {
     let (path, bytes) = (path.as_ref(), bytes.as_ref());
-    let (dir, aside) = (parent(path), aside(path)?);
-    match disk.remove_file(&aside) {
+    let (dir, temp) = (parent(path), aside(path)?);
+    match disk.remove_file(&temp) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {} // left by a crash, or never there
+        _ => {} // removed a leftover from a crash, or there was none
     }
-    let file = disk.create_new(&aside)?;
+    let file = disk.create_new(&temp)?;
     let written = file
         .write_at(bytes, 0)
         .and_then(|()| file.sync(Why::Replace))
-        .and_then(|()| disk.rename(&aside, path))
+        .and_then(|()| disk.rename(&temp, path))
         .and_then(|()| disk.sync_dir(&dir, Why::Replace));
     if written.is_err() {
         // Best effort: the next replacement removes it too.
-        let _ = disk.remove_file(&aside);
+        let _ = disk.remove_file(&temp);
     }
     written
 }
@@ -58,7 +60,7 @@ fn parent(path: &Path) -> PathBuf {
     }
 }
 
-/// Appends `line` and a line end in one write, without a sync.
+/// Appends `line` and a newline in one write, without a sync.
 pub fn append_line(path: impl AsRef<Path>, line: &str) -> io::Result<()> {
     let mut text = String::with_capacity(line.len() + 1);
     text.push_str(line);
@@ -66,22 +68,22 @@ pub fn append_line(path: impl AsRef<Path>, line: &str) -> io::Result<()> {
     open_append(path)?.write_all(text.as_bytes())
 }
 
-/// Opens a file for appending and creates it if necessary. For logs that people read.
+/// Opens a file for appending and creates it if necessary. Intended for diagnostic logs.
 pub fn open_append(path: impl AsRef<Path>) -> io::Result<std::fs::File> {
     std::fs::OpenOptions::new().create(true).append(true).open(path)
 }
 
-/// Creates a file, or empties the one that is there. For files for users.
+/// Creates a file, or truncates an existing one. Intended for user-facing output files.
 pub fn create(path: impl AsRef<Path>) -> io::Result<std::fs::File> {
     std::fs::File::create(path)
 }
 
-/// Opens a file for reading from start to end. For files from users, which may be pipes.
+/// Opens a file for sequential reading. Intended for user-supplied input, which may be a pipe.
 pub fn open_read(path: impl AsRef<Path>) -> io::Result<std::fs::File> {
     std::fs::File::open(path)
 }
 
-/// Whether there is a file or directory at `path`.
+/// Returns whether a file or directory exists at `path`.
 pub fn exists(path: impl AsRef<Path>) -> bool {
     path.as_ref().exists()
 }
@@ -107,21 +109,21 @@ pub fn create_dir_all(disk: &Disk, path: impl AsRef<Path>) -> io::Result<()> {
     Ok(())
 }
 
-/// Sets who may read and write a file or directory, as far as it belongs to this user.
+/// Sets the permissions of a file or directory. A failure, such as for a file of another user, is only logged.
 pub fn set_mode(path: impl AsRef<Path>, mode: u32) {
     use std::os::unix::fs::PermissionsExt as _;
     if let Err(error) = std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)) {
-        tracing::debug!(path = %path.as_ref().display(), %error, "its mode cannot be changed");
+        tracing::debug!(path = %path.as_ref().display(), %error, "cannot change the file mode");
     }
 }
 
-/// Gives a file or directory to the group of another one, if the user of this process belongs to it. Root gives it to the
-/// owner, too.
-pub fn share_owner(path: impl AsRef<Path>, with: impl AsRef<Path>) {
+/// Changes the group of `path` to that of `reference`, if the process's user belongs to that group. When run as root,
+/// also changes the owner.
+pub fn share_owner(path: impl AsRef<Path>, reference: impl AsRef<Path>) {
     use std::os::unix::fs::MetadataExt as _;
     let owners = |path: &Path| std::fs::metadata(path).map(|found| (found.uid(), found.gid()));
-    let (path, with) = (path.as_ref(), with.as_ref());
-    let changed = match (owners(path), owners(with)) {
+    let (path, reference) = (path.as_ref(), reference.as_ref());
+    let changed = match (owners(path), owners(reference)) {
         (Ok(own), Ok(wanted)) if own != wanted => {
             let owner = rustix::process::geteuid().is_root().then_some(wanted.0);
             std::os::unix::fs::chown(path, owner, Some(wanted.1))
@@ -129,18 +131,18 @@ pub fn share_owner(path: impl AsRef<Path>, with: impl AsRef<Path>) {
         _ => Ok(()),
     };
     if let Err(error) = changed {
-        tracing::debug!(path = %path.display(), %error, "its group cannot be changed");
+        tracing::debug!(path = %path.display(), %error, "cannot change the file's group");
     }
 }
 
-/// The mode of a file or directory; `None`: it is not there.
+/// Returns the mode of a file or directory, or `None` if it does not exist.
 #[must_use]
 pub fn mode(path: impl AsRef<Path>) -> Option<u32> {
     use std::os::unix::fs::PermissionsExt as _;
     std::fs::metadata(path).ok().map(|found| found.permissions().mode())
 }
 
-/// Lets only the owner of a directory read what is in it.
+/// Removes all group and other permissions from a directory.
 pub fn keep_private(dir: impl AsRef<Path>) {
     let dir = dir.as_ref();
     if let Some(mode) = mode(dir).filter(|mode| mode & 0o077 != 0) {
@@ -174,15 +176,15 @@ pub fn sync_dir(dir: impl AsRef<Path>) -> io::Result<()> {
     Disk::real().sync_dir(dir.as_ref(), Why::Replace)
 }
 
-/// A directory that some file systems have at their root. It does not count as data.
+/// A directory that some file systems create at their root. It does not count as data.
 pub const LOST_AND_FOUND: &str = "lost+found";
 
-/// The path of something that exists, without links and `..`.
+/// Returns the absolute form of an existing path, with symbolic links and `..` resolved.
 pub fn canonicalize(path: impl AsRef<Path>) -> io::Result<PathBuf> {
     std::fs::canonicalize(path)
 }
 
-/// The paths in a directory, sorted.
+/// Returns the paths in a directory, sorted.
 pub fn read_dir(dir: impl AsRef<Path>) -> io::Result<Vec<PathBuf>> {
     let mut paths = std::fs::read_dir(dir)?
         .map(|entry| entry.map(|entry| entry.path()))
@@ -191,7 +193,7 @@ pub fn read_dir(dir: impl AsRef<Path>) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// The bytes available to this process and the total bytes of the file system that has `path`.
+/// Returns the available and the total space of the file system that contains `path`.
 pub fn free_bytes(path: impl AsRef<Path>) -> io::Result<DiskSpace> {
     let stat = rustix::fs::statvfs(path.as_ref())?;
     let real = DiskSpace {

@@ -1,7 +1,7 @@
-//! The record of a disk's operations, for crash tests.
+//! Records disk operations for crash tests.
 //!
 //! **Invariants**
-//! * The order of operations in the record is one in which the disk may have seen them: all but syncs run and are
+//! * The recorded order is one in which the disk may have seen the operations, because all except syncs run and are
 //!   recorded under one lock.
 //! * A sync is recorded at its start and at its end. Everything recorded before the start is on disk at the end;
 //!   operations in between may or may not be.
@@ -12,39 +12,40 @@ use parking_lot::{Condvar, Mutex};
 
 use super::{Handle, Hook, Op, Synced, Why};
 
-/// A step to leave out, to check that a crash test detects the mistake.
+/// A step to skip, in order to check that a crash test detects the bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Skip {
     /// The sync before the log reports records as synced.
     Commit,
-    /// The sync of the full segment when the log continues in a new one.
+    /// The sync of the full segment when the log rolls to a new one.
     Roll,
-    /// The sync of the directory when the log continues in a new segment.
+    /// The sync of the directory when the log rolls to a new segment.
     RollDir,
-    /// Rewriting the tail at recovery. It is synced, but the pages are not dirty (H7).
+    /// The rewrite of the tail during recovery. The tail is still synced, but its pages are not dirty (H7).
     WriteAgain,
     /// The sync after recovery's writes.
     Recover,
-    /// The sync of a file before it replaces another or takes effect: a snapshot, or one of the files beside the log.
+    /// The sync of a file before it replaces another or takes effect, such as a snapshot or a metadata file next to the
+    /// log.
     Replace,
 }
 
 impl Skip {
-    fn sync(self, why: Why, dir: bool) -> bool {
+    fn sync(self, reason: Why, dir: bool) -> bool {
         match self {
-            Self::Commit => why == Why::Commit,
-            Self::Roll => why == Why::Roll && !dir,
-            Self::RollDir => why == Why::Roll && dir,
+            Self::Commit => reason == Why::Commit,
+            Self::Roll => reason == Why::Roll && !dir,
+            Self::RollDir => reason == Why::Roll && dir,
             Self::WriteAgain => false,
-            Self::Recover => why == Why::Recover,
-            Self::Replace => why == Why::Replace && !dir,
+            Self::Recover => reason == Why::Recover,
+            Self::Replace => reason == Why::Replace && !dir,
         }
     }
 }
 
 type Inject = Box<dyn FnMut(&Op) -> Option<io::Error> + Send>;
 
-/// The record of a run.
+/// A disk hook that records every operation.
 pub struct Recorder {
     noted: Mutex<Noted>,
     slow: Mutex<bool>,
@@ -73,21 +74,21 @@ impl Default for Recorder {
 }
 
 impl Recorder {
-    /// An empty record.
+    /// Creates an empty recorder.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Leaves out one step. The caller gets a success.
+    /// Skips one step, while reporting success to the caller.
     #[must_use]
     pub fn skip(mut self, skip: Option<Skip>) -> Self {
         self.skip = skip;
         self
     }
 
-    /// Records syncs without running them. The record alone decides what a crash leaves, and thousands of small
-    /// recoveries take seconds instead of minutes.
+    /// Records syncs without running them. The recording alone determines what survives a simulated crash, and
+    /// thousands of small recoveries take seconds instead of minutes.
     #[must_use]
     pub fn without_physical_sync(mut self) -> Self {
         self.physical = false;
@@ -104,28 +105,28 @@ impl Recorder {
         self.noted.lock().inject = None;
     }
 
-    /// Makes the disk slow: a sync of a log begins but does not end, and appends accumulate.
+    /// Stalls or resumes the disk. While it is stalled, log syncs start but do not finish, so appends accumulate.
     pub fn slow(&self, slow: bool) {
         *self.slow.lock() = slow;
         self.quick.notify_all();
     }
 
-    /// Adds a remark of the test.
+    /// Inserts a test marker into the recording.
     pub fn mark(&self, what: u32, value: u64) {
         self.noted.lock().ops.push(Op::Mark { what, value });
     }
 
-    /// The number of recorded operations.
+    /// Returns the number of recorded operations.
     pub fn len(&self) -> usize {
         self.noted.lock().ops.len()
     }
 
-    /// Whether the record is empty.
+    /// Returns whether nothing has been recorded.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// A copy of the record.
+    /// Returns a copy of the recorded operations.
     pub fn ops(&self) -> Vec<Op> {
         self.noted.lock().ops.clone()
     }
@@ -136,16 +137,16 @@ impl Hook for Recorder {
         Handle(self.noted.lock().name())
     }
 
-    /// Runs and records an operation under the lock. So a write that is recorded before the start of a sync has
-    /// returned before it.
+    /// Runs and records an operation under the lock, so a write recorded before the start of a sync has completed
+    /// before that sync.
     fn run(&self, op: Op, run: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
-        let mut noted = self.noted.lock();
-        noted.refuse(&op)?;
+        let mut recording = self.noted.lock();
+        recording.refuse(&op)?;
         run()?;
-        let left_out =
+        let skipped =
             self.skip == Some(Skip::WriteAgain) && matches!(op, Op::Write { again: true, .. });
-        if !left_out {
-            noted.ops.push(op);
+        if !skipped {
+            recording.ops.push(op);
         }
         Ok(())
     }
@@ -158,17 +159,17 @@ impl Hook for Recorder {
     ) -> io::Result<()> {
         let dir = matches!(of, Synced::Dir(_));
         let sync = {
-            let mut noted = self.noted.lock();
-            let sync = noted.name();
+            let mut recording = self.noted.lock();
+            let sync = recording.name();
             let op = match of {
                 Synced::File(handle) => Op::SyncStart { sync, handle, why },
                 Synced::Dir(dir) => Op::SyncDirStart { sync, dir, why },
             };
-            noted.refuse(&op)?;
+            recording.refuse(&op)?;
             if self.skip.is_some_and(|skip| skip.sync(why, dir)) {
                 return Ok(());
             }
-            noted.ops.push(op);
+            recording.ops.push(op);
             sync
         };
         if matches!(why, Why::Commit | Why::Roll) {

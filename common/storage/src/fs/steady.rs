@@ -1,7 +1,7 @@
-//! Writes large files on a disk that a log uses, too.
+//! Writes large files without stalling a log on the same disk.
 //!
-//! A sync of the log waits for everything that the disk has been given before. So a large file is given to it in small
-//! parts, each of which is written before the next one. That does not make it durable: a sync at its end does.
+//! A log sync waits for all writes already submitted to the disk. A large file is therefore submitted in small chunks,
+//! each written back before the next. This does not make the file durable; it still needs a final sync.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -11,19 +11,19 @@ use rustix::io::Errno;
 
 use super::File;
 
-/// The bytes that the disk is given at a time. With four times as many, a sync of a log beside it takes twice as long,
-/// and the file is not written faster.
+/// The number of bytes submitted to the disk at a time. With chunks four times as large, a concurrent log sync takes
+/// twice as long, and the file is written no faster.
 const PART: usize = 128 << 10;
 
 impl File {
-    /// Writes bytes at `at`, like [`write_at`](Self::write_at), and has the disk take them part by part.
+    /// Like [`write_at`](Self::write_at), but waits for the writeback of each chunk before it writes the next.
     ///
     /// # Errors
-    /// The disk refused. What is in the file is not known then, and it must not be synced again.
+    /// An I/O error. The contents of the file are then undefined, and it must not be synced again.
     pub fn write_steadily(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        for (part, at) in bytes.chunks(PART).zip((at..).step_by(PART)) {
-            self.write_at(part, at)?;
-            write_back(self.inner(), at, part.len())?;
+        for (chunk, at) in bytes.chunks(PART).zip((at..).step_by(PART)) {
+            self.write_at(chunk, at)?;
+            write_back(self.inner(), at, chunk.len())?;
         }
         Ok(())
     }
@@ -35,13 +35,14 @@ fn write_back(file: &std::fs::File, at: u64, len: usize) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
         | libc::SYNC_FILE_RANGE_WRITE
         | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-    // SAFETY: the call gets no memory, and the descriptor is open as long as `file` is borrowed.
+    // SAFETY: the call takes no pointers, and the descriptor stays open while `file` is borrowed.
     if unsafe { libc::sync_file_range(file.as_raw_fd(), at, len, flags) } == 0 {
         return Ok(());
     }
     let error = io::Error::last_os_error();
     let unsupported = [Errno::NOSYS, Errno::INVAL, Errno::SPIPE].map(Errno::raw_os_error);
-    // Such a file system writes the part when it likes, and at the latest when the file is synced.
+    // A file system without `sync_file_range` writes the chunk on its own schedule, at the latest when the file is
+    // synced.
     if error.raw_os_error().is_some_and(|errno| unsupported.contains(&errno)) {
         Ok(())
     } else {

@@ -1,7 +1,7 @@
-//! Reads a file from the disk itself, and not from the page cache, which does not notice when a disk loses data.
+//! Reads files from the disk, bypassing the page cache, which would hide data that the disk has lost.
 //!
-//! It reads with `O_DIRECT`. Where the file system does not support that, the pages are dropped from the cache first,
-//! except those that are mapped or not on disk yet.
+//! Reads use `O_DIRECT`. If the file system does not support it, the pages are evicted from the cache first, except for
+//! mapped and dirty ones.
 
 use std::io;
 use std::num::NonZeroU64;
@@ -14,14 +14,15 @@ use rustix::io::Errno;
 
 use super::File;
 
-/// `O_DIRECT` needs addresses, positions and lengths that are multiples of a block. No disk has larger blocks than this.
+/// `O_DIRECT` requires addresses, offsets and lengths to be block-aligned. No disk has larger blocks than this.
 const BLOCK: usize = 4096;
 
 impl File {
     /// Reads a range of the file from the disk.
     ///
     /// # Errors
-    /// `InvalidData`: the disk cannot read it, or the file ends before. Other errors say nothing about the data.
+    /// `InvalidData` if the disk cannot read the range or the file is too short. Other errors do not imply that the
+    /// data is corrupt.
     pub fn read_from_disk(&self, range: Range<u64>) -> io::Result<Vec<u8>> {
         let block = BLOCK as u64;
         let (start, end) = (range.start / block * block, range.end.next_multiple_of(block));
@@ -38,55 +39,55 @@ impl File {
             }
             read => read,
         };
-        let lost = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
+        let invalid_data = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
         match read {
             Ok(read) if read >= skip + wanted => {
                 buffer.truncate(first + skip + wanted);
                 buffer.drain(..first + skip);
                 Ok(buffer)
             }
-            Ok(_) => Err(lost("the file is shorter than it was".into())),
+            Ok(_) => Err(invalid_data("the file is shorter than it was".into())),
             Err(error) if is_unreadable(&error) => {
-                Err(lost(format!("the disk cannot read it ({error})")))
+                Err(invalid_data(format!("the disk cannot read it ({error})")))
             }
             Err(error) => Err(error),
         }
     }
 
-    /// Drops the file from the page cache, except pages that are mapped or not on disk yet. So it is read from the disk
-    /// next.
+    /// Evicts the file from the page cache, except for mapped and dirty pages, so that the next read comes from the
+    /// disk.
     pub fn drop_from_cache(&self) -> io::Result<()> {
         self.forget(0, 0)
     }
 
-    /// The same for the part of a file before a position. A block that is not complete yet stays, since the next write needs
-    /// it.
+    /// Evicts the file's pages before `at` from the page cache. An incomplete last block stays cached, because the next
+    /// write needs it.
     pub fn drop_from_cache_before(&self, at: u64) -> io::Result<()> {
         match at / BLOCK as u64 * BLOCK as u64 {
             0 => Ok(()),
-            whole => self.forget(0, whole),
+            aligned => self.forget(0, aligned),
         }
     }
 
-    /// A length of 0 means up to the end.
+    /// Evicts a range from the page cache. A length of 0 extends to the end of the file.
     fn forget(&self, from: u64, len: u64) -> io::Result<()> {
         Ok(rustix::fs::fadvise(self.inner(), from, NonZeroU64::new(len), Advice::DontNeed)?)
     }
 
-    /// The same file, also if it was renamed or removed since it was opened.
+    /// Reopens the file with `O_DIRECT`. This works even if it has been renamed or removed.
     fn direct(&self) -> io::Result<std::fs::File> {
         let path = format!("/proc/self/fd/{}", self.inner().as_raw_fd());
         std::fs::OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path)
     }
 }
 
-/// Whether this is an error of the disk, as the different kinds of disks report it.
+/// Returns whether this is a media error, which different kinds of disk report with different codes.
 fn is_unreadable(error: &io::Error) -> bool {
     let errors = [Errno::IO, Errno::NODATA, Errno::ILSEQ];
     errors.iter().any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }
 
-/// Reads until `bytes` are full or the file ends. Returns how many were read.
+/// Reads until `bytes` is full or the file ends, and returns the number of bytes read.
 fn fill(file: &std::fs::File, bytes: &mut [u8], at: u64) -> io::Result<usize> {
     let mut read = 0;
     while read < bytes.len() {
@@ -96,7 +97,7 @@ fn fill(file: &std::fs::File, bytes: &mut [u8], at: u64) -> io::Result<usize> {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
-        // The file ends there, and no further read would be aligned.
+        // A partial block means the end of the file, and a further read would be unaligned.
         if !read.is_multiple_of(BLOCK) {
             break;
         }
@@ -126,7 +127,7 @@ mod tests {
         let beyond = file.read_from_disk(10..bytes.len() as u64 + 1).unwrap_err();
         assert_eq!(beyond.kind(), io::ErrorKind::InvalidData);
         file.drop_from_cache().unwrap();
-        // It is found under any name.
+        // The file is still readable after it has been unlinked.
         crate::fs::remove_file(&path).unwrap();
         assert_eq!(file.read_from_disk(7..9).unwrap(), bytes[7..9]);
     }
@@ -134,7 +135,7 @@ mod tests {
     #[test]
     fn every_range_has_the_bytes_of_the_file() {
         check(tempfile::tempdir().unwrap().path());
-        // In memory, where older kernels refuse O_DIRECT.
+        // Also test tmpfs, on which older kernels reject O_DIRECT.
         if let Ok(dir) = tempfile::tempdir_in("/dev/shm") {
             check(dir.path());
         }

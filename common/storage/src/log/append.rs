@@ -1,11 +1,10 @@
-//! Appends: one batch is one `pwrite`, under a lock that is held for nothing else.
+//! The append path. Each batch is one `pwrite`, under a lock that is held for nothing else.
 //!
 //! **Invariants**
-//! * An append is atomic. The end moves, and readers see the batch, only after the whole write has succeeded. The next
-//!   batch overwrites what a failed write left.
-//! * To start a new segment, the header, the log's own first batch and the owner's batch are written to a spare, which
-//!   then gets the segment's name. The old segment and the directory are queued for sync before the end moves (R24,
-//!   H36).
+//! * An append is atomic. The end of the log advances, and readers see the batch, only after the entire write has
+//!   succeeded. The next batch overwrites the remains of a failed write.
+//! * To roll to a new segment, the header, the log's opening batch and the caller's batch are written to a spare file,
+//!   which is then renamed. The old segment and the directory are queued for sync before the end advances (R24, H36).
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -23,10 +22,9 @@ use stela_types::ids::{Offset, PartitionKey};
 /// One record of a batch.
 #[derive(Clone, Copy, Debug)]
 pub enum Piece<'a> {
-    /// A record that is encoded here.
+    /// A record for the log to encode.
     New(NewRecord<'a>),
-    /// The bytes of exactly one record, encoded elsewhere and verified by [`parse`](super::parse). They go to disk
-    /// unchanged.
+    /// Exactly one encoded record, already verified by [`parse`](super::parse). The bytes are written unchanged.
     Raw(&'a [u8]),
 }
 
@@ -39,11 +37,11 @@ pub struct Appended {
     pub end: Position,
 }
 
-/// A batch while it is built. The space of its header is still empty.
+/// A batch under construction. Its header is blank until it is sealed.
 #[derive(Default)]
 pub(super) struct Draft {
     bytes: Vec<u8>,
-    /// The start of each record.
+    /// The byte offset of each record.
     starts: Vec<usize>,
     crc: u32,
 }
@@ -70,10 +68,10 @@ impl Draft {
             }
             Piece::New(new) => record::encode(&mut self.bytes, new, 0)?,
             Piece::Raw(raw) => {
-                let one =
-                    record::decode(raw).map_err(|_| Malformed("a raw piece is not a record"))?;
+                let one = record::decode(raw)
+                    .map_err(|_| Malformed("raw bytes are not a valid record"))?;
                 if one.raw.len() != raw.len() {
-                    return Err(Malformed("a raw piece is more than one record"));
+                    return Err(Malformed("raw bytes contain more than one record"));
                 }
                 if one.kind == Kind::Ends {
                     return Err(Malformed("a kind that only the log writes"));
@@ -116,8 +114,8 @@ impl Draft {
     }
 }
 
-/// The log's own first batch of each segment: the end of the previous segment, the ends of all partitions (R30), and
-/// the owner's checkpoint.
+/// Builds the opening batch of a segment. It holds the end of the previous segment, the ends of all partitions (R30),
+/// and the owner's checkpoint.
 fn opening(previous: Position, ends: &Ends, checkpoint: Option<&[u8]>) -> Result<Draft, Malformed> {
     let mut draft = Draft::empty();
     draft.own(0, Offset(previous.0), &ends.encode())?;
@@ -127,7 +125,7 @@ fn opening(previous: Position, ends: &Ends, checkpoint: Option<&[u8]>) -> Result
     Ok(draft)
 }
 
-/// The bytes of a segment that has only its header and first batch.
+/// Returns the bytes of a segment that has only its header and opening batch.
 pub(super) fn first_bytes(
     id: LogId,
     length: u64,
@@ -142,7 +140,7 @@ pub(super) fn first_bytes(
     Ok(bytes)
 }
 
-/// The place of the next batch, and what is known of the previous ones.
+/// The write position of the next batch, and the partition ends after all previous batches.
 pub(super) struct Appender {
     pub(super) segment: Arc<Segment>,
     /// The next free byte of the segment.
@@ -152,73 +150,73 @@ pub(super) struct Appender {
     pub(super) closed: bool,
 }
 
-/// Bytes that stay free after each batch, so that an idle mark always fits.
+/// Bytes kept free after each batch, so that an idle sync mark always fits.
 const RESERVE: u64 = BATCH_HEADER as u64;
-/// Longer buffers are freed instead of reused.
+/// Larger buffers are freed instead of reused.
 const KEPT_BUFFER: usize = 4 << 20;
 
 thread_local! {
-    /// The buffer of the last batch, for reuse. Buffers do not move between processors.
+    /// The buffer of this thread's last batch. It is reused per thread, so that buffers do not move between CPU cores.
     static DRAFT: Cell<Draft> = Cell::default();
 }
 
 impl Shared {
     pub(super) fn append(
         &self,
-        pieces: &[Piece<'_>],
-        patience: Duration,
+        records: &[Piece<'_>],
+        max_sync_delay: Duration,
     ) -> Result<Appended, AppendError> {
-        let mut draft = DRAFT.take();
-        draft.clear();
-        let appended = self.append_draft(&mut draft, pieces, patience);
-        if draft.bytes.capacity() <= KEPT_BUFFER {
-            DRAFT.set(draft);
+        let mut builder = DRAFT.take();
+        builder.clear();
+        let appended = self.append_draft(&mut builder, records, max_sync_delay);
+        if builder.bytes.capacity() <= KEPT_BUFFER {
+            DRAFT.set(builder);
         }
         appended
     }
 
     fn append_draft(
         &self,
-        draft: &mut Draft,
-        pieces: &[Piece<'_>],
-        patience: Duration,
+        builder: &mut Draft,
+        records: &[Piece<'_>],
+        max_sync_delay: Duration,
     ) -> Result<Appended, AppendError> {
-        for piece in pieces {
-            draft.piece(piece)?;
+        for record in records {
+            builder.piece(record)?;
         }
-        if pieces.is_empty() {
+        if records.is_empty() {
             return Ok(Appended { positions: Vec::new(), end: self.end() });
         }
         let mut appender = self.append.lock();
         if appender.closed {
             return Err(AppendError::Closed);
         }
-        let begun = Instant::now();
-        let at = self.put(&mut appender, draft)?;
-        let held = u64::try_from(begun.elapsed().as_nanos()).unwrap_or_default();
+        let started = Instant::now();
+        let at = self.put(&mut appender, builder)?;
+        let held = u64::try_from(started.elapsed().as_nanos()).unwrap_or_default();
         self.appending.fetch_add(held, Ordering::Relaxed);
         drop(appender);
-        self.syncing.wake(patience);
-        let positions = draft.starts.iter().map(|start| Position(at.0 + *start as u64)).collect();
-        Ok(Appended { positions, end: Position(at.0 + draft.len()) })
+        self.syncing.wake(max_sync_delay);
+        let positions = builder.starts.iter().map(|start| Position(at.0 + *start as u64)).collect();
+        Ok(Appended { positions, end: Position(at.0 + builder.len()) })
     }
 
-    /// Writes the batch and returns its start.
-    fn put(&self, appender: &mut Appender, draft: &mut Draft) -> Result<Position, AppendError> {
+    /// Writes the batch and returns its start position.
+    fn put(&self, appender: &mut Appender, builder: &mut Draft) -> Result<Position, AppendError> {
         if let Some(fatal) = self.syncing.fatal() {
             return Err(fatal.into());
         }
-        let room = self.length - HEADER - RESERVE;
-        if draft.len() > room {
-            return Err(AppendError::TooLarge { bytes: draft.len(), max: room });
+        let capacity = self.length - HEADER - RESERVE;
+        if builder.len() > capacity {
+            return Err(AppendError::TooLarge { bytes: builder.len(), max: capacity });
         }
-        let at = if appender.at + draft.len() + RESERVE > self.length {
-            self.roll(appender, draft)?
+        let at = if appender.at + builder.len() + RESERVE > self.length {
+            self.roll(appender, builder)?
         } else {
-            self.put_here(appender, draft)?
+            self.put_here(appender, builder)?
         };
-        for start in &draft.starts {
-            if let Ok(record) = record::decode(&draft.bytes[*start..]) {
+        for start in &builder.starts {
+            if let Ok(record) = record::decode(&builder.bytes[*start..]) {
                 appender.ends.apply(&record);
             }
         }
@@ -229,21 +227,21 @@ impl Shared {
     fn put_here(
         &self,
         appender: &mut Appender,
-        draft: &mut Draft,
+        builder: &mut Draft,
     ) -> Result<Position, AppendError> {
         let at = appender.segment.position(appender.at);
-        draft.seal(appender.seed, at, self.syncing.synced());
-        if let Err(error) = appender.segment.file.write_at(&draft.bytes, appender.at) {
+        builder.seal(appender.seed, at, self.syncing.synced());
+        if let Err(error) = appender.segment.file.write_at(&builder.bytes, appender.at) {
             // Best effort: without its header the batch is invalid, even after a crash before the next batch.
             let _ = appender.segment.file.write_at(&[0; BATCH_HEADER], appender.at);
             return Err(error.into());
         }
-        appender.at += draft.len();
+        appender.at += builder.len();
         Ok(at)
     }
 
-    /// Starts a new segment with this batch, right after the log's own first batch.
-    fn roll(&self, appender: &mut Appender, draft: &mut Draft) -> Result<Position, AppendError> {
+    /// Starts a new segment and writes this batch after its opening batch.
+    fn roll(&self, appender: &mut Appender, builder: &mut Draft) -> Result<Position, AppendError> {
         let number = appender.segment.number + 1;
         let base = number * self.length;
         let seed = Seed::new(self.id, number);
@@ -252,17 +250,17 @@ impl Shared {
         let mut first =
             opening(appender.segment.position(appender.at), &appender.ends, checkpoint.as_deref())?;
         let at = HEADER + first.len();
-        let end = at + draft.len();
+        let end = at + builder.len();
         if end + RESERVE > self.length {
             let max = (self.length - RESERVE).saturating_sub(at);
-            return Err(AppendError::TooLarge { bytes: draft.len(), max });
+            return Err(AppendError::TooLarge { bytes: builder.len(), max });
         }
         first.seal(seed, Position(base + HEADER), mark);
-        draft.seal(seed, Position(base + at), mark);
+        builder.seal(seed, Position(base + at), mark);
         let mut bytes = Header { id: self.id, number, length: self.length }.encode();
-        bytes.reserve(first.bytes.len() + draft.bytes.len());
+        bytes.reserve(first.bytes.len() + builder.bytes.len());
         bytes.extend_from_slice(&first.bytes);
-        bytes.extend_from_slice(&draft.bytes);
+        bytes.extend_from_slice(&builder.bytes);
 
         let spare = self.spares.take()?;
         let map =
@@ -281,7 +279,8 @@ impl Shared {
             self.spares.fill(number);
         }
         let segment = Arc::new(Segment::new(number, self.length, spare.file, map));
-        // Queued before the end moves: a sync up to the new end then syncs these first.
+        // Queue the roll before the end advances, so that a sync up to the new end covers the old segment and the
+        // directory first.
         self.syncing.rolled(appender.segment.clone(), segment.clone());
         appender.segment.seal(appender.at);
         self.segments.insert(segment.clone());
@@ -291,8 +290,8 @@ impl Shared {
         Ok(Position(base + at))
     }
 
-    /// Appends an empty batch that records how far the log is synced (R24), unless an append is running, which records
-    /// it too.
+    /// Appends an empty batch that records how far the log is synced (R24). Does nothing during another append, which
+    /// records the same.
     pub(super) fn mark_idle(&self) -> Option<Position> {
         let mut appender = self.append.try_lock()?;
         let here = appender.segment.position(appender.at);
@@ -307,24 +306,24 @@ impl Shared {
                 Some(end)
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot write the mark of an idle log");
+                tracing::warn!(%error, "cannot write the sync mark of an idle log");
                 None
             }
         }
     }
 
-    /// Refuses appends from now on. `false`: the log was closed before.
+    /// Rejects all further appends. Returns `false` if the log was already closed.
     pub(super) fn shut(&self) -> bool {
         !std::mem::replace(&mut self.append.lock().closed, true)
     }
 
-    /// Writes the last record of a clean stop to a log that refuses appends. Its mark says that everything before it is
-    /// synced.
+    /// Writes the clean-shutdown record to a log that already rejects appends. Its sync mark shows that everything
+    /// before it is synced.
     pub(super) fn put_clean(&self) -> Result<(), AppendError> {
         let mut appender = self.append.lock();
-        let mut draft = Draft::empty();
-        draft.own(CLEAN, Offset(0), &appender.ends.encode())?;
-        self.put(&mut appender, &mut draft)?;
+        let mut builder = Draft::empty();
+        builder.own(CLEAN, Offset(0), &appender.ends.encode())?;
+        self.put(&mut appender, &mut builder)?;
         drop(appender);
         self.syncing.wake(Duration::ZERO);
         Ok(())

@@ -1,12 +1,13 @@
-//! A batch: the result of one append. Its header records how far the log was synced when the batch was written (R24).
+//! The format of a batch, the unit of one append. Its header holds the sync mark: the position up to which the log was
+//! synced when the batch was written (R24).
 //!
 //! ```text
 //! magic u32 | crc32c u32 | len u32 | count u32 | crc32c of the records' checksums u32 | version u8 | 0 x 3 | mark u64 | position u64 | records
 //! ```
 //!
-//! **Invariants**: the checksum is seeded with the log identity and the segment number. So a batch from an earlier use
-//! of the file, or from another log, is invalid (R25). No record begins like a batch, since `MAGIC` is above any
-//! length.
+//! **Invariants**: the checksum is seeded with the log id and the segment number, so a batch from an earlier use of the
+//! file, or from another log, is invalid (R25). A record can never be mistaken for a batch, because `MAGIC` exceeds any
+//! record length.
 
 use super::record::{self, Fault, Record};
 use super::{LogId, Position};
@@ -25,7 +26,7 @@ impl Seed {
     }
 }
 
-/// A valid header.
+/// A validated batch header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) len: usize,
@@ -34,18 +35,18 @@ pub(super) struct Head {
     records_crc: u32,
 }
 
-/// Why the bytes are no valid batch.
+/// The reason some bytes are not a valid batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Bad {
-    /// There is no header of the current use of this segment.
+    /// There is no header that belongs to the current use of this segment file.
     NoHeader,
     /// The header is valid, but the records are not.
     Records(Head, &'static str),
-    /// Header and records are valid, but need a newer version.
+    /// The checksums are valid, but the batch was written in a newer format.
     Newer { what: &'static str, version: u32 },
 }
 
-/// Writes the header of the batch in `batch`, whose first [`BATCH_HEADER`] bytes are free.
+/// Writes the header into the first [`BATCH_HEADER`] bytes of `batch`, which are reserved for it.
 pub(super) fn seal(
     batch: &mut [u8],
     count: u32,
@@ -67,7 +68,7 @@ pub(super) fn seal(
     header[4..8].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Whether the bytes begin with a batch rather than a record.
+/// Returns whether the bytes start with a batch header rather than a record.
 #[inline]
 pub(super) fn begins(bytes: &[u8]) -> bool {
     bytes.first_chunk() == Some(&MAGIC.to_le_bytes())
@@ -79,7 +80,7 @@ pub(super) fn head(bytes: &[u8], seed: Seed, at: Position) -> Result<Head, Bad> 
     let u32_at =
         |i: usize| u32::from_le_bytes([header[i], header[i + 1], header[i + 2], header[i + 3]]);
     let u64_at = |i: usize| u64::from(u32_at(i)) | u64::from(u32_at(i + 4)) << 32;
-    // Check the position first: it rules out old content without a checksum.
+    // Check the position first, because it rules out stale contents without computing a checksum.
     if u32_at(0) != MAGIC
         || u64_at(32) != at.0
         || crc32c::crc32c_append(seed.0, &header[8..]) != u32_at(4)
@@ -89,24 +90,24 @@ pub(super) fn head(bytes: &[u8], seed: Seed, at: Position) -> Result<Head, Bad> 
     if header[20] != VERSION || header[21..24] != [0; 3] {
         return Err(Bad::Newer { what: "a batch of a newer format", version: header[20].into() });
     }
-    let head = Head {
+    let parsed = Head {
         len: u32_at(8) as usize,
         count: u32_at(12),
         mark: Position(u64_at(24)),
         records_crc: u32_at(16),
     };
-    if head.len < BATCH_HEADER || head.mark > at {
+    if parsed.len < BATCH_HEADER || parsed.mark > at {
         return Err(Bad::NoHeader);
     }
-    Ok(head)
+    Ok(parsed)
 }
 
-/// Verifies the whole batch at the start of `bytes`, which are at position `at`, and passes each record to `see`.
+/// Verifies the batch at the start of `bytes`, which are at position `at`, and passes each record to `visit`.
 pub(super) fn check<'a>(
     bytes: &'a [u8],
     seed: Seed,
     at: Position,
-    mut see: impl FnMut(&Record<'a>),
+    mut visit: impl FnMut(&Record<'a>),
 ) -> Result<Head, Bad> {
     let head = head(bytes, seed, at)?;
     let bad = |reason| Err(Bad::Records(head, reason));
@@ -118,7 +119,7 @@ pub(super) fn check<'a>(
         match record::check(rest) {
             Ok(record) => {
                 crc = add(crc, record::stored_crc(record.raw));
-                see(&record);
+                visit(&record);
                 rest = rest.get(record.raw.len()..).unwrap_or_default();
             }
             Err(Fault::Malformed(malformed)) => return bad(malformed.0),
@@ -137,7 +138,7 @@ pub(super) fn check<'a>(
     }
 }
 
-/// Adds a checksum to the checksum over the records' checksums.
+/// Folds a record's checksum into the batch's checksum of checksums.
 pub(super) fn add(crc: u32, record: u32) -> u32 {
     crc32c::crc32c_append(crc, &record.to_le_bytes())
 }

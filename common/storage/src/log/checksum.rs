@@ -1,23 +1,23 @@
 //! CRC-32C of records and values, most of which are short.
 //!
-//! The library first goes byte by byte to an aligned address, and then chooses among three ways. For a value of 30 bytes
-//! that takes several times as long as the checksum itself.
+//! The `crc32c` crate first advances byte by byte to an aligned address, and then chooses among three code paths. For a
+//! 30-byte value, this overhead is several times the cost of the checksum itself.
 #![allow(unsafe_code)]
 
-/// The CRC-32C of these bytes.
+/// Returns the CRC-32C of `bytes`.
 #[inline]
 #[must_use]
 pub fn checksum(bytes: &[u8]) -> u32 {
     append(0, bytes)
 }
 
-/// The CRC-32C of these bytes behind others, which had the checksum `before`.
+/// Extends the checksum `before` with `bytes`.
 #[inline]
 pub(super) fn append(before: u32, bytes: &[u8]) -> u32 {
-    // The library computes longer ones in three lanes at a time.
+    // The `crc32c` crate is faster for long inputs, which it processes in three parallel lanes.
     #[cfg(target_arch = "x86_64")]
     if bytes.len() < 768 && std::arch::is_x86_feature_detected!("sse4.2") {
-        // SAFETY: the processor has the instructions.
+        // SAFETY: the CPU supports SSE 4.2, as checked above.
         return unsafe { append_short(before, bytes) };
     }
     crc32c::crc32c_append(before, bytes)
@@ -34,11 +34,11 @@ fn append_short(before: u32, bytes: &[u8]) -> u32 {
         wide = _mm_crc32_u64(wide, u64::from_le_bytes(*word));
     }
     let mut crc = wide as u32;
-    if let Some((four, behind)) = rest.split_first_chunk() {
-        (crc, rest) = (_mm_crc32_u32(crc, u32::from_le_bytes(*four)), behind);
+    if let Some((four, tail)) = rest.split_first_chunk() {
+        (crc, rest) = (_mm_crc32_u32(crc, u32::from_le_bytes(*four)), tail);
     }
-    if let Some((two, behind)) = rest.split_first_chunk() {
-        (crc, rest) = (_mm_crc32_u16(crc, u16::from_le_bytes(*two)), behind);
+    if let Some((two, tail)) = rest.split_first_chunk() {
+        (crc, rest) = (_mm_crc32_u16(crc, u16::from_le_bytes(*two)), tail);
     }
     !rest.first().map_or(crc, |byte| _mm_crc32_u8(crc, *byte))
 }

@@ -1,7 +1,7 @@
-//! The clean stop.
+//! Clean shutdown of the log.
 //!
-//! **Invariant**: the clean mark is written after everything else is synced, including the directory. No file is left
-//! that a clean start could mistake for a spare.
+//! **Invariant**: the clean-shutdown record is written after everything else is synced, including the directory. No
+//! file remains that the next start could mistake for a spare.
 
 use std::io;
 
@@ -9,21 +9,22 @@ use super::shared::Shared;
 use crate::fs::Why;
 
 impl Shared {
-    /// Stops a log that refuses appends. Its threads still run.
+    /// Syncs the log and marks it as cleanly shut down. Appends must already be rejected, and the threads must still be
+    /// running.
     pub(super) fn close(&self) -> io::Result<()> {
         let _no_purge = self.purge.lock();
         self.syncing.wait(self.end())?;
-        if let Some(left) = self.spares.left() {
+        if let Some(leftover) = self.spares.left() {
             let text = format!(
                 "{} could not be removed: the log is not marked as cleanly stopped",
-                left.display()
+                leftover.display()
             );
             return Err(io::Error::other(text));
         }
         if let Err(error) = self.disk.sync_dir(&self.dir, Why::Purge) {
-            let told = io::Error::new(error.kind(), error.to_string());
+            let reported = io::Error::new(error.kind(), error.to_string());
             self.syncing.fail(error);
-            return Err(told);
+            return Err(reported);
         }
         self.put_clean().map_err(io::Error::other)?;
         Ok(self.syncing.wait(self.end())?)

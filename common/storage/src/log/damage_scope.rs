@@ -1,13 +1,13 @@
-//! Which partitions are complete although bytes of the log are damaged (R30).
+//! Determines which partitions are intact although part of the log is corrupt (R30).
 //!
-//! Damage in segment k is judged by the recorded ends of all partitions at the start of segment k+1, or in the record
-//! of a clean stop. The entries after the damage count as well: if one follows the last entry before the damage in the
-//! same epoch, its partition has lost nothing in between.
+//! Corruption in segment k is assessed against the partition ends recorded at the start of segment k+1, or in the
+//! clean-shutdown record. Entries after the corruption are evidence too: if an entry directly follows the last one
+//! before the corruption, in the same epoch, its partition has lost nothing in between.
 //!
 //! **Invariants**
-//! * In doubt a partition is a suspect. Votes and notes are not counted: their owner judges by the position of the
-//!   damage.
-//! * A partition that only the damaged bytes mention cannot be named.
+//! * When in doubt, a partition is a suspect. Votes and notes are not tracked; the log's owner assesses them by the
+//!   position of the corruption.
+//! * A partition that appears only in the corrupt bytes cannot be identified.
 
 use std::collections::BTreeSet;
 
@@ -15,27 +15,27 @@ use super::ends::Ends;
 use super::record::{CHECKPOINT, Kind, Record};
 use stela_types::ids::{Offset, PartitionKey};
 
-/// The partitions that one damaged place may have affected.
+/// The partitions that one corrupt range may have affected.
 #[derive(Debug, Default)]
 struct Question {
     damage: usize,
-    /// Known before the damage, with no evidence since.
+    /// Partitions that existed before the corruption and have not yet been shown to be intact.
     unproven: BTreeSet<PartitionKey>,
-    /// Entries are missing, or may be.
+    /// Partitions that have lost entries, or may have.
     lost: BTreeSet<PartitionKey>,
 }
 
-/// Checks the records of a log in their order.
+/// Assesses corruption while the records of a log are fed to it in order.
 #[derive(Debug, Default)]
 pub(super) struct DamageScope {
     ends: Ends,
     open: Vec<Question>,
-    /// The suspects of each damaged place, in order.
+    /// The suspect partitions of each corrupt range, in log order.
     suspects: Vec<BTreeSet<PartitionKey>>,
 }
 
 impl DamageScope {
-    /// The next bytes of the log are damaged.
+    /// Notes that the next bytes of the log are corrupt.
     pub(super) fn damage(&mut self) {
         let damage = self.suspects.len();
         self.suspects.push(BTreeSet::new());
@@ -46,7 +46,7 @@ impl DamageScope {
         });
     }
 
-    /// Takes the next record of the log.
+    /// Processes the next record of the log.
     pub(super) fn record(&mut self, record: &Record<'_>) {
         if record.kind == Kind::Ends {
             if record.flags & CHECKPOINT == 0 {
@@ -63,51 +63,52 @@ impl DamageScope {
     fn behind_damage(&mut self, record: &Record<'_>) {
         let known = self.ends.get(record.partition);
         let end = known.unwrap_or_default();
-        for question in &mut self.open {
-            let unproven = question.unproven.contains(&record.partition);
+        for assessment in &mut self.open {
+            let unproven = assessment.unproven.contains(&record.partition);
             match record.kind {
                 Kind::Entry => {
                     let follows = record.offset == Offset(end.offset.0.saturating_add(1));
-                    // In another epoch, the last entries before it may have been cut and replaced within the damage.
+                    // If the epoch differs, the preceding entries may have been truncated and replaced within the
+                    // corrupt range.
                     let same = !unproven || record.epoch == end.epoch;
-                    question.unproven.remove(&record.partition);
+                    assessment.unproven.remove(&record.partition);
                     if !(follows && same) {
-                        question.lost.insert(record.partition);
+                        assessment.lost.insert(record.partition);
                     }
                 }
-                // Earlier entries are void (R26), or the partition is gone.
+                // Earlier entries are obsolete (R26), or the partition has been removed.
                 Kind::Installed => {
-                    question.unproven.remove(&record.partition);
-                    question.lost.remove(&record.partition);
+                    assessment.unproven.remove(&record.partition);
+                    assessment.lost.remove(&record.partition);
                 }
                 Kind::Purge if record.offset == Offset(0) => {
-                    question.unproven.remove(&record.partition);
-                    question.lost.remove(&record.partition);
+                    assessment.unproven.remove(&record.partition);
+                    assessment.lost.remove(&record.partition);
                 }
                 Kind::Truncate if record.offset > end.offset => {
-                    question.lost.insert(record.partition);
+                    assessment.lost.insert(record.partition);
                 }
                 _ => {}
             }
         }
     }
 
-    /// Takes a record of the ends of all partitions.
+    /// Resolves the open assessments against the recorded ends of all partitions.
     fn evidence(&mut self, recorded: Ends) {
-        for mut question in self.open.drain(..) {
-            let whole = |key: &PartitionKey| self.ends.get(*key) == recorded.get(*key);
-            question.lost.extend(question.unproven.into_iter().filter(|key| !whole(key)));
-            question.lost.extend(recorded.partitions().filter(|key| !whole(key)));
-            self.suspects[question.damage] = question.lost;
+        for mut assessment in self.open.drain(..) {
+            let is_intact = |key: &PartitionKey| self.ends.get(*key) == recorded.get(*key);
+            assessment.lost.extend(assessment.unproven.into_iter().filter(|key| !is_intact(key)));
+            assessment.lost.extend(recorded.partitions().filter(|key| !is_intact(key)));
+            self.suspects[assessment.damage] = assessment.lost;
         }
         self.ends = recorded;
     }
 
-    /// The end of the log. Returns the end of each partition, and the suspects of each damaged place.
+    /// Finishes at the end of the log. Returns the end of each partition, and the suspects of each corrupt range.
     pub(super) fn finish(mut self) -> (Ends, Vec<BTreeSet<PartitionKey>>) {
-        for mut question in self.open {
-            question.lost.append(&mut question.unproven);
-            self.suspects[question.damage] = question.lost;
+        for mut assessment in self.open {
+            assessment.lost.append(&mut assessment.unproven);
+            self.suspects[assessment.damage] = assessment.lost;
         }
         (self.ends, self.suspects)
     }

@@ -1,7 +1,7 @@
-//! The end of each partition (R30), as it follows from the appended records.
+//! Tracks the last entry of each partition, derived from the appended records (R30).
 //!
-//! **Invariant**: appends and recovery apply the same function to the same records, and so arrive at the same ends.
-//! That is why the first record of a segment is evidence about the previous segment.
+//! **Invariant**: appends and recovery apply the same function to the same records, so they compute the same ends. The
+//! first record of a segment can therefore be used to verify the previous segment.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -16,7 +16,7 @@ pub struct End {
     pub offset: Offset,
     /// The epoch of the last entry.
     pub epoch: Epoch,
-    /// The highest epoch in which the replica has acted. It reveals a lost `EpochStart`.
+    /// The highest epoch in which the replica has participated. It reveals a lost `EpochStart` record.
     pub acted: Epoch,
 }
 
@@ -88,7 +88,7 @@ impl Ends {
                 (0..8).fold(0, |sum, byte| sum | u64::from(item[i + byte]) << (8 * byte))
             };
             let halves = u64_at(0);
-            // The two halves of a u64: no truncation.
+            // Both casts are lossless, because each takes one half of a u64.
             let key =
                 PartitionKey::new((halves & u64::from(u32::MAX)) as u32, (halves >> 32) as u32);
             (
@@ -104,7 +104,8 @@ impl Ends {
     }
 }
 
-/// Mixes two small numbers. Partition keys come from the cluster itself, so nobody can choose them to collide.
+/// A fast hasher for two small integers. The cluster assigns partition keys, so an attacker cannot choose colliding
+/// ones.
 #[derive(Default)]
 pub(super) struct Mix(u64);
 

@@ -1,4 +1,4 @@
-//! The errors of the log, by what the caller can do about them.
+//! The errors of the log, grouped by how the caller can respond.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,31 +6,31 @@ use std::sync::Arc;
 
 use super::{LogId, Malformed, Position};
 
-/// Why a log cannot be opened. [`Newer`](Self::Newer), [`Foreign`](Self::Foreign), [`Unreadable`](Self::Unreadable) and
-/// [`Options`](Self::Options) change nothing on disk.
+/// The reason a log cannot be opened. After [`Newer`](Self::Newer), [`Foreign`](Self::Foreign),
+/// [`Unreadable`](Self::Unreadable) and [`Options`](Self::Options), nothing on disk has changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// A newer version wrote it.
+    /// The log was written by a newer version.
     #[error("{} holds {what}, which this version does not know (it knows format {}); start the newer version again, nothing was changed", path.display(), super::segment::FORMAT)]
     Newer {
         /// The file.
         path: PathBuf,
-        /// The part that is unknown.
+        /// A description of the unsupported element.
         what: String,
         /// The format version, or the number of the unknown kind.
         version: u32,
     },
-    /// A file of another log is in the directory.
+    /// The directory contains a file of another log.
     #[error("{} belongs to log {found}, the others to log {ours}; move it out of the directory, nothing was changed", path.display())]
     Foreign {
         /// The file.
         path: PathBuf,
-        /// The identity of the log that it belongs to.
+        /// The id of the log that the file belongs to.
         found: LogId,
-        /// The identity of the log that the other files belong to.
+        /// The id of the log that the other files belong to.
         ours: LogId,
     },
-    /// There are segments, but the beginning of none is readable.
+    /// Segments exist, but none has a readable beginning.
     #[error("no segment in {} is readable; move the directory aside and rebuild this copy from a replica, nothing was changed", dir.display())]
     Unreadable {
         /// The directory.
@@ -56,11 +56,12 @@ impl OpenError {
     }
 }
 
-/// Why nothing was appended. The log stays usable, except after [`Fatal`](Self::Fatal) and [`Closed`](Self::Closed).
+/// The reason an append failed without appending anything. The log stays usable, except after [`Fatal`](Self::Fatal)
+/// and [`Closed`](Self::Closed).
 #[derive(Debug, thiserror::Error)]
 pub enum AppendError {
     /// The batch does not fit into a segment.
-    #[error("a batch of {bytes} bytes does not fit into a segment, {max} would")]
+    #[error("a batch of {bytes} bytes does not fit into a segment; the maximum is {max}")]
     TooLarge {
         /// The length of the batch.
         bytes: u64,
@@ -82,7 +83,7 @@ pub enum AppendError {
 }
 
 impl AppendError {
-    /// Whether the disk is full. Then a later append may succeed.
+    /// Returns whether the disk is full, in which case a later append may succeed.
     #[must_use]
     pub fn is_full(&self) -> bool {
         let kinds = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
@@ -90,8 +91,7 @@ impl AppendError {
     }
 }
 
-/// A sync failed, or the log was dropped before it was synced. Records that are not reported as synced now never will
-/// be.
+/// A sync failed, or the log was dropped before it was synced. The synced position will never advance again.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("the log cannot be synced: {0}")]
 pub struct Fatal(pub Arc<str>);
@@ -102,7 +102,7 @@ impl From<Fatal> for io::Error {
     }
 }
 
-/// Why a record cannot be read.
+/// The reason a record cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// The record was purged.
@@ -110,10 +110,10 @@ pub enum ReadError {
     Purged {
         /// The requested position.
         at: Position,
-        /// The oldest position that is kept.
+        /// The oldest retained position.
         start: Position,
     },
-    /// Nothing was written there, or it is damaged.
+    /// No record was written at the position, or the record is corrupt.
     #[error("there is no record at {at}")]
     Absent {
         /// The requested position.

@@ -1,6 +1,6 @@
 //! The file names in a log's directory: `<number>.seg` for segments, and `<n>.spare` for future ones.
 //!
-//! Other files are left alone.
+//! Other files are ignored.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use crate::fs;
 
-/// The highest segment number: a position must fit into 64 bits.
+/// Segment numbers are limited so that a position fits into 64 bits.
 const HIGHEST: u64 = u32::MAX as u64;
 const SEGMENT: &str = "seg";
 const SPARE: &str = "spare";

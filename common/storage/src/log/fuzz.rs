@@ -1,7 +1,7 @@
-//! Checks for fuzzing: logs that the input describes, whole or damaged, and raw records.
+//! Fuzz targets for raw records, and for the recovery of intact and corrupt logs.
 //!
-//! Checksums would stop nearly every random input at once. So the input describes batches, which get valid checksums, and
-//! damage that is done to the files afterwards.
+//! Checksums would reject almost all random input immediately. The input therefore describes batches, which get valid
+//! checksums, and corruption that is then applied to the files.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,10 +17,10 @@ use stela_types::ids::{Epoch, Offset, PartitionKey};
 const LENGTH: u64 = Options::LEAST;
 const ID: LogId = LogId([7; 16]);
 
-/// Reads raw records, as a follower receives them. Their checksums are made valid first.
+/// Parses raw records as a follower receives them, after fixing their checksums.
 ///
 /// # Panics
-/// A record is not written as it was read, or records have more bytes than there are.
+/// If a record does not round-trip, or the records extend beyond the input.
 pub fn records(input: &[u8]) {
     let _ = parse(input).count();
     let mut bytes = input.to_vec();
@@ -57,12 +57,12 @@ pub fn records(input: &[u8]) {
     assert!(read <= bytes.len(), "records are within the bytes");
 }
 
-/// Opens a log in the empty directory `dir`.
+/// Builds the log that `input` describes in the empty directory `dir`, and recovers it.
 ///
 /// # Panics
-/// * Recovery does not find what was written, or finds something else.
-/// * It finds other records when it is repeated.
-/// * A log whose tail is cut lacks more than its last records.
+/// * If recovery does not find exactly what was written.
+/// * If a second recovery finds different records.
+/// * If a log with a truncated tail loses more than its last records.
 pub fn recovery(input: &[u8], dir: &Path) {
     let mut input = Input(input);
     let cut = u64::from(input.number());
@@ -70,18 +70,18 @@ pub fn recovery(input: &[u8], dir: &Path) {
     while !input.0.is_empty() && image.files.len() < 4 {
         image.step(&mut input);
     }
-    // Without files a log is created.
+    // Without any files, opening would just create a new log.
     if image.files.is_empty() {
         return;
     }
-    let whole = image.damage == 0;
+    let intact = image.damage == 0;
     let written = std::mem::take(&mut image.written);
     image.write(dir);
     let Some((found, recovery)) = open_twice(dir) else {
-        assert!(!whole, "a whole log can be opened");
+        assert!(!intact, "a whole log can be opened");
         return;
     };
-    if whole {
+    if intact {
         assert_eq!(found, written, "everything that was written is there");
         assert_eq!((recovery.damage, recovery.torn), (Vec::new(), None), "nothing is damaged");
         let (mark, end) = (image.mark, image.at());
@@ -102,7 +102,7 @@ pub fn recovery(input: &[u8], dir: &Path) {
 /// The position and the bytes of each record.
 type Records = Vec<(Position, Vec<u8>)>;
 
-/// Inspects the log in `dir` and opens it twice: that must lead to the same each time.
+/// Inspects the log in `dir` and opens it twice, checking that all three results agree.
 fn open_twice(dir: &Path) -> Option<(Records, Recovery)> {
     let inspected = inspect(&Disk::real(), dir);
     let (records, first) = match (open(dir), &inspected) {
@@ -117,7 +117,7 @@ fn open_twice(dir: &Path) -> Option<(Records, Recovery)> {
     let (again, second) = open(dir).expect("a log that was opened can be opened again");
     assert_eq!(records, again, "the same records are found again");
     assert_eq!((second.torn, &second.ends), (None, &first.ends), "recovery is complete");
-    // A header has no records, and may have been replaced.
+    // Ignore corrupt headers, which hold no records and may have been repaired.
     let lost = |recovery: &Recovery| {
         let records = recovery.damage.iter().filter(|damage| damage.at.0 % LENGTH >= HEADER);
         records.map(|damage| damage.at).collect::<Vec<_>>()
@@ -141,7 +141,7 @@ fn open(dir: &Path) -> Result<(Records, Recovery), OpenError> {
     Ok((records, recovery))
 }
 
-/// The rest of the input. It has zeros behind its end.
+/// The unread input. Reads past its end return zeros.
 struct Input<'a>(&'a [u8]);
 
 impl<'a> Input<'a> {
@@ -165,18 +165,18 @@ impl<'a> Input<'a> {
 /// A record of a batch: its kind, flags, partition, offset, epoch and body.
 type New<'a> = (Kind, u8, PartitionKey, u64, u64, &'a [u8]);
 
-/// The files of a log.
+/// An in-memory model of a log's files.
 struct Image {
-    /// The bytes in use of each segment.
+    /// The used bytes of each segment.
     files: BTreeMap<u64, Vec<u8>>,
-    /// The last segment.
+    /// The number of the last segment.
     number: u64,
     ends: Ends,
-    /// Everything before it was synced.
+    /// The position up to which the log was synced.
     mark: Position,
-    /// The records, without those that only the log itself reads.
+    /// The records, excluding the log's internal ones.
     written: Records,
-    /// How many changes were made that no log makes.
+    /// The number of corruptions applied.
     damage: usize,
 }
 
@@ -195,13 +195,13 @@ impl Image {
         image
     }
 
-    /// The end of the log.
+    /// Returns the end of the log.
     fn at(&self) -> Position {
         let used = self.files.get(&self.number).map_or(0, Vec::len);
         Position(self.number * LENGTH + used as u64)
     }
 
-    /// Begins a segment behind that end of the previous one.
+    /// Starts a segment that records `previous` as the end of the previous one.
     fn roll(&mut self, previous: Position) {
         self.number += 1;
         let header = Header { id: ID, number: self.number, length: LENGTH };
@@ -238,7 +238,7 @@ impl Image {
         }
     }
 
-    /// Does what the next bytes of the input say.
+    /// Applies the step that the next input bytes encode.
     fn step(&mut self, input: &mut Input<'_>) {
         let what = input.byte();
         match what % 16 {
@@ -249,7 +249,7 @@ impl Image {
                 let mut records = Vec::new();
                 for _ in 0..=(what >> 4) % 4 {
                     let [kind, offset, epoch, len] = [(); 4].map(|()| input.byte());
-                    // Small numbers, and some of the largest.
+                    // Mostly small numbers, plus a few close to `u64::MAX`.
                     let number =
                         |n: u8| if n < 250 { n.into() } else { u64::MAX - u64::from(n % 5) };
                     let partition = PartitionKey::new(1, (kind >> 4).into());
@@ -269,7 +269,7 @@ impl Image {
                 let body = self.ends.encode();
                 self.append(&[(Kind::Ends, CLEAN, PartitionKey::default(), 0, 0, &body)]);
             }
-            // From here on the log is damaged, or says what no log says.
+            // The remaining steps corrupt the log, or write records that a real log never would.
             11 => {
                 self.damage += 1;
                 let flags = [0, CLEAN, CHECKPOINT, CLEAN | CHECKPOINT][usize::from(what >> 6)];
@@ -293,7 +293,7 @@ impl Image {
                 let Some(file) = self.files.get_mut(&number) else { return };
                 match (what % 16, len) {
                     (14, 0) => _ = self.files.remove(&number),
-                    // Shorter than a segment ever is: see `write`.
+                    // This may leave the file shorter than any real segment; see `write`.
                     (14, _) => file.truncate(at % (file.len() + 1)),
                     _ => {
                         let change = input.byte();
@@ -308,7 +308,7 @@ impl Image {
         }
     }
 
-    /// Cuts the last segment after that many bytes.
+    /// Truncates the last segment to `len` bytes.
     fn cut(&mut self, len: u64) {
         if let Some(file) = self.files.get_mut(&self.number) {
             file.truncate(usize::try_from(len).unwrap_or(usize::MAX));
@@ -322,7 +322,7 @@ impl Image {
         }
         for (number, used) in &self.files {
             let mut bytes = used.clone();
-            // A file that was cut into its header has lost its end.
+            // A file that was truncated within its header is not padded.
             if bytes.len() as u64 >= HEADER {
                 bytes.resize(LENGTH as usize, 0);
             }
@@ -335,22 +335,23 @@ impl Image {
 mod tests {
     use super::*;
 
-    /// Found by fuzz target `storage`: the first segment has lost its end, and what follows was never marked as synced.
-    /// The first start removed that, and the next one found nothing that it could read.
+    /// Regression test from the fuzz target `storage`. The first segment has lost its end, and the following data was
+    /// never marked as synced. Recovery removes that data, and must leave a log that can be opened again.
     #[test]
     fn a_log_that_can_be_opened_once_can_be_opened_again() {
         let dir = tempfile::tempdir().unwrap();
         recovery(b"epnchs-,\x93\0\0\0\x8d\xff\xff\xff", dir.path());
     }
 
-    /// Found by the same target: the only header that could be read was that of a segment which was removed.
+    /// Regression test from the fuzz target `storage`. The only readable header belongs to a segment that recovery
+    /// removes.
     #[test]
     fn a_log_with_one_readable_header_keeps_one() {
         let dir = tempfile::tempdir().unwrap();
         let mut image = Image::new();
         image.append(&[(Kind::Entry, 0, PartitionKey::new(1, 1), 1, 1, b"row")]);
         let end = image.at();
-        // What follows is not connected to it.
+        // Skip a segment number, so that the next segment does not continue this one.
         image.number += 1;
         image.roll(image.at());
         image.files.get_mut(&1).unwrap()[..HEADER as usize].fill(1);
@@ -359,8 +360,8 @@ mod tests {
         assert_eq!((records.len(), found.torn.map(|torn| torn.at)), (1, Some(end)), "{found:?}");
     }
 
-    /// Found by the same target: the end of a segment is damaged, the next one is missing, and what follows is cut. Only
-    /// that showed that there had been more.
+    /// Regression test from the fuzz target `storage`. The end of a segment is corrupt, the next segment is missing,
+    /// and recovery truncates the one after it, which was the only evidence of the lost data.
     #[test]
     fn damage_up_to_the_end_of_the_last_segment_stays_known() {
         let dir = tempfile::tempdir().unwrap();

@@ -48,7 +48,7 @@ impl Running {
         self.shared.syncing.stop();
         self.shared.spares.stop();
         for thread in self.threads.lock().drain(..) {
-            // The last handle may be dropped on the sync thread, within the owner's reaction to a failed sync.
+            // The last handle may be dropped on the sync thread itself, in the owner's callback for a failed sync.
             if thread.thread().id() != std::thread::current().id() && thread.join().is_err() {
                 tracing::error!(dir = %self.shared.dir.display(), "a thread of the log panicked");
             }
@@ -67,7 +67,7 @@ impl Log {
         Self { running: Arc::new(Running { shared, threads: Mutex::default() }) }
     }
 
-    /// Sets the threads of the log. Dropping the log ends them.
+    /// Takes ownership of the log's threads, which stop when the log is dropped.
     pub(super) fn adopt(&self, threads: Vec<JoinHandle<()>>) {
         self.running.threads.lock().extend(threads);
     }
@@ -76,54 +76,54 @@ impl Log {
         &self.running.shared
     }
 
-    /// Appends these records as one batch: all of them or, after an error, none. They are not synced yet.
+    /// Appends the records atomically as one batch. They are not synced yet when this returns.
     ///
     /// # Errors
-    /// [`AppendError`] says whether the log stays usable.
+    /// See [`AppendError`] for whether the log stays usable.
     pub fn append(&self, records: &[NewRecord<'_>]) -> Result<Appended, AppendError> {
-        let pieces: Vec<Piece<'_>> = records.iter().map(|record| Piece::New(*record)).collect();
-        self.shared().append(&pieces, Duration::ZERO)
+        let batch: Vec<Piece<'_>> = records.iter().map(|record| Piece::New(*record)).collect();
+        self.shared().append(&batch, Duration::ZERO)
     }
 
-    /// Like [`append`](Self::append), for records to encode and for records that arrive as bytes.
+    /// Like [`append`](Self::append), but also accepts records that are already encoded.
     ///
     /// # Errors
-    /// [`AppendError`] says whether the log stays usable.
-    pub fn append_mixed(&self, pieces: &[Piece<'_>]) -> Result<Appended, AppendError> {
-        self.shared().append(pieces, Duration::ZERO)
+    /// See [`AppendError`] for whether the log stays usable.
+    pub fn append_mixed(&self, records: &[Piece<'_>]) -> Result<Appended, AppendError> {
+        self.shared().append(records, Duration::ZERO)
     }
 
-    /// Like [`append_mixed`](Self::append_mixed), for records whose sync may wait for `patience`. They are synced
-    /// earlier if others are.
+    /// Like [`append_mixed`](Self::append_mixed), but allows the sync to be delayed by up to `max_sync_delay`. The
+    /// records are synced earlier if another append triggers a sync.
     ///
     /// # Errors
-    /// [`AppendError`] says whether the log stays usable.
+    /// See [`AppendError`] for whether the log stays usable.
     pub fn append_within(
         &self,
-        pieces: &[Piece<'_>],
-        patience: Duration,
+        records: &[Piece<'_>],
+        max_sync_delay: Duration,
     ) -> Result<Appended, AppendError> {
-        self.shared().append(pieces, patience)
+        self.shared().append(records, max_sync_delay)
     }
 
-    /// The time in which a thread was the only one that could append, since the log was opened.
+    /// Returns the total time for which appends have held the append lock since the log was opened.
     #[must_use]
     pub fn appending(&self) -> Duration {
         Duration::from_nanos(self.shared().appending.load(Ordering::Relaxed))
     }
 
-    /// Frees the space of a segment that was prepared and is not in use. Returns `false` if there is none.
+    /// Deletes one spare segment to free disk space. Returns `false` if there is none.
     pub fn make_room(&self) -> bool {
         self.shared().spares.give_up()
     }
 
-    /// How long its syncs took.
+    /// Returns a histogram of sync durations.
     #[must_use]
     pub fn sync_times(&self) -> Histogram {
         self.shared().syncing.took()
     }
 
-    /// When the running sync began. `None`: no sync is running.
+    /// Returns when the current sync started, or `None` if no sync is running.
     #[must_use]
     pub fn syncing_since(&self) -> Option<Millis> {
         self.shared().syncing.since()
@@ -132,68 +132,68 @@ impl Log {
     /// Reads the record at `at`, a position that an append or a walk has returned.
     ///
     /// # Errors
-    /// The record was purged or is damaged, or there is none.
+    /// The record was purged, is corrupt, or does not exist.
     #[inline]
     pub fn read(&self, at: Position) -> Result<RecordRef, ReadError> {
         self.shared().read(at)
     }
 
-    /// The segment that contains `at`, to read from it directly.
+    /// Returns the segment that contains `at`, for reading from it directly.
     ///
     /// # Errors
-    /// The record was purged or is damaged, or there is none.
+    /// The record was purged, is corrupt, or does not exist.
     #[inline]
     pub fn hold(&self, at: Position) -> Result<SegmentRef, ReadError> {
         self.shared().hold(at)
     }
 
-    /// Walks the records from `from`, or from the start of the log if that is later.
+    /// Iterates over the records from `from`, or from the start of the log if that is later.
     #[must_use]
     pub fn walk(&self, from: Position) -> Walk {
         Walk::new(self.running.shared.clone(), from)
     }
 
-    /// Verifies about `step` bytes from a position on, as the disk has them and not the page cache. `None`: there is no
-    /// more that is synced.
+    /// Verifies about `step` bytes starting at `from`, reading from the disk rather than the page cache. Returns `None`
+    /// when no synced data is left.
     ///
     /// # Errors
-    /// An I/O error that says nothing about the data.
+    /// An I/O error that does not imply corruption.
     pub fn verify(&self, from: Position, step: u64) -> io::Result<Option<Verified>> {
         self.shared().verify(from, step)
     }
 
-    /// The identity of the log.
+    /// Returns the id of the log.
     #[must_use]
     pub fn id(&self) -> LogId {
         self.shared().id
     }
 
-    /// The end of the last appended record.
+    /// Returns the end of the last appended record.
     #[must_use]
     pub fn end(&self) -> Position {
         self.shared().end()
     }
 
-    /// The oldest position that is kept.
+    /// Returns the oldest retained position.
     #[must_use]
     pub fn start(&self) -> Position {
         self.shared().start()
     }
 
-    /// Everything before this position survives a power loss.
+    /// Returns the synced position. Everything before it survives a power loss.
     #[must_use]
     pub fn synced(&self) -> Position {
         self.shared().syncing.synced()
     }
 
-    /// Reports [`synced`](Self::synced) as it grows. The channel closes when the log ends or a sync fails.
+    /// Subscribes to changes of [`synced`](Self::synced). The channel closes when the log stops or a sync fails.
     #[must_use]
     pub fn watch_synced(&self) -> watch::Receiver<Position> {
         self.shared().syncing.watch()
     }
 
-    /// Sets the checkpoint that each later segment begins with. It must have everything that the owner still needs from
-    /// earlier records, so that their segments can be freed.
+    /// Sets the checkpoint that is written at the start of each later segment. It must contain everything that the
+    /// owner still needs from earlier records, so that their segments can be freed.
     pub fn set_checkpoint(&self, checkpoint: Vec<u8>) {
         *self.shared().checkpoint.lock() = Some(checkpoint);
     }
@@ -206,7 +206,7 @@ impl Log {
         self.shared().purge(upto)
     }
 
-    /// The disk space that the log uses.
+    /// Returns the disk space that the log uses.
     #[must_use]
     pub fn size(&self) -> LogSize {
         let shared = self.shared();
@@ -214,11 +214,12 @@ impl Log {
         LogSize { bytes: (segments + spares) as u64 * shared.length, segments, spares }
     }
 
-    /// Stops the log cleanly: syncs all appends, writes the clean mark, syncs it, and ends the threads. Later appends
-    /// fail, but reads still work. On a closed log, or after a failed sync, it does nothing.
+    /// Shuts the log down cleanly: syncs all appends, writes and syncs the clean-shutdown record, and stops the
+    /// threads. Later appends fail, but reads still work. Writes nothing if the log is already closed or a sync has
+    /// failed.
     ///
     /// # Errors
-    /// The mark could not be written. The next start treats the stop as unclean.
+    /// The clean-shutdown record could not be written. The next start treats the shutdown as unclean.
     pub fn close(&self) -> io::Result<()> {
         let shared = self.shared();
         if !shared.shut() {

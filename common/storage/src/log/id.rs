@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// The random identity of a log, chosen when it is created. Each segment header has it, and it seeds the batch
+/// The random id of a log, chosen when the log is created. It is stored in each segment header and seeds the batch
 /// checksums.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LogId(pub [u8; 16]);

@@ -1,4 +1,4 @@
-//! Inspects a log without opening it. Every byte is verified, as at a start, and nothing is changed.
+//! Inspects a log without opening it. Every byte is verified as in recovery, but nothing is changed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,21 +22,20 @@ pub struct Inspection {
     pub end: Position,
     /// Whether the log was stopped cleanly.
     pub clean: bool,
-    /// The tail that a start would cut. It was never reported as synced.
+    /// The torn tail that recovery would truncate. It was never reported as synced.
     pub torn: Option<Torn>,
-    /// Bytes that were synced and are not readable any more.
+    /// Ranges that were synced and are now corrupt.
     pub damage: Vec<Damage>,
     /// The end of each partition.
     pub ends: BTreeMap<PartitionKey, End>,
-    /// The first entry of each partition that is still in the log. Partitions whose first record is not an entry are
-    /// missing.
+    /// The offset of each partition's first retained entry. Partitions whose first record is not an entry are omitted.
     pub begins: BTreeMap<PartitionKey, Offset>,
 }
 
 /// Verifies the log in `dir`. No process may have it open.
 ///
 /// # Errors
-/// The same as [`Log::open`](super::Log::open): there is no log, or it is not readable at all.
+/// Fails like [`Log::open`](super::Log::open) if the log is completely unreadable, and also if there is no log.
 pub fn inspect(disk: &Disk, dir: &Path) -> Result<Inspection, OpenError> {
     let found = files::list(dir).map_err(OpenError::io(dir))?;
     let mut scan = scan::scan(disk, dir, &found.segments)?;

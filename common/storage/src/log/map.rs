@@ -1,8 +1,8 @@
-//! The memory map of a file.
+//! Read-only memory maps of files.
 //!
-//! **Invariants**: the map is read-only and as long as the file was when it was mapped. The file is never shortened
-//! while it is mapped. Slices are only taken of bytes that no longer change. Pages that the disk cannot read have other
-//! content, which no checksum fits.
+//! **Invariants**: a map has the length that the file had when it was mapped, and the file is never shortened while
+//! mapped. Slices cover only bytes that no longer change. Pages that the disk cannot read are replaced with filler,
+//! which fails every checksum.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -13,9 +13,10 @@ use crate::fs::File;
 
 /// A read-only map of a whole file, such as a segment or a snapshot.
 pub struct Map {
-    /// Dropped before the map. `None`: a page that the disk cannot read ends the process.
+    /// The registration with the `SIGBUS` handler, which must be dropped before the map. If it is `None`, an unreadable
+    /// page crashes the process.
     registered: Option<Registered>,
-    /// `None`: a file without bytes cannot be mapped.
+    /// `None` for an empty file, which cannot be mapped.
     map: Option<memmap2::Mmap>,
 }
 
@@ -27,25 +28,26 @@ impl Map {
         if file.is_empty()? {
             return Ok(Self { registered: None, map: None });
         }
-        // SAFETY: the file is ours (directory lock), and nobody in this process shortens a mapped file or changes
-        // bytes of which a slice was handed out (see above; slices are taken below the published end only).
+        // SAFETY: the directory lock keeps other processes away from the file. This process never shortens a mapped
+        // file or changes bytes that have been handed out as a slice (see above; slices are taken only below the
+        // published end).
         let map = unsafe { memmap2::Mmap::map(file.inner())? };
         Ok(Self { registered: Registered::new(&map), map: Some(map) })
     }
 
-    /// The length of the map in bytes.
+    /// Returns the length of the map in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.map.as_ref().map_or(0, |map| map.len())
     }
 
-    /// Whether there are no bytes.
+    /// Returns whether the map is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The bytes of this range, if the file has them.
+    /// Returns the bytes in `range`, or `None` if it is out of bounds.
     #[inline]
     #[must_use]
     pub fn get(&self, range: Range<usize>) -> Option<&[u8]> {
@@ -55,32 +57,32 @@ impl Map {
         }
     }
 
-    /// [Prefetches](prefetch) the bytes at this place.
+    /// [Prefetches](prefetch) up to 128 bytes starting at `at`.
     #[inline]
     pub fn fetch(&self, at: usize) {
         prefetch(self.get(at..(at + 128).min(self.len())).unwrap_or_default());
     }
 
-    /// All bytes, for a reader that is done with them before the file is written to again.
+    /// Returns all bytes. The caller must drop the slice before the file is written to again.
     #[must_use]
     pub fn all(&self) -> &[u8] {
         self.map.as_deref().unwrap_or_default()
     }
 
-    /// From the first to the last page that the disk could not read so far.
+    /// Returns the range from the first to the last page that the disk has failed to read.
     #[must_use]
     pub fn unreadable(&self) -> Option<Range<usize>> {
         let unreadable = self.registered.as_ref()?.unreadable()?;
         Some(unreadable.start..unreadable.end.min(self.len()))
     }
 
-    /// Whether some of these bytes may have been replaced because the disk could not read them.
+    /// Returns whether any of these bytes may have been replaced because the disk could not read them.
     #[must_use]
     pub fn is_unreadable(&self, range: Range<usize>) -> bool {
         self.unreadable().is_some_and(|pages| pages.start < range.end && range.start < pages.end)
     }
 
-    /// Hints that the map is now read sequentially, or (`false`) at random places.
+    /// Advises the kernel whether the map will be read sequentially.
     pub fn sequential(&self, sequential: bool) {
         let advice = if sequential { memmap2::Advice::Sequential } else { memmap2::Advice::Normal };
         if let Some(Err(error)) = self.map.as_ref().map(|map| map.advise(advice)) {
@@ -95,16 +97,16 @@ impl std::fmt::Debug for Map {
     }
 }
 
-/// Asks for these bytes to be loaded into the processor's cache, and does not wait for them.
+/// Starts loading these bytes into the CPU cache, without waiting for them.
 #[inline]
 pub fn prefetch(bytes: &[u8]) {
     const LINE: usize = 64;
-    // The last byte may be in a line of its own.
+    // The last byte may be in a cache line of its own.
     for byte in bytes.iter().step_by(LINE).chain(bytes.last()) {
         #[cfg(target_arch = "x86_64")]
         {
             use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-            // SAFETY: it reads nothing that the program sees, and the address is that of a byte.
+            // SAFETY: a prefetch has no observable effect, and the address comes from a valid reference.
             unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(byte).cast()) };
         }
         #[cfg(not(target_arch = "x86_64"))]

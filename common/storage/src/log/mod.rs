@@ -1,24 +1,27 @@
 //! The segment log: an append-only log of checksummed records in segment files. The Raft log and the log of each tablet
 //! use it.
 //!
-//! **On disk** a segment is a file of fixed length, named by its number. It has a header page and then batches, each a
-//! header with its records. A [`Position`] is segment number times segment length plus byte, so it always grows.
+//! **On disk**, a segment is a fixed-length file named by its number. It holds a header page followed by batches, each
+//! consisting of a header and its records. A [`Position`] is `segment number * segment length + byte offset`, so
+//! positions only increase.
 //!
 //! **Invariants**
-//! * One `pwrite` per batch under the append lock. Syncs run on a thread of their own, never under that lock. An idle
-//!   log syncs at once; a busy one collects appends into each sync.
-//! * What [`Log::synced`] reports survives a power loss. A failed sync is fatal: nothing is reported afterwards (H7).
-//! * Blocks are written before they are used, if there is time for it: segments are filled with zeroes ahead, or
-//!   recycled. The batch checksum is seeded with the log's identity and the segment's number, so old content of a
-//!   recycled file never validates (R25).
-//! * The log is never rewritten: a record says that entries are cut. The order of records is the order of their
-//!   positions (R26).
-//! * Recovery distinguishes an unacknowledged tail, which it cuts, from damage, which it reports (R24, R30).
-//! * Files are mapped read-only and are never shortened while mapped. `map.rs`, `unreadable.rs` and `checksum.rs`
-//!   have the only `unsafe` code.
-//! * A page that the disk cannot read is damage like any other, and does not end the process.
+//! * Each batch is one `pwrite` under the append lock. Syncs run on a dedicated thread, never under that lock. An idle
+//!   log syncs immediately, and a busy one groups appends into each sync (group commit).
+//! * Everything before [`Log::synced`] survives a power loss. A failed sync is fatal: the synced position never
+//!   advances again (H7).
+//! * Where time allows, blocks are allocated before use: segments are zero-filled in advance, or recycled. The batch
+//!   checksum is seeded with the log's id and the segment's number, so the old contents of a recycled file never
+//!   validate (R25).
+//! * The log is never rewritten. Entries are truncated by appending a record, and records are ordered by position
+//!   (R26).
+//! * Recovery distinguishes a torn, unacknowledged tail, which it truncates, from corruption, which it reports (R24,
+//!   R30).
+//! * Files are mapped read-only and are never shortened while mapped. The only `unsafe` code is in `map.rs`,
+//!   `unreadable.rs` and `checksum.rs`.
+//! * A page that the disk cannot read is treated as corruption, and does not crash the process.
 //!
-//! The Raft storage and the tablet's node use it. It knows no roles, no commit offsets and no indexes.
+//! The Raft storage and the tablet's node use this module. It knows nothing about roles, commit offsets or indexes.
 
 mod append;
 mod batch;

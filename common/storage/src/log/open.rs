@@ -1,6 +1,7 @@
-//! Opening a log: a new one, or one that was stopped cleanly or by a crash.
+//! Creates a log, or recovers one after a clean shutdown or a crash.
 //!
-//! **Invariant**: everything that [`Log::open`] returns is on disk, and nothing that it does not return appears later.
+//! **Invariant**: every record that is visible after [`Log::open`] is on disk, and no record that it discards can
+//! reappear later.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,27 +29,27 @@ use stela_types::ids::PartitionKey;
 /// The result of recovery.
 #[derive(Clone, Debug, Default)]
 pub struct Recovery {
-    /// The log is new, or was stopped by [`Log::close`].
+    /// Whether the log is new or was shut down by [`Log::close`].
     pub clean: bool,
-    /// Where the log ended before it was opened. That is not before anything that [`Log::synced`] has ever reported: if it
-    /// is, this is an older image of the disk, or the disk has lost what was synced.
+    /// The end of the log before it was opened. It is normally at least as high as any position that [`Log::synced`]
+    /// has reported. If it is lower, the disk was restored from an older snapshot or has lost synced data.
     pub end: Position,
-    /// Bytes that were synced and are not readable any more. A walk skips them.
+    /// Ranges that were synced and are now corrupt. A walk skips them.
     pub damage: Vec<Damage>,
-    /// The tail that was cut.
+    /// The torn tail that recovery truncated.
     pub torn: Option<Torn>,
-    /// The owner's checkpoint at the start of the log. It has what the owner needs from records that were freed.
+    /// The owner's checkpoint at the start of the log. It holds the state that the owner needs from purged records.
     pub checkpoint: Option<Vec<u8>>,
-    /// The end of each partition, including those whose records were freed.
+    /// The end of each partition, including those whose records were purged.
     pub ends: BTreeMap<PartitionKey, End>,
 }
 
 impl Log {
-    /// Opens the log in `dir`, or creates it. `on_fatal` is called once if a sync fails, on a thread of the log.
-    /// Records that are not reported as synced by then never will be, and the process should end (H7).
+    /// Opens the log in `dir`, or creates it. If a sync fails, `on_fatal` is called once, on one of the log's threads.
+    /// The synced position then never advances again, and the process should exit (H7).
     ///
     /// # Errors
-    /// [`OpenError`] says what to do. Except for I/O errors, nothing was changed on disk.
+    /// See [`OpenError`]. Except after an I/O error, nothing on disk has changed.
     pub fn open(
         disk: Disk,
         dir: &Path,
@@ -56,9 +57,9 @@ impl Log {
         on_fatal: impl Fn(io::Error) + Send + Sync + 'static,
     ) -> Result<(Self, Recovery), OpenError> {
         options.check()?;
-        let unusable = || OpenError::io(dir);
-        fs::create_dir_all(&disk, dir).map_err(unusable())?;
-        let mut files = files::list(dir).map_err(unusable())?;
+        let io_error = || OpenError::io(dir);
+        fs::create_dir_all(&disk, dir).map_err(io_error())?;
+        let mut files = files::list(dir).map_err(io_error())?;
         let new = files.segments.is_empty();
         if new {
             create(&disk, dir, &mut files, options.segment_bytes)?;
@@ -66,16 +67,16 @@ impl Log {
         let mut scan = scan::scan(&disk, dir, &files.segments)?;
         let mut plan = RecoveryPlan::new(dir, &mut scan)?;
         if new {
-            // It has just been created and synced.
+            // A new log has just been synced, so it needs no repair.
             (plan.clean, plan.tail) = (true, scan.end);
         }
         super::repair::repair(&disk, dir, &scan, &mut plan)?;
         if let Some(torn) = plan.torn {
-            tracing::warn!(dir = %dir.display(), at = %torn.at, bytes = torn.bytes, "cut a log tail that was never synced");
+            tracing::warn!(dir = %dir.display(), at = %torn.at, bytes = torn.bytes, "truncated a log tail that was never synced");
         }
         let next = plan.kept.last().map_or(0, |last| last.number + 1);
         let ready = spares(&disk, &files, &scan, next, plan.clean && plan.torn.is_none())?;
-        let names = files.spares.last_key_value().map_or(0, |(name, _)| *name);
+        let last_spare_id = files.spares.last_key_value().map_or(0, |(name, _)| *name);
 
         let mut openings = plan.kept.iter().filter_map(|found| scan.opening(found));
         let checkpoint = openings.next().and_then(|opening| opening.checkpoint);
@@ -101,13 +102,14 @@ impl Log {
         let list: Vec<&Segment> = segments.values().map(Arc::as_ref).collect();
         let (mut ends, damage) = recovery_plan::assess(dir, scan.length, &list, end, damage);
         let known = ends.sorted();
-        // Later segments must not record the ends of the suspects: that would prove them complete (R30).
+        // Later segments must not record the ends of suspect partitions, because the next recovery would take that as
+        // proof that they are intact (R30).
         damage.iter().for_each(|damage| ends.forget(&damage.suspects));
         let segment = segments.get(&number).cloned().ok_or_else(unreadable)?;
         segment.unseal();
 
         let recovery = Recovery { clean, end: found, damage, torn, checkpoint, ends: known };
-        let sparse = segment.file.is_sparse().map_err(unusable())?;
+        let sparse = segment.file.is_sparse().map_err(io_error())?;
         let (syncing, report) = Syncing::new(
             disk.clone(),
             dir.to_owned(),
@@ -118,7 +120,14 @@ impl Log {
         );
         let appender = Appender { seed: scan.seed(number), segment, at, ends, closed: false };
         let shared = Arc::new(Shared {
-            spares: Spares::new(disk.clone(), dir, scan.length, options.spares, ready, names),
+            spares: Spares::new(
+                disk.clone(),
+                dir,
+                scan.length,
+                options.spares,
+                ready,
+                last_spare_id,
+            ),
             disk,
             dir: dir.to_owned(),
             id: scan.id,
@@ -143,7 +152,7 @@ impl Log {
                 start("log-spares", &mut threads, fill)
             });
         log.adopt(threads);
-        started.map_err(unusable())?;
+        started.map_err(io_error())?;
         Ok((log, recovery))
     }
 }
@@ -157,7 +166,7 @@ fn start(
     Ok(())
 }
 
-/// Creates the first segment. It gets its name once all of it is on disk, so a log exists completely or not at all.
+/// Creates the first segment. It is renamed into place only after it is synced, so the creation of a log is atomic.
 fn create(disk: &Disk, dir: &Path, files: &mut Files, length: u64) -> Result<(), OpenError> {
     for path in files.spares.values() {
         disk.remove_file(path).map_err(OpenError::io(path))?;
@@ -165,16 +174,17 @@ fn create(disk: &Disk, dir: &Path, files: &mut Files, length: u64) -> Result<(),
     let id = LogId(rand::random());
     let number = 1; // position 0 is before everything
     let path = files::segment(dir, number);
-    let aside = files::spare(dir, files.spares.last_key_value().map_or(0, |(name, _)| *name) + 1);
+    let temp_path =
+        files::spare(dir, files.spares.last_key_value().map_or(0, |(name, _)| *name) + 1);
     files.spares.clear();
     let write = || {
         let bytes = append::first_bytes(id, length, number, &super::ends::Ends::default(), None)
             .map_err(io::Error::other)?;
-        let file = disk.create_new(&aside)?;
+        let file = disk.create_new(&temp_path)?;
         file.write_at(&bytes, 0)?;
         file.set_len(length)?;
         file.sync(Why::Recover)?;
-        disk.rename(&aside, &path)?;
+        disk.rename(&temp_path, &path)?;
         disk.sync_dir(dir, Why::Recover)
     };
     write().map_err(OpenError::io(&path))?;
@@ -182,8 +192,9 @@ fn create(disk: &Disk, dir: &Path, files: &mut Files, length: u64) -> Result<(),
     Ok(())
 }
 
-/// Returns the spares that may be used and removes the others. After an unclean stop all are removed: a power failure
-/// can leave batches of the next segment under a spare's name, and they would be valid there.
+/// Returns the reusable spares and removes the others. After an unclean shutdown all are removed, because a power
+/// failure can leave batches of the next segment under a spare's name, and they would become valid when the spare is
+/// used.
 fn spares(
     disk: &Disk,
     files: &Files,
@@ -193,21 +204,21 @@ fn spares(
 ) -> Result<Vec<Spare>, OpenError> {
     let mut ready = Vec::new();
     for path in files.spares.values() {
-        let unusable = || OpenError::io(path);
-        let file = disk.open_write(path).map_err(unusable())?;
+        let io_error = || OpenError::io(path);
+        let file = disk.open_write(path).map_err(io_error())?;
         let mut page = vec![0; HEADER as usize];
-        let whole = file.len().map_err(unusable())? == scan.length;
-        let past = whole
+        let has_full_length = file.len().map_err(io_error())? == scan.length;
+        let is_stale = has_full_length
             && match file.read_at(&mut page, 0).map(|()| Header::decode(&page)) {
                 Ok(FoundHeader::Good(header)) => header.id == scan.id && header.number < next,
                 Ok(FoundHeader::None) => true,
                 Ok(FoundHeader::Newer(_)) | Err(_) => false,
             };
-        if clean && past {
-            let filled = !file.is_sparse().map_err(unusable())?;
+        if clean && is_stale {
+            let filled = !file.is_sparse().map_err(io_error())?;
             ready.push(Spare { path: path.clone(), file, filled });
         } else {
-            disk.remove_file(path).map_err(unusable())?;
+            disk.remove_file(path).map_err(io_error())?;
         }
     }
     Ok(ready)

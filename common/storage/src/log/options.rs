@@ -6,11 +6,12 @@ use super::segment::HEADER;
 /// The options of a log.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The length of a new log's segments, 64 KiB to 1 GiB. An existing log keeps its own.
+    /// The segment length for a new log, from 64 KiB to 1 GiB. An existing log keeps its segment length.
     pub segment_bytes: u64,
-    /// The number of segments to prepare ahead.
+    /// The number of spare segments to prepare in advance.
     pub spares: usize,
-    /// Whether an idle log marks what is synced within a second (R24). Only tests that count batches turn it off.
+    /// Whether an idle log records its synced position within a second (R24). Only tests that count batches disable
+    /// this.
     pub mark_idle: bool,
 }
 
@@ -30,7 +31,7 @@ impl Options {
             return Ok(());
         }
         Err(OpenError::Options(format!(
-            "a segment of {} bytes; choose a multiple of {HEADER} from {} to {}",
+            "invalid segment size of {} bytes; it must be a multiple of {HEADER} from {} to {}",
             self.segment_bytes,
             Self::LEAST,
             Self::MOST

@@ -1,7 +1,7 @@
-//! Writes the blocks of a segment that is already in use: the first one of a new log, or one for which no filled spare
-//! was ready. So no append waits for it, and syncs soon get as fast as in other segments.
+//! Zero-fills a segment that is already in use: the first segment of a new log, or one for which no filled spare was
+//! ready. Appends do not have to wait for the allocation, and syncs soon become as fast as in other segments.
 //!
-//! **Invariant**: zeroes are written only after the end, under the append lock, in small steps.
+//! **Invariant**: zeros are written only after the end of the log, under the append lock, in small steps.
 
 use parking_lot::MutexGuard;
 
@@ -9,11 +9,11 @@ use super::shared::Shared;
 use super::spare;
 use crate::fs::Why;
 
-/// The bytes written while the lock is held once. It takes tens of microseconds.
+/// The number of bytes written per acquisition of the lock, which takes tens of microseconds.
 const CHUNK: u64 = 256 << 10;
 
 impl Shared {
-    /// Fills the segment with this number after its end, until the log moves on to the next one.
+    /// Zero-fills the unused part of segment `number`. Stops early if the log rolls to the next segment.
     pub(super) fn preallocate(&self, number: u64) {
         let (mut at, mut unsynced) = (0, 0);
         loop {
@@ -36,7 +36,7 @@ impl Shared {
             if unsynced >= spare::AT_ONCE || at == self.length {
                 unsynced = 0;
                 if let Err(error) = file.file.sync(Why::Prepare) {
-                    // These pages may also have appended batches (H7).
+                    // The failed pages may also hold appended batches, so the error is fatal (H7).
                     return self.syncing.fail(error);
                 }
             }

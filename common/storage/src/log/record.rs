@@ -1,11 +1,11 @@
-//! One record: its fields, and its bytes, which are the same in the log, on the wire and in `lost+found`.
+//! The record format, which is the same in the log, on the wire and in `lost+found`.
 //!
 //! ```text
 //! len u32 | crc32c u32 | kind u8 | flags u8 | reserved u16 | tid u32 | pid u32 | offset u64 | epoch u64 | commit_lag u32 | body
 //! ```
 //!
-//! Numbers are little endian. `len` counts header and body. **Invariants**: the checksum covers everything but itself
-//! and is not seeded, so a record can be sent unchanged (R25). No function here panics, whatever the bytes are.
+//! Numbers are little-endian, and `len` includes the header. **Invariants**: the checksum covers everything except
+//! itself and is not seeded, so a record can be replicated unchanged (R25). No input makes these functions panic.
 
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
@@ -16,26 +16,26 @@ pub const RECORD_HEADER: usize = 40;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Kind {
-    /// An entry. It has an offset of its partition.
+    /// A log entry, at an offset of its partition.
     Entry = 1,
-    /// The replica begins to act in `epoch`. The body is the owner's epoch history. It has no offset.
+    /// The replica starts participating in `epoch`. The body is the owner's epoch history, and the offset is unused.
     EpochStart = 2,
-    /// Entries of the partition above `offset` are void from here on. `epoch` is that of the entry at `offset`.
+    /// Discards the partition's earlier entries above `offset`. `epoch` is the epoch of the entry at `offset`.
     Truncate = 3,
-    /// Entries up to `offset` are deleted. If `offset` is 0 or at least that of the last entry, the whole partition is.
+    /// Deletes the entries up to `offset`. If `offset` is 0 or reaches the last entry, the entire partition is deleted.
     Purge = 4,
     /// The ends of all partitions (R30). Only the log writes it.
     Ends = 5,
     /// The vote of a Raft node.
     Vote = 6,
-    /// A note of the owner, opaque to the log.
+    /// A record of the log's owner, opaque to the log.
     Note = 7,
-    /// A received snapshot takes effect: the last entry of the partition is now `offset`, of `epoch` (R26).
+    /// A received snapshot was installed. The partition's last entry is now `offset`, in `epoch` (R26).
     Installed = 8,
 }
 
 impl Kind {
-    /// The kind with this number.
+    /// Returns the kind with this number, if there is one.
     #[must_use]
     pub fn from_number(number: u8) -> Option<Self> {
         Some(match number {
@@ -52,9 +52,9 @@ impl Kind {
     }
 }
 
-/// `Ends`: the log was stopped cleanly here.
+/// Flag of an `Ends` record that marks a clean shutdown.
 pub(super) const CLEAN: u8 = 1;
-/// `Ends`: the body is the owner's checkpoint instead.
+/// Flag of an `Ends` record whose body is the owner's checkpoint instead of the partition ends.
 pub(super) const CHECKPOINT: u8 = 2;
 
 /// A record to append.
@@ -68,10 +68,10 @@ pub struct NewRecord<'a> {
     pub offset: Offset,
     /// See [`Kind`].
     pub epoch: Epoch,
-    /// The offset of an entry minus the commit offset that its leader knew when it wrote the entry, saturating. After a
+    /// The entry's offset minus the commit offset that the leader knew when it wrote the entry, saturating. After a
     /// restart, `offset - commit_lag` is a lower bound of the commit offset.
     pub commit_lag: u32,
-    /// The parts of the body, in order.
+    /// The slices that are concatenated to form the body.
     pub body: &'a [&'a [u8]],
 }
 
@@ -96,23 +96,24 @@ pub struct Record<'a> {
 }
 
 impl Record<'_> {
-    /// Whether the checksum matches. Readers check it if the bytes may have been damaged since the log was opened.
+    /// Returns whether the checksum matches. Readers use this to detect corruption that occurred after the log was
+    /// opened.
     #[must_use]
     pub fn verify(&self) -> bool {
         fits(self.raw)
     }
 }
 
-/// The bytes are not a record.
+/// The bytes are not a valid record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed record: {0}")]
 pub struct Malformed(pub &'static str);
 
-/// Why bytes cannot be read as a record of this version.
+/// The reason bytes cannot be decoded as a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     Malformed(Malformed),
-    /// The checksum matches, so a newer version wrote it.
+    /// The kind or flags are unknown. If the checksum matches, a newer version wrote the record.
     Newer(u8),
 }
 
@@ -153,7 +154,9 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Record<'_>, Fault> {
         return malformed("shorter than a header");
     };
     let len = stored_len(header);
-    let Some(raw) = bytes.get(..len) else { return malformed("longer than what is there") };
+    let Some(raw) = bytes.get(..len) else {
+        return malformed("length exceeds the available bytes");
+    };
     let Some(body) = raw.get(RECORD_HEADER..) else {
         return malformed("length below that of a header");
     };
@@ -182,15 +185,15 @@ pub(super) fn check(bytes: &[u8]) -> Result<Record<'_>, Fault> {
     let raw = match &verdict {
         Ok(record) => record.raw,
         Err(Fault::Malformed(_)) => return verdict,
-        // The length is valid: the check for malformed records passed.
+        // The length is valid, because the record was not rejected as malformed.
         Err(Fault::Newer(_)) => {
             bytes.first_chunk().and_then(|h| bytes.get(..stored_len(h))).unwrap_or_default()
         }
     };
-    if fits(raw) { verdict } else { Err(Fault::Malformed(Malformed("checksum does not fit"))) }
+    if fits(raw) { verdict } else { Err(Fault::Malformed(Malformed("checksum mismatch"))) }
 }
 
-/// The checksum in the bytes of a record.
+/// Returns the checksum stored in an encoded record.
 #[inline]
 pub(super) fn stored_crc(raw: &[u8]) -> u32 {
     raw.first_chunk::<RECORD_HEADER>().map_or(0, |header| u32_at(header, 4))
@@ -219,14 +222,14 @@ fn u64_at(header: &[u8; RECORD_HEADER], at: usize) -> u64 {
     u64::from(u32_at(header, at)) | u64::from(u32_at(header, at + 4)) << 32
 }
 
-/// Iterates over consecutive raw records, as received from a leader, and verifies each checksum. It ends after the
-/// first error, since the start of the next record is then unknown.
+/// Iterates over consecutive raw records, as received from a leader, and verifies each checksum. Iteration stops after
+/// the first error, because the start of the next record is then unknown.
 #[must_use]
 pub fn parse(raw: &[u8]) -> Parse<'_> {
     Parse { rest: raw }
 }
 
-/// See [`parse`].
+/// The iterator returned by [`parse`].
 #[derive(Clone, Debug)]
 pub struct Parse<'a> {
     rest: &'a [u8],
@@ -287,7 +290,7 @@ mod tests {
     fn an_unknown_kind_is_newer_only_if_the_checksum_fits() {
         let mut bytes = raw(Kind::Entry, b"x");
         bytes[8] = 99;
-        assert_eq!(check(&bytes), Err(Fault::Malformed(Malformed("checksum does not fit"))));
+        assert_eq!(check(&bytes), Err(Fault::Malformed(Malformed("checksum mismatch"))));
         let crc = checksum(&bytes);
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
         assert_eq!(check(&bytes), Err(Fault::Newer(99)));

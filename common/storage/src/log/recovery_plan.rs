@@ -1,8 +1,9 @@
-//! Decides from a scan where the log ends and which parts of it are damaged (R24).
+//! Determines from a scan where the log ends and which ranges are corrupt (R24).
 //!
-//! A break below the largest mark is damage, since those bytes were synced. So is a break before the end of a file that
-//! is too short, or of bytes that the disk cannot read, as the marks may have been lost with them. The first other break
-//! is where the tail is torn: nothing after it was ever reported as synced, and it is cut.
+//! A break in the chain of batches below the highest sync mark is corruption, because those bytes were synced. The same
+//! applies to a break before the end of a truncated file or of unreadable pages, because sync marks may have been lost
+//! with them. The first break that is not corruption starts the torn tail. Nothing after it was ever reported as
+//! synced, so it is truncated.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -15,39 +16,39 @@ use super::segment::{HEADER, Segment};
 use super::{OpenError, Position, files};
 use stela_types::ids::PartitionKey;
 
-/// Bytes that were synced and are not readable any more. They stay as they are.
+/// A range that was synced and is now corrupt. Recovery leaves it in place.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
-    /// The segment file in which it begins.
+    /// The segment file in which the range starts.
     pub path: PathBuf,
-    /// The start of the damage.
+    /// The start of the range.
     pub at: Position,
-    /// The number of damaged bytes.
+    /// The length of the range in bytes.
     pub bytes: u64,
     /// The cause.
     pub reason: &'static str,
-    /// The partitions that are not proven to be complete (R30).
+    /// The partitions that could not be shown to be intact (R30).
     pub suspects: BTreeSet<PartitionKey>,
 }
 
-/// A tail that was never reported as synced. It is cut because part of it is missing.
+/// A tail that was never reported as synced. It is truncated because it was only partly written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Torn {
     /// The new end of the log.
     pub at: Position,
-    /// The distance from there to the end of the last valid bytes.
+    /// The distance from the new end to the end of the last valid bytes.
     pub bytes: u64,
 }
 
-/// What recovery will do and report.
+/// The changes that recovery will make, and the findings that it will report.
 pub(super) struct RecoveryPlan {
-    /// The segments that stay. The log continues after the `end` of the last one.
+    /// The segments to keep. The log continues after the `end` of the last one.
     pub(super) kept: Vec<FoundSegment>,
-    /// The segments that are removed with the torn tail.
+    /// The segments to remove as part of the torn tail.
     pub(super) dropped: Vec<FoundSegment>,
     /// The end of the log.
     pub(super) end: Position,
-    /// The start of the tail: nothing after it is known to be synced.
+    /// The start of the tail, after which nothing is known to be synced.
     pub(super) tail: Position,
     pub(super) clean: bool,
     pub(super) torn: Option<Torn>,
@@ -58,17 +59,18 @@ impl RecoveryPlan {
     /// Plans the recovery of the log in `dir`.
     ///
     /// # Errors
-    /// Nothing that stays is readable. Later starts would find no log at all, so the files are left as they are.
+    /// None of the segments to keep is readable. A repair would leave no log for later starts, so the files are left
+    /// unchanged.
     pub(super) fn new(dir: &Path, scan: &mut Scan) -> Result<Self, OpenError> {
-        let damaged = scan.mark.max(scan.short);
-        let torn_at = scan.breaks.iter().position(|one| one.cut >= damaged);
+        let corrupt = scan.mark.max(scan.short);
+        let torn_at = scan.breaks.iter().position(|one| one.cut >= corrupt);
         let torn = torn_at.map(|at| &scan.breaks[at]);
         let (end, clean) = torn.map_or((scan.end, scan.clean), |one| (one.cut, one.clean));
         let torn = torn.map(|one| Torn { at: one.cut, bytes: scan.end.0 - one.cut.0 });
-        let damaged = &scan.breaks[..torn_at.unwrap_or(scan.breaks.len())];
-        let damage = damaged.iter().map(|one| (one.bad.clone(), one.reason)).collect();
+        let corrupt = &scan.breaks[..torn_at.unwrap_or(scan.breaks.len())];
+        let corruption = corrupt.iter().map(|one| (one.bad.clone(), one.reason)).collect();
         let length = scan.length;
-        // A segment without any valid batch is dropped: the log continues at the end of the previous one.
+        // A segment without any valid batch is dropped, and the log continues at the end of the previous one.
         let (mut kept, dropped): (Vec<_>, Vec<_>) = std::mem::take(&mut scan.found)
             .into_iter()
             .partition(|found| found.number * length + HEADER < end.0);
@@ -78,36 +80,36 @@ impl RecoveryPlan {
         if !kept.iter().any(|found| found.readable) {
             return Err(OpenError::Unreadable { dir: dir.to_owned() });
         }
-        Ok(Self { kept, dropped, end, tail: scan.mark, clean, torn, damage })
+        Ok(Self { kept, dropped, end, tail: scan.mark, clean, torn, damage: corruption })
     }
 }
 
-/// The damaged bytes of this segment after its header.
+/// Returns the corrupt byte ranges of a segment, excluding its header page.
 pub(super) fn holes(
-    damage: &[(Range<u64>, &'static str)],
+    corruption: &[(Range<u64>, &'static str)],
     number: u64,
     length: u64,
 ) -> Vec<Range<u64>> {
-    let (first, behind) = (number * length + HEADER, (number + 1) * length);
-    let inside = damage
+    let (first, end) = (number * length + HEADER, (number + 1) * length);
+    let inside = corruption
         .iter()
-        .map(|(bad, _)| bad.start.max(first)..bad.end.min(behind))
+        .map(|(bad, _)| bad.start.max(first)..bad.end.min(end))
         .filter(|bad| !bad.is_empty());
     inside.map(|bad| bad.start - number * length..bad.end - number * length).collect()
 }
 
-/// Reads the records to find the end of each partition, and which partitions are complete.
+/// Replays the records to find the end of each partition and the suspects of each corrupt range.
 pub(super) fn assess(
     dir: &Path,
     length: u64,
     segments: &[&Segment],
     end: Position,
-    damage: Vec<(Range<u64>, &'static str)>,
+    corruption: Vec<(Range<u64>, &'static str)>,
 ) -> (Ends, Vec<Damage>) {
-    // Each segment begins with the ends of all partitions. Without damage, the last segment is enough.
-    let from = if damage.is_empty() { segments.len().saturating_sub(1) } else { 0 };
+    // Each segment starts with the ends of all partitions, so without corruption only the last segment is needed.
+    let from = if corruption.is_empty() { segments.len().saturating_sub(1) } else { 0 };
     let mut scope = DamageScope::default();
-    let mut ahead = damage.iter().map(|(bad, _)| bad.start).peekable();
+    let mut ahead = corruption.iter().map(|(bad, _)| bad.start).peekable();
     for segment in &segments[from..] {
         let (limit, _) = segment.end(end);
         let mut byte = HEADER;
@@ -124,13 +126,13 @@ pub(super) fn assess(
     }
     ahead.for_each(|_| scope.damage());
     let (ends, suspects) = scope.finish();
-    let damage = damage.into_iter().zip(suspects);
-    let damage = damage.map(|((bad, reason), suspects)| Damage {
+    let corruption = corruption.into_iter().zip(suspects);
+    let corruption = corruption.map(|((bad, reason), suspects)| Damage {
         path: files::segment(dir, bad.start / length),
         at: Position(bad.start),
         bytes: bad.end - bad.start,
         reason,
         suspects,
     });
-    (ends, damage.collect())
+    (ends, corruption.collect())
 }

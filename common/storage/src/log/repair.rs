@@ -1,18 +1,19 @@
 //! Makes the result of recovery durable before any of it is reported (R24, H7).
 //!
-//! Four steps, each durable before the next:
-//! 1. The valid tail after the largest mark is written again in place. Its bytes may only be in the page cache, and
-//!    after a failed sync the pages may be marked clean. Writing them again makes them dirty, so that a sync writes
-//!    them. The names of the segments are synced as well.
-//! 2. A batch without records after the tail says that everything before it is synced. It replaces marks that were
-//!    found only in the torn part, and it ends the state of a clean stop (R14). Damaged bytes before it are known as such
-//!    by it, so it takes the place of their end if they fill the segment.
-//! 3. If only headers that will be removed say which log this is, a segment that stays gets a new one.
-//! 4. The rest of the segment is zeroed, and later segments are removed. So nothing of the old tail reappears after
-//!    later appends (H6). Zeros also make a page usable that the disk could not read.
+//! The repair has four steps, each durable before the next starts:
+//! 1. The valid tail after the highest sync mark is rewritten in place. Its bytes may exist only in the page cache, and
+//!    after a failed sync the pages may be marked clean. Rewriting dirties them, so that a sync writes them. The
+//!    directory is synced as well.
+//! 2. An empty batch is written after the tail, as a sync mark for everything before it. It replaces marks that were
+//!    found only in the torn part, and it clears the clean-shutdown state (R14). The mark also identifies invalid bytes
+//!    before it as corruption, so if they extend to the end of the segment, it overwrites their last bytes.
+//! 3. If only segments that will be removed have a valid header, a retained segment gets a new header, which preserves
+//!    the log id.
+//! 4. The rest of the segment is zeroed and later segments are removed, so that the old tail cannot reappear after
+//!    later appends (H6). Zeroing also makes an unreadable page usable again.
 //!
-//! **Crashes**: after a crash between these steps, the next recovery handles the log in the same way, since the part
-//! that is cut was never reported.
+//! **Crashes**: after a crash between these steps, the next recovery handles the log in the same way, because the
+//! truncated part was never reported as synced.
 
 use std::ops::Range;
 use std::path::Path;
@@ -26,7 +27,7 @@ use crate::fs::{Disk, Why};
 
 const CHUNK: usize = 1 << 20;
 
-/// Carries out the repair. Afterwards the last kept segment ends after the new mark.
+/// Executes the repair. Afterwards, the last retained segment ends with the new sync mark.
 pub(super) fn repair(
     disk: &Disk,
     dir: &Path,
@@ -38,14 +39,16 @@ pub(super) fn repair(
         write_again(found, plan.tail, scan.length, &holes)?;
     }
     disk.sync_dir(dir, Why::Recover).map_err(OpenError::io(dir))?;
-    let whole = plan.clean && plan.torn.is_none();
+    let intact = plan.clean && plan.torn.is_none();
     if let Some(last) = plan.kept.last_mut() {
         let io = |last: &FoundSegment| OpenError::io(&last.path);
-        let room = scan.length - BATCH_HEADER as u64;
-        if last.end == scan.length && damaged_from(last, scan.length, &plan.damage) <= room {
-            last.end = room;
+        let last_mark_offset = scan.length - BATCH_HEADER as u64;
+        if last.end == scan.length
+            && damaged_from(last, scan.length, &plan.damage) <= last_mark_offset
+        {
+            last.end = last_mark_offset;
         }
-        // A file that is too short stays as it is, as evidence. The log continues in the next segment.
+        // A file that is too short is left unchanged as evidence, and the log continues in the next segment.
         if last.end + BATCH_HEADER as u64 <= scan.length {
             let at = Position(last.number * scan.length + last.end);
             let mut mark = vec![0; BATCH_HEADER];
@@ -54,13 +57,13 @@ pub(super) fn repair(
             last.file.sync(Why::Recover).map_err(io(last))?;
             last.end += BATCH_HEADER as u64;
         }
-        if !whole || last.map.unreadable().is_some() {
+        if !intact || last.map.unreadable().is_some() {
             spare::zero(&last.file, last.end..scan.length, &|| false).map_err(io(last))?;
             last.file.sync(Why::Recover).map_err(io(last))?;
         }
     }
-    let named = |found: &FoundSegment| matches!(found.header, FoundHeader::Good(_));
-    if !plan.kept.iter().any(named)
+    let has_header = |found: &FoundSegment| matches!(found.header, FoundHeader::Good(_));
+    if !plan.kept.iter().any(has_header)
         && let Some(found) = plan.kept.iter().rfind(|found| found.readable)
     {
         let header = Header { id: scan.id, number: found.number, length: scan.length };
@@ -79,17 +82,21 @@ pub(super) fn repair(
     disk.sync_dir(dir, Why::Recover).map_err(OpenError::io(dir))
 }
 
-/// The byte from which on all of the segment is damaged. What the disk cannot read and what a file is short of is found
-/// again in any case, and no damage here.
-fn damaged_from(last: &FoundSegment, length: u64, damage: &[(Range<u64>, &'static str)]) -> u64 {
+/// Returns the offset from which the rest of the segment is corrupt, or `length` if its end is intact. Also returns
+/// `length` for unreadable pages and short files, which every recovery detects without a sync mark.
+fn damaged_from(
+    last: &FoundSegment,
+    length: u64,
+    corruption: &[(Range<u64>, &'static str)],
+) -> u64 {
     if last.map.unreadable().is_some() || (last.map.len() as u64) < length {
         return length;
     }
-    let holes = recovery_plan::holes(damage, last.number, length);
+    let holes = recovery_plan::holes(corruption, last.number, length);
     holes.iter().find(|hole| hole.end == length).map_or(length, |hole| hole.start)
 }
 
-/// Writes the valid bytes from `tail` on again: those between the holes.
+/// Rewrites and syncs the valid bytes from `tail` onwards, skipping the holes.
 fn write_again(
     found: &FoundSegment,
     tail: Position,
@@ -110,7 +117,7 @@ fn write_again(
             continue;
         }
         let hole = holes.iter().map(|hole| hole.start).find(|start| *start > at);
-        // At most CHUNK: no truncation.
+        // The cast is lossless, because the length is at most one chunk.
         let len = (end.min(hole.unwrap_or(end)) - at).min(CHUNK as u64) as usize;
         found.file.read_at(&mut chunk[..len], at).map_err(io())?;
         found.file.write_again_at(&chunk[..len], at).map_err(io())?;

@@ -1,11 +1,12 @@
-//! Frees space: whole segments, the oldest first.
+//! Purges entire segments, oldest first.
 //!
 //! **Invariants**
-//! * A segment is freed only when the next one is synced. The first record of that one has everything that the owner
-//!   and the log need from earlier segments (R30).
-//! * Segments are freed one at a time, each synced before the next. So a crash never leaves a gap between segments.
-//! * A file is recycled only if it has no reader. Otherwise its name is removed, and the file is deleted with its last
-//!   reader.
+//! * A segment is freed only when the next one is synced, because the next one's opening batch holds everything that
+//!   the owner and the log need from earlier segments (R30).
+//! * Segments are freed one at a time, with a directory sync after each, so a crash never leaves a gap between
+//!   segments.
+//! * A file is recycled only if it has no readers. Otherwise it is unlinked, and its space is freed when the last
+//!   reader drops it.
 
 use std::io;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::fs::Why;
 
 impl Shared {
     pub(super) fn purge(&self, upto: Position) -> io::Result<()> {
-        let _alone = self.purge.lock();
+        let _purge_lock = self.purge.lock();
         // A position at the very end of a segment belongs to it.
         let synced = self.syncing.synced().0.saturating_sub(1) / self.length;
         let keep = synced.min(upto.0 / self.length);
@@ -49,9 +50,9 @@ impl Shared {
             return Err(error);
         }
         if let Err(error) = self.disk.sync_dir(&self.dir, Why::Purge) {
-            let told = io::Error::new(error.kind(), error.to_string());
+            let reported = io::Error::new(error.kind(), error.to_string());
             self.syncing.fail(error);
-            return Err(told);
+            return Err(reported);
         }
         match (spare, Arc::into_inner(segment)) {
             (Some(path), Some(Segment { file, .. })) => {

@@ -1,11 +1,12 @@
-//! Reads what is on disk: every batch is verified completely. Nothing is changed, and nothing is decided yet.
+//! The first phase of recovery, which verifies every batch on disk. It changes nothing and makes no decisions.
 //!
 //! **Invariants**
-//! * Each break in the chain of batches is recorded with the position where the log would end if it were cut there. The
-//!   search continues after it, since only later marks distinguish a torn tail from damage (R24).
-//! * What the disk cannot read is damage, and never a torn tail: it may have been synced.
+//! * Each break in the chain of batches is recorded with the position where the log would end if it were truncated
+//!   there. The scan continues after a break, because only later sync marks distinguish a torn tail from corruption
+//!   (R24).
+//! * Unreadable pages always count as corruption, never as a torn tail, because they may have been synced.
 //! * A batch is valid only with the seed of its segment and at its own position (R25).
-//! * A newer format anywhere ends the scan with an error.
+//! * A newer format anywhere aborts the scan with an error.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead as _};
@@ -20,31 +21,31 @@ use crate::fs::{Disk, File};
 
 const UNREADABLE: &str = "the disk cannot read it";
 
-/// A segment file as it was found.
+/// A segment file as found on disk.
 pub(super) struct FoundSegment {
     pub(super) number: u64,
     pub(super) path: PathBuf,
     pub(super) file: File,
     pub(super) map: Map,
     pub(super) header: FoundHeader,
-    /// The end of its last batch, as a byte of the file.
+    /// The file offset of the end of the last batch.
     pub(super) end: u64,
-    /// Whether it has a valid batch.
+    /// Whether the segment has a valid batch.
     pub(super) readable: bool,
 }
 
 /// Invalid bytes where a batch should be.
 pub(super) struct Break {
-    /// The end of the log if it is cut here.
+    /// The end of the log if it is truncated at this break.
     pub(super) cut: Position,
-    /// The invalid bytes, or the missing ones.
+    /// The range of invalid or missing bytes.
     pub(super) bad: Range<u64>,
     pub(super) reason: &'static str,
-    /// Whether the last record before is that of a clean stop.
+    /// Whether the record before the break is a clean-shutdown record.
     pub(super) clean: bool,
 }
 
-/// The content of the log's own first batch of a segment.
+/// The contents of a segment's opening batch.
 pub(super) struct Opening {
     /// The end of the previous segment.
     pub(super) previous: Position,
@@ -58,19 +59,19 @@ pub(super) struct Scan {
     pub(super) length: u64,
     pub(super) found: Vec<FoundSegment>,
     pub(super) breaks: Vec<Break>,
-    /// The largest mark: everything before it was synced.
+    /// The highest sync mark. Everything before it was synced.
     pub(super) mark: Position,
-    /// The end of the bytes that files are short of, or that the disk cannot read. A segment's file has its full length on
-    /// disk before it is used.
+    /// The end of the bytes that are missing from short files or are unreadable. A short file is always corrupt,
+    /// because a segment has its full length on disk before it is used.
     pub(super) short: Position,
     /// The end of all valid batches.
     pub(super) end: Position,
-    /// Whether the last record is that of a clean stop.
+    /// Whether the last record is a clean-shutdown record.
     pub(super) clean: bool,
     batches: u64,
 }
 
-/// Reads all segments.
+/// Opens and scans all segments.
 pub(super) fn scan(
     disk: &Disk,
     dir: &Path,
@@ -80,7 +81,7 @@ pub(super) fn scan(
     read(dir, found.collect::<Result<_, _>>()?)
 }
 
-/// Reads segments that are open.
+/// Scans segments that are already open.
 pub(super) fn read(dir: &Path, mut found: Vec<FoundSegment>) -> Result<Scan, OpenError> {
     let (id, length) = identity(dir, &found)?;
     let base = found.first().map_or(0, |first| first.number * length);
@@ -89,8 +90,8 @@ pub(super) fn read(dir: &Path, mut found: Vec<FoundSegment>) -> Result<Scan, Ope
         length,
         found: Vec::new(),
         breaks: Vec::new(),
-        // The beginning of the oldest segment is durable: it was synced before the log was used, or before the previous
-        // segment was freed.
+        // The start of the oldest segment is durable, because it was synced before the log was used or before the
+        // previous segment was freed.
         mark: Position(base + HEADER + 1),
         short: Position(0),
         end: Position(base),
@@ -99,12 +100,12 @@ pub(super) fn read(dir: &Path, mut found: Vec<FoundSegment>) -> Result<Scan, Ope
     };
     for at in 0..found.len() {
         let (segment, next) = (&found[at], found.get(at + 1));
-        let behind = at.checked_sub(1).map(|before| (found[before].number + 1) * length);
+        let expected_start = at.checked_sub(1).map(|before| (found[before].number + 1) * length);
         let limit = next
             .and_then(|next| scan.opening(next))
             .and_then(|opening| scan.within(segment, opening.previous));
         let before = scan.batches;
-        found[at].end = scan.segment(segment, behind, limit)?;
+        found[at].end = scan.segment(segment, expected_start, limit)?;
         found[at].readable = scan.batches > before;
     }
     scan.found = found;
@@ -114,7 +115,7 @@ pub(super) fn read(dir: &Path, mut found: Vec<FoundSegment>) -> Result<Scan, Ope
 pub(super) fn open(disk: &Disk, number: u64, path: &Path) -> Result<FoundSegment, OpenError> {
     let file = disk.open_write(path).map_err(OpenError::io(path))?;
     let map = Map::new(&file).map_err(OpenError::io(path))?;
-    // A segment's header page: no truncation.
+    // The cast is lossless, because a header page is small.
     let header = Header::decode(map.get(0..map.len().min(HEADER as usize)).unwrap_or_default());
     if let FoundHeader::Newer(version) = header {
         return Err(OpenError::Newer {
@@ -134,7 +135,7 @@ pub(super) fn open(disk: &Disk, number: u64, path: &Path) -> Result<FoundSegment
     })
 }
 
-/// The identity of the log: the one that most headers have, or the oldest of several that are equally frequent.
+/// Returns the log id and segment length by majority vote of the headers. The oldest segment wins a tie.
 fn identity(dir: &Path, found: &[FoundSegment]) -> Result<(LogId, u64), OpenError> {
     let headers = || {
         found.iter().filter_map(|found| match found.header {
@@ -171,33 +172,33 @@ impl Scan {
         segment.number * self.length
     }
 
-    /// The log's own first batch of the segment, if it is readable.
+    /// Returns the segment's opening batch, if it is readable.
     pub(super) fn opening(&self, segment: &FoundSegment) -> Option<Opening> {
         let bytes = segment.map.all().get(HEADER as usize..)?;
         let (mut previous, mut checkpoint) = (None, None);
-        let see = |record: &Record<'_>| match (record.kind, record.flags) {
+        let visit = |record: &Record<'_>| match (record.kind, record.flags) {
             (Kind::Ends, CHECKPOINT) => checkpoint = Some(record.body.to_vec()),
             (Kind::Ends, 0) => previous = Some(Position(record.offset.0)),
             _ => {}
         };
         let at = Position(self.base(segment) + HEADER);
-        batch::check(bytes, self.seed(segment.number), at, see).ok()?;
+        batch::check(bytes, self.seed(segment.number), at, visit).ok()?;
         Some(Opening { previous: previous?, checkpoint })
     }
 
-    /// The position as a byte of the segment, if it is in the segment.
+    /// Converts a position to an offset in the segment, or returns `None` if it is outside the segment.
     fn within(&self, segment: &FoundSegment, at: Position) -> Option<u64> {
         let byte = at.0.checked_sub(self.base(segment))?;
         (HEADER..=self.length).contains(&byte).then_some(byte)
     }
 
     fn broken(&mut self, bad: Range<u64>, reason: &'static str) {
-        let behind = Position(bad.end);
+        let end = Position(bad.end);
         self.breaks.push(Break { cut: self.end, bad, reason, clean: self.clean });
-        self.end = behind;
+        self.end = end;
     }
 
-    /// Like [`broken`](Self::broken), for bytes that may follow others that are invalid.
+    /// Like [`broken`](Self::broken), but merges the range with a break that directly precedes it.
     fn broken_further(&mut self, bad: Range<u64>, reason: &'static str) {
         let before = self.breaks.pop_if(|before| before.bad.end == bad.start);
         let (cut, start) = before.map_or((self.end, bad.start), |b| (b.cut, b.bad.start));
@@ -206,13 +207,13 @@ impl Scan {
         self.clean = false;
     }
 
-    /// Takes pages that the disk cannot read for damage. Returns the end of the segment, which is at `byte` or behind
-    /// those pages.
+    /// Records unreadable pages as corruption. Returns the end of the segment, which is `byte` or the end of those
+    /// pages.
     fn unreadable(&mut self, segment: &FoundSegment, byte: u64, wanted: u64) -> u64 {
         let Some(pages) = segment.map.unreadable() else { return byte };
         tracing::error!(path = %segment.path.display(), ?pages, "{UNREADABLE}");
         let (from, to) = (pages.start as u64, wanted.min(pages.end as u64));
-        // There is no batch at `byte`, so none was written behind it, unless the disk cannot read that.
+        // The bytes at `byte` are readable and hold no batch, so nothing was written after them.
         if from >= byte + BATCH_HEADER as u64 {
             return byte;
         }
@@ -229,7 +230,8 @@ impl Scan {
         byte.max(to)
     }
 
-    /// Scans one segment, which should begin at `begin`, and ends at `limit` if that is known. Returns its real end.
+    /// Scans one segment and returns its actual end. `begin` is the position at which it should start, and `limit` is
+    /// its end, if known.
     fn segment(
         &mut self,
         segment: &FoundSegment,
@@ -245,7 +247,7 @@ impl Scan {
             self.broken(base..base + HEADER, "a segment's header is not readable");
         } else if !segment.map.all().starts_with(&ours.encode()) {
             // Nothing is lost as long as one copy is valid, but the disk needs attention.
-            tracing::warn!(path = %segment.path.display(), "a segment's header page is damaged, but its header is readable");
+            tracing::warn!(path = %segment.path.display(), "a segment's header page is corrupt, but its header is readable");
         }
         segment.map.sequential(true);
         let known = limit.is_some();
@@ -255,13 +257,13 @@ impl Scan {
         let mut byte = HEADER;
         while byte < limit {
             let at = Position(base + byte);
-            // A segment is at most 1 GiB: no truncation.
+            // The casts are lossless, because a segment is at most 1 GiB.
             let bytes = segment.map.get(byte as usize..limit as usize).unwrap_or_default();
             let mut clean = false;
-            let see = |record: &Record<'_>| {
+            let visit = |record: &Record<'_>| {
                 clean |= record.kind == Kind::Ends && record.flags & CLEAN != 0
             };
-            match batch::check(bytes, seed, at, see) {
+            match batch::check(bytes, seed, at, visit) {
                 Ok(head) => {
                     self.mark = self.mark.max(head.mark);
                     self.clean = clean;
@@ -284,7 +286,8 @@ impl Scan {
                 }
                 Err(Bad::NoHeader) => {
                     let next = search(bytes, seed, at).map(|skipped| byte + skipped);
-                    // The segment always had a batch at its beginning, and up to the end that the next segment records.
+                    // A segment must have a batch at its start, and batches up to the end that the next segment
+                    // records.
                     let Some(next) = next.or((known || byte == HEADER).then_some(limit)) else {
                         break;
                     };
@@ -304,12 +307,13 @@ impl Scan {
     }
 }
 
-/// The distance to the next batch header after the start of `bytes`, which are at position `at`.
+/// Returns the distance to the next batch header after the start of `bytes`, which are at position `at`.
 fn search(bytes: &[u8], seed: Seed, at: Position) -> Option<u64> {
     let [first, ..] = batch::MAGIC.to_le_bytes();
     let mut rest = bytes.get(1..)?;
     loop {
-        // Searches for single bytes first, which is fast: old content of a recycled file can be tens of megabytes long.
+        // Search for the first magic byte, which is fast. The stale contents of a recycled file can be tens of
+        // megabytes long.
         rest.skip_until(first).ok().filter(|skipped| *skipped > 0)?;
         let start = bytes.len() - rest.len() - 1;
         let candidate = &bytes[start..];

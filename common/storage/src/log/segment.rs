@@ -1,12 +1,12 @@
-//! One segment: its file, its map, its header page.
+//! A segment file, its memory map, and the format of its header page.
 //!
 //! ```text
 //! magic 8 B | version u32 | crc32c u32 | log identity 16 B | number u64 | segment length u64 | 0 ...   twice, at 0 and at 2048
 //! ```
 //!
-//! **Crashes**: the header, the log's own first batch and the owner's first batch are written at once to a spare file,
-//! which then gets the segment's name. So a file with that name has a valid header or, after a power loss, an older one
-//! with another number, which is ignored. There are two copies, so that one bad sector does not destroy the identity.
+//! **Crashes**: the header, the opening batch and the owner's first batch are written to a spare file in one write, and
+//! the file is then renamed. A segment file therefore has a valid header or, after a power loss, a stale one with
+//! another number, which is ignored. The header is stored twice, so that one bad sector does not destroy the log id.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +18,7 @@ use crate::fs::File;
 
 /// The length of a segment's header page, after which the first batch begins.
 pub(super) const HEADER: u64 = 4096;
-/// The newest format of headers, batches and records that this version reads, and the one that it writes.
+/// The format version of headers, batches and records that this version writes, and the newest that it reads.
 pub(super) const FORMAT: u32 = 1;
 const MAGIC: [u8; 8] = *b"STELALOG";
 const USED: usize = 64;
@@ -42,17 +42,17 @@ pub(super) enum FoundHeader {
 
 impl Header {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut one = [0; USED];
-        one[0..8].copy_from_slice(&MAGIC);
-        one[8..12].copy_from_slice(&FORMAT.to_le_bytes());
-        one[16..32].copy_from_slice(&self.id.0);
-        one[32..40].copy_from_slice(&self.number.to_le_bytes());
-        one[40..48].copy_from_slice(&self.length.to_le_bytes());
-        let crc = header_crc(&one);
-        one[12..16].copy_from_slice(&crc.to_le_bytes());
+        let mut copy = [0; USED];
+        copy[0..8].copy_from_slice(&MAGIC);
+        copy[8..12].copy_from_slice(&FORMAT.to_le_bytes());
+        copy[16..32].copy_from_slice(&self.id.0);
+        copy[32..40].copy_from_slice(&self.number.to_le_bytes());
+        copy[40..48].copy_from_slice(&self.length.to_le_bytes());
+        let crc = header_crc(&copy);
+        copy[12..16].copy_from_slice(&crc.to_le_bytes());
         let mut page = vec![0; HEADER as usize];
         for at in COPIES {
-            page[at..at + USED].copy_from_slice(&one);
+            page[at..at + USED].copy_from_slice(&copy);
         }
         page
     }
@@ -82,8 +82,8 @@ impl Header {
     }
 }
 
-fn header_crc(one: &[u8; USED]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&one[..12]), &one[16..])
+fn header_crc(copy: &[u8; USED]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&copy[..12]), &copy[16..])
 }
 
 /// A segment in use.
@@ -94,7 +94,7 @@ pub(super) struct Segment {
     pub(super) base: u64,
     pub(super) file: File,
     pub(super) map: Map,
-    /// Damaged or cut bytes between batches, in order.
+    /// Corrupt or truncated ranges between batches, in order.
     holes: Vec<Range<u64>>,
     /// The end of the last batch, or [`ACTIVE`] while batches are still appended.
     end: AtomicU64,
@@ -119,7 +119,7 @@ impl Segment {
         self
     }
 
-    /// Seals the segment: no batch follows this byte.
+    /// Seals the segment, so that `end` is the end of its last batch.
     pub(super) fn seal(&self, end: u64) {
         self.end.store(end, Ordering::Release);
     }
@@ -129,18 +129,19 @@ impl Segment {
         self.end.store(ACTIVE, Ordering::Release);
     }
 
-    /// The end of the last visible batch if the log ends at `log_end`, and whether the segment is sealed.
+    /// Returns the end of the last visible batch, given that the log ends at `log_end`, and whether the segment is
+    /// sealed.
     #[inline]
     pub(super) fn end(&self, log_end: Position) -> (u64, bool) {
         let (end, sealed) = match self.end.load(Ordering::Acquire) {
             ACTIVE => (log_end.0.saturating_sub(self.base), false),
             end => (end, true),
         };
-        // A damaged file may be shorter than the log records.
+        // A corrupt file may be shorter than its recorded end.
         (end.min(self.map.len() as u64), sealed)
     }
 
-    /// The first record that begins at this byte or later, below `limit`, and its start.
+    /// Returns the offset and contents of the first record that starts at or after `byte` and before `limit`.
     #[inline]
     pub(super) fn record(&self, mut byte: u64, limit: u64) -> Option<(u64, Record<'_>)> {
         loop {
@@ -157,14 +158,14 @@ impl Segment {
                 Ok(record) => Some((byte, record)),
                 Err(fault) => {
                     let at = self.position(byte);
-                    tracing::error!(%at, ?fault, "the log was damaged after it was opened: the rest of a segment is unreadable");
+                    tracing::error!(%at, ?fault, "the log was corrupted after it was opened: the rest of a segment is unreadable");
                     None
                 }
             };
         }
     }
 
-    /// The hole that contains this byte.
+    /// Returns the hole that contains `byte`, if any.
     #[inline]
     pub(super) fn hole(&self, byte: u64) -> Option<&Range<u64>> {
         self.holes.iter().find(|hole| hole.contains(&byte))
@@ -178,10 +179,10 @@ impl Segment {
         Position(self.base + byte)
     }
 
-    /// The bytes of this range, or `None` if the file is too short.
+    /// Returns the bytes in `range`, or `None` if the file is too short.
     #[inline]
     pub(super) fn bytes(&self, range: Range<u64>) -> Option<&[u8]> {
-        // A segment is at most 1 GiB: no truncation.
+        // The casts are lossless, because a segment is at most 1 GiB.
         self.map.get(range.start as usize..range.end as usize)
     }
 }

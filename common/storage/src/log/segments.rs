@@ -1,8 +1,8 @@
 //! The segments in use, by number.
 //!
-//! Every read looks up a segment and holds it for a moment. Processors would wait for each other if all of them changed
-//! the same counters, so there are several copies of the list, each with reference counts of its own. A thread always
-//! uses the same copy.
+//! Every read looks up a segment and holds it briefly. To avoid contention between CPU cores on the lock and the
+//! reference counts, there are several copies of the list, each with its own counts. A thread always uses the same
+//! copy.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,13 +12,12 @@ use parking_lot::RwLock;
 
 use super::segment::Segment;
 
-/// The number of copies.
 const COPIES: usize = 16;
 
-/// A segment that stays in memory as long as this exists. The outer count belongs to one copy of the list.
+/// A reference that keeps a segment mapped. The outer count belongs to one copy of the list.
 pub(super) type Held = Arc<Arc<Segment>>;
 
-/// One copy, alone in its cache lines.
+/// One copy of the list, aligned to avoid false sharing.
 #[derive(Default)]
 #[repr(align(128))]
 struct List(RwLock<BTreeMap<u64, Held>>);
@@ -45,18 +44,18 @@ impl Segments {
         &self.0[COPY.with(|copy| *copy)].0
     }
 
-    /// The segment with this number.
+    /// Returns the segment with this number.
     #[inline]
     pub(super) fn get(&self, number: u64) -> Option<Held> {
         self.mine().read().get(&number).cloned()
     }
 
-    /// The first segment with this number or a higher one.
+    /// Returns the first segment whose number is at least `number`.
     pub(super) fn from(&self, number: u64) -> Option<Held> {
         self.mine().read().range(number..).next().map(|(_, segment)| segment.clone())
     }
 
-    /// The number of the oldest one.
+    /// Returns the number of the oldest segment.
     pub(super) fn first(&self) -> Option<u64> {
         self.mine().read().first_key_value().map(|(number, _)| *number)
     }
@@ -71,7 +70,7 @@ impl Segments {
         }
     }
 
-    /// Takes out a segment. Its count tells whether it still has readers; no new ones can appear.
+    /// Removes a segment, so that it gains no new readers. The reference count of the result shows whether any remain.
     pub(super) fn remove(&self, number: u64) -> Option<Arc<Segment>> {
         let mut removed = None;
         for List(list) in &self.0 {

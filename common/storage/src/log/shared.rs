@@ -12,7 +12,7 @@ use super::sync::Syncing;
 use super::{LogId, Position};
 use crate::fs::Disk;
 
-/// One open log.
+/// The shared state of an open log.
 ///
 /// Lock order: `purge`, `append`, spares, `syncing`, `segments`. Only `purge` is held during a sync.
 pub(super) struct Shared {
@@ -26,7 +26,7 @@ pub(super) struct Shared {
     pub(super) end: AtomicU64,
     pub(super) segments: Segments,
     pub(super) append: Mutex<Appender>,
-    /// How long the lock of `append` was held for appends, in ns.
+    /// The total time for which appends have held the `append` lock, in ns.
     pub(super) appending: AtomicU64,
     pub(super) spares: Spares,
     pub(super) syncing: Syncing,
@@ -40,18 +40,18 @@ impl Shared {
         Position(self.end.load(Ordering::Acquire))
     }
 
-    /// The oldest kept byte: the start of the oldest segment.
+    /// Returns the start of the oldest segment.
     pub(super) fn start(&self) -> Position {
         Position(self.segments.first().map_or(0, |number| number * self.length))
     }
 
-    /// The segment that contains `at`.
+    /// Returns the segment that contains `at`.
     #[inline]
     pub(super) fn segment(&self, at: Position) -> Option<Held> {
         self.segments.get(at.0 / self.length)
     }
 
-    /// The first segment with this number or a higher one.
+    /// Returns the first segment whose number is at least `number`.
     pub(super) fn segment_from(&self, number: u64) -> Option<Held> {
         self.segments.from(number)
     }

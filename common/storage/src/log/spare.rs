@@ -1,14 +1,15 @@
-//! Spare segments: prepared ahead by a thread of their own, or recycled.
+//! Spare segment files, which a background thread preallocates or a purge recycles.
 //!
 //! **Invariants**
-//! * The content of a spare is never read: its name marks it as a spare, and its batches have lower numbers than any
-//!   future segment (R25). A spare is removed if that is not certain: if it was partly written as a segment, and after
-//!   an unclean stop, since a power failure may have left such bytes under a spare's name.
-//! * An append never waits until a file is filled. If no filled spare is ready, it takes an empty one, and the thread
-//!   fills the segment while it is in use.
-//! * Every spare has its full length on disk. So a segment that is shorter is damaged, and not new.
-//! * If the disk is full, the append that needs a segment fails, and the next one tries again. There are no other
-//!   retries. A spare can be given up for files that are needed more.
+//! * The contents of a spare are never read as log data. Its name marks it as a spare, and its batches belong to lower
+//!   segment numbers than any future segment (R25). A spare is removed if this is not certain: after it was partly
+//!   written as a segment, and after an unclean shutdown, because a power failure may have left such bytes under a
+//!   spare's name.
+//! * An append never waits for a file to be zero-filled. If no filled spare is ready, it takes a sparse one, and the
+//!   thread fills the segment while it is in use.
+//! * Every spare has its full length on disk, so a shorter segment is corrupt rather than new.
+//! * If the disk is full, the append that needs a segment fails, and the next append tries again. There are no other
+//!   retries. A spare can be deleted to make space for more important files.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,17 +21,17 @@ use super::files;
 use crate::fs::{Disk, File, Why};
 
 const CHUNK: usize = 1 << 20;
-/// A log that needs a segment more often than this is written as fast as the disk can.
+/// Zero-filling starts only this long after the last roll. A log that rolls more often is already limited by the disk.
 const CALM: Duration = Duration::from_secs(1);
-/// The bytes that are written between two syncs, so that the sync of an append does not have to wait for much else.
+/// The number of zeros written between two syncs. It is small, so that the sync of an append is not delayed by much.
 pub(super) const AT_ONCE: u64 = 1 << 20;
 
-/// A file with the length of a segment that has no number yet.
+/// A segment-sized file that has no segment number yet.
 #[derive(Debug)]
 pub(super) struct Spare {
     pub(super) path: PathBuf,
     pub(super) file: File,
-    /// Whether its blocks are written.
+    /// Whether the file's blocks are allocated.
     pub(super) filled: bool,
 }
 
@@ -47,15 +48,15 @@ pub(super) struct Spares {
 #[derive(Default)]
 struct Pool {
     ready: Vec<Spare>,
-    /// For an append that finds none ready.
+    /// A sparse spare, for an append that finds no filled one.
     empty: Option<Spare>,
-    /// The segment that is in use and was an empty spare.
+    /// The number of the active segment, if it came from a sparse spare and still needs filling.
     unfilled: Option<u64>,
-    /// When an append took the last spare.
+    /// When an append last took a spare.
     taken: Option<Instant>,
-    /// The number of names given so far.
+    /// The number in the most recently assigned file name.
     names: u64,
-    /// The last spare could not be prepared. The next request clears this.
+    /// Whether preparing the last spare failed. The next request for a spare clears this.
     failed: bool,
     /// A discarded spare that could not be removed.
     left: Option<PathBuf>,
@@ -69,15 +70,15 @@ impl Spares {
         length: u64,
         target: usize,
         mut ready: Vec<Spare>,
-        names: u64,
+        last_spare_id: u64,
     ) -> Self {
-        // Only one: some file systems store no zeros, so that all seem to be empty.
+        // Treat at most one spare as empty. Some file systems do not store zeros, so all spares look sparse.
         let empty = ready.iter().position(|spare| !spare.filled).map(|at| ready.remove(at));
-        let pool = Mutex::new(Pool { ready, empty, names, ..Pool::default() });
+        let pool = Mutex::new(Pool { ready, empty, names: last_spare_id, ..Pool::default() });
         Self { disk, dir: dir.to_owned(), length, target, pool, changed: Condvar::new() }
     }
 
-    /// Takes a spare: a filled one if there is one.
+    /// Takes a spare, preferring a filled one.
     pub(super) fn take(&self) -> io::Result<Spare> {
         let mut pool = self.pool.lock();
         pool.failed = false;
@@ -95,13 +96,13 @@ impl Spares {
         self.create(path)
     }
 
-    /// The segment with this number is in use and has to be filled.
+    /// Asks the thread to zero-fill segment `number`, which is already in use.
     pub(super) fn fill(&self, number: u64) {
         self.pool.lock().unfilled = Some(number);
         self.changed.notify_all();
     }
 
-    /// Whether a freed segment should become a spare, and its name.
+    /// Returns the path under which to recycle a freed segment, or `None` if there are enough spares.
     pub(super) fn wanted(&self) -> Option<PathBuf> {
         let mut pool = self.pool.lock();
         (self.target > 0 && pool.ready.len() <= self.target).then(|| pool.name(&self.dir))
@@ -113,7 +114,7 @@ impl Spares {
         self.changed.notify_all();
     }
 
-    /// Removes a spare that was partly written: its content could be mistaken for that of a segment.
+    /// Removes a partly written spare, whose contents could be mistaken for those of a segment.
     pub(super) fn discard(&self, spare: Spare) {
         if let Err(error) = self.disk.remove_file(&spare.path) {
             tracing::warn!(path = %spare.path.display(), %error, "cannot remove a spare segment");
@@ -121,23 +122,23 @@ impl Spares {
         }
     }
 
-    /// A spare that could not be removed. A clean start would use it.
+    /// Returns a discarded spare that could not be removed. A start after a clean shutdown would wrongly reuse it.
     pub(super) fn left(&self) -> Option<PathBuf> {
         self.pool.lock().left.clone()
     }
 
-    /// Removes a spare, so that small files find room on a full disk. Returns `false` if there is none.
+    /// Deletes a spare to free space for small files on a full disk. Returns `false` if there is none.
     pub(super) fn give_up(&self) -> bool {
         let mut pool = self.pool.lock();
         let Some(spare) = pool.ready.pop() else { return false };
-        // Another one is not prepared at once.
+        // Keep the thread from immediately preparing a replacement.
         pool.failed = true;
         drop(pool);
         self.discard(spare);
         true
     }
 
-    /// Prepares spares again after an error, since space may have become free.
+    /// Resumes preparing spares after an error, because space may have been freed.
     pub(super) fn retry(&self) {
         self.pool.lock().failed = false;
         self.changed.notify_all();
@@ -152,8 +153,8 @@ impl Spares {
         self.changed.notify_all();
     }
 
-    /// The thread: keeps an empty spare and the wanted number of filled ones ready. `fill` fills a segment that is in
-    /// use.
+    /// Runs the background thread, which keeps one sparse spare and the target number of filled ones ready. `fill`
+    /// zero-fills a segment that is in use.
     pub(super) fn run(&self, fill: impl Fn(u64)) {
         let mut pool = self.pool.lock();
         while !pool.stop {
@@ -185,13 +186,13 @@ impl Spares {
         .ok()
     }
 
-    /// Fails if the disk has no space for another segment. Filling its last bytes would take long.
+    /// Fails if the disk has no space for another segment. Writing until the disk is full would take a long time.
     fn check_space(&self) -> io::Result<()> {
         let free = crate::fs::free_bytes(&self.dir)?.available;
         if free < self.length { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
-    /// Creates an empty spare.
+    /// Creates a sparse spare.
     fn create(&self, path: PathBuf) -> io::Result<Spare> {
         self.check_space()?;
         let spare = Spare { file: self.disk.create_new(&path)?, path, filled: false };
@@ -204,7 +205,8 @@ impl Spares {
         }
     }
 
-    /// Writes a file full of zeroes, so that later writes change no metadata. `None`: the log is stopping.
+    /// Creates a zero-filled spare, so that later writes change no file metadata. Returns `None` if the log is
+    /// stopping.
     fn make(&self, path: PathBuf) -> io::Result<Option<Spare>> {
         self.check_space()?;
         let spare = Spare { file: self.disk.create_new(&path)?, path, filled: true };
@@ -219,8 +221,8 @@ impl Spares {
 }
 
 impl Pool {
-    /// How long the log has to go on with its segment until blocks are written ahead of it. While it takes one segment after
-    /// another, it is limited by the disk, which would have to write everything twice.
+    /// Returns how much longer to delay zero-filling. A log that rolls in quick succession is limited by the disk, and
+    /// filling would make the disk write everything twice.
     fn restless(&self) -> Option<Duration> {
         CALM.checked_sub(self.taken?.elapsed()).filter(|left| !left.is_zero())
     }
@@ -245,7 +247,7 @@ fn fill(file: &File, length: u64, stop: impl Fn() -> bool) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Writes zeroes until `stop`.
+/// Writes zeros to `range`, and returns early if `stop` returns `true`.
 pub(super) fn zero(
     file: &File,
     range: std::ops::Range<u64>,
@@ -254,7 +256,7 @@ pub(super) fn zero(
     let zeroes = vec![0; CHUNK];
     let mut at = range.start;
     while at < range.end && !stop() {
-        // At most CHUNK: no truncation.
+        // The cast is lossless, because the length is at most one chunk.
         let len = (range.end - at).min(CHUNK as u64) as usize;
         file.write_at(&zeroes[..len], at)?;
         at += len as u64;

@@ -1,12 +1,13 @@
-//! Makes the log durable: one thread runs one sync at a time, and each covers all appends since the last one.
+//! Group commit. One thread runs one sync at a time, and each sync covers all appends since the previous one.
 //!
 //! **Invariants**
 //! * A position is reported only if everything before it was synced. Before a position in a new segment is reported,
 //!   the previous segment and the directory are synced too (R24, H36).
-//! * A failed sync is fatal: the owner is told once, nothing is reported afterwards, and no sync is retried (H7).
-//! * An append that may wait does not delay others: it is synced with the next one that may not wait, or when its time
-//!   is over.
-//! * Reported positions only grow. When the thread ends, waiting callers are woken because their channel closes.
+//! * A failed sync is fatal: the owner is notified once, the synced position stops advancing, and no sync is retried
+//!   (H7).
+//! * An append that allows a delayed sync never delays other appends. It is synced with the next urgent append, or at
+//!   its deadline.
+//! * Reported positions only increase. When the thread exits, the channel closes, which wakes its subscribers.
 
 use std::io;
 use std::path::PathBuf;
@@ -24,44 +25,44 @@ use crate::fs::{Disk, Why};
 use stela_types::clock::Millis;
 use stela_types::histogram::Histogram;
 
-/// The time after the last sync at which an idle log writes a mark. R24 allows a second.
+/// An idle log writes a sync mark this long after its last sync. R24 allows one second.
 const IDLE: Duration = Duration::from_millis(500);
 
-/// The owner's reaction to a failed sync.
+/// The owner's callback for a failed sync.
 pub(super) type OnFatal = Box<dyn Fn(io::Error) + Send + Sync>;
 
-/// How far the log is synced, and what to sync next.
+/// Tracks the synced position and the files that need a sync.
 pub(super) struct Syncing {
     disk: Disk,
     dir: PathBuf,
     mark_idle: bool,
     on_fatal: OnFatal,
     state: Mutex<State>,
-    /// Wakes the thread: something was appended, or it must stop.
+    /// Wakes the sync thread after an append, or when it must stop.
     work: Condvar,
     /// Wakes callers of [`wait`](Self::wait).
     done: Condvar,
     synced: AtomicU64,
-    /// When the running sync began, in ms of `CLOCK_BOOTTIME`. 0: none is running.
+    /// When the current sync started, in ms of `CLOCK_BOOTTIME`, or 0 if none is running.
     began: AtomicU64,
     failed: AtomicBool,
-    /// How long syncs took.
+    /// A histogram of sync durations.
     took: Mutex<Histogram>,
     reports: watch::Receiver<Position>,
 }
 
 struct State {
     active: Arc<Segment>,
-    /// Previous segments that were not synced since they were written to.
+    /// Previous segments that still have unsynced writes.
     rolled: Vec<Arc<Segment>>,
-    /// The next sync may wait until then.
+    /// The time until which the next sync may be delayed.
     due: Option<Instant>,
     fatal: Option<Fatal>,
     stop: bool,
 }
 
 impl Syncing {
-    /// The state of a log that is synced up to `synced`. The sender belongs to [`run`](Self::run).
+    /// Creates the state of a log that is synced up to `synced`. Pass the returned sender to [`run`](Self::run).
     pub(super) fn new(
         disk: Disk,
         dir: PathBuf,
@@ -99,26 +100,27 @@ impl Syncing {
         self.reports.clone()
     }
 
-    /// When the running sync began. `None`: no sync is running.
+    /// Returns when the current sync started, or `None` if no sync is running.
     pub(super) fn since(&self) -> Option<Millis> {
         Some(Millis(self.began.load(Ordering::Acquire))).filter(|began| began.0 != 0)
     }
 
-    /// How long syncs took.
+    /// Returns a histogram of sync durations.
     pub(super) fn took(&self) -> Histogram {
         self.took.lock().clone()
     }
 
-    /// Something was appended that must be synced within `patience`.
+    /// Requests a sync of the appended records within `max_delay`.
     #[inline]
-    pub(super) fn wake(&self, patience: Duration) {
-        let due = Instant::now() + patience;
-        // With the lock held, the thread either has not read the end yet or is already waiting.
+    pub(super) fn wake(&self, max_delay: Duration) {
+        let deadline = Instant::now() + max_delay;
+        // While we hold the lock, the thread has either not read the end yet or is already waiting, so no wakeup is
+        // lost.
         let sooner = {
             let mut state = self.state.lock();
-            let sooner = state.due.is_none_or(|known| due < known);
+            let sooner = state.due.is_none_or(|known| deadline < known);
             if sooner {
-                state.due = Some(due);
+                state.due = Some(deadline);
             }
             sooner
         };
@@ -127,7 +129,7 @@ impl Syncing {
         }
     }
 
-    /// The log continues in `next`. Called before its end moves there.
+    /// Notes that the log has rolled to `next`. Must be called before the end of the log advances into it.
     pub(super) fn rolled(&self, full: Arc<Segment>, next: Arc<Segment>) {
         let mut state = self.state.lock();
         state.rolled.push(full);
@@ -139,7 +141,7 @@ impl Syncing {
         if self.failed.load(Ordering::Acquire) { self.state.lock().fatal.clone() } else { None }
     }
 
-    /// A sync failed, here or elsewhere in the log. Only the first call has an effect.
+    /// Records a fatal sync failure from any part of the log. Only the first call has an effect.
     pub(super) fn fail(&self, error: io::Error) {
         {
             let mut state = self.state.lock();
@@ -157,7 +159,7 @@ impl Syncing {
     /// Waits until the log is synced up to `to`.
     pub(super) fn wait(&self, to: Position) -> Result<(), Fatal> {
         let mut state = self.state.lock();
-        // Without patience: sync at once.
+        // Cancel any delay and sync immediately.
         state.due = None;
         self.work.notify_one();
         while self.synced() < to {
@@ -165,7 +167,7 @@ impl Syncing {
                 return Err(fatal.clone());
             }
             if state.stop {
-                return Err(Fatal("it was closed before".into()));
+                return Err(Fatal("it was already closed".into()));
             }
             self.done.wait(&mut state);
         }
@@ -178,26 +180,26 @@ impl Syncing {
         self.done.notify_all();
     }
 
-    /// The thread.
+    /// Runs the sync thread until the log stops or a sync fails.
     pub(super) fn run(&self, log: &Shared, report: &watch::Sender<Position>) {
-        // The last mark of the idle log, or the last attempt at one. Recovery writes one too.
+        // The position of the last idle sync mark, or of the last attempt to write one. Recovery also writes a mark.
         let mut marked = self.synced();
         let mut state = self.state.lock();
         while !state.stop && state.fatal.is_none() {
             let end = log.end();
             if end > self.synced() {
-                if let Some(due) = state.due.filter(|due| *due > Instant::now()) {
-                    self.work.wait_until(&mut state, due);
+                if let Some(deadline) = state.due.filter(|deadline| *deadline > Instant::now()) {
+                    self.work.wait_until(&mut state, deadline);
                     continue;
                 }
                 state.due = None;
-                // Taken after the end was read, so that it has all segments that were completed before that end.
+                // Take the list after reading the end, so that it includes all segments completed before that end.
                 let (rolled, active) = (std::mem::take(&mut state.rolled), state.active.clone());
                 drop(state);
                 self.began.store(Millis::now().0, Ordering::Release);
-                let begun = Instant::now();
+                let started = Instant::now();
                 let synced = self.sync(&rolled, &active);
-                self.took.lock().add(begun.elapsed());
+                self.took.lock().add(started.elapsed());
                 self.began.store(0, Ordering::Release);
                 match synced {
                     Ok(()) => self.report(end, report),
@@ -207,7 +209,7 @@ impl Syncing {
                 state = self.state.lock();
                 continue;
             }
-            // A late notice about records that are already synced must not make the next sync due.
+            // A late wakeup for records that are already synced must not set a deadline for the next sync.
             state.due = None;
             if !self.mark_idle || marked == end {
                 self.work.wait(&mut state);

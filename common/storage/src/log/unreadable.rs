@@ -1,17 +1,17 @@
-//! Pages of mapped files that the disk cannot read.
+//! A `SIGBUS` handler for pages of mapped files that the disk cannot read.
 //!
-//! Reading such a page raises SIGBUS. This would end the process, and again at every start. The handler here puts another
-//! page in its place instead. Then the checksums show the damage, and it is dealt with like any other.
+//! Reading such a page raises `SIGBUS`, which would crash the process now and at every restart. The handler maps a
+//! filler page in its place. The checksums then fail, and the page is handled like any other corruption.
 //!
 //! **Invariants**
-//! * The handler replaces only pages of registered maps. Every other SIGBUS goes to the handler that was there before.
-//! * The other page is full of [`FILLER`], which is a length that nothing has. Zeros would be a valid value: an empty one,
-//!   with its checksum.
-//! * It takes no lock, allocates nothing and keeps `errno`, since it may interrupt any code.
-//! * The place of a map is one word. So the handler never combines the start of one map with the length of another that
-//!   is registered or removed meanwhile.
-//! * A map is registered as long as its bytes can be borrowed. So the page that a thread fails to read belongs to a map
-//!   that is still registered, and that nobody unmaps.
+//! * The handler replaces only pages of registered maps. Any other `SIGBUS` is passed to the previous handler.
+//! * The filler page consists of [`FILLER`] bytes, which decode to an impossible length. Zeros would decode to an empty
+//!   value with a valid checksum.
+//! * The handler takes no locks, does not allocate, and preserves `errno`, because it may interrupt any code.
+//! * A map's address range is packed into one atomic word, so the handler never combines the start of one map with the
+//!   length of another that is being registered or removed.
+//! * A map stays registered as long as its bytes can be borrowed, so a faulting page always belongs to a map that is
+//!   still registered and mapped.
 #![allow(unsafe_code)]
 
 use std::io::{self, Write as _};
@@ -23,24 +23,24 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
-/// The most maps that are registered at a time. Linux allows a process fewer than that (`vm.max_map_count`).
+/// The maximum number of registered maps. It exceeds Linux's default limit per process (`vm.max_map_count`).
 const MAPS: usize = 1 << 16;
-/// The place of a map is counted in units of 4 KiB, the smallest page.
+/// Packed ranges count in units of 4 KiB, the smallest page size.
 const UNIT: u32 = 12;
-/// The bits of a place that are the length, for maps of up to 1 TiB. The others are the start.
+/// The number of low bits of a packed range that hold the length, enough for 1 TiB. The other bits hold the start.
 const LENGTH: u32 = 28;
 
-/// The content of the pages that replace others.
+/// The byte that fills replacement pages.
 const FILLER: u8 = 0xff;
-/// The length of the file that has them. Neighbours in it that replace neighbours are one map for the kernel.
+/// The length of the in-memory file of filler pages. Adjacent pages are replaced by adjacent filler pages, which the
+/// kernel merges into one mapping.
 const FILLERS: usize = 1 << 20;
 
-/// A place for one map.
+/// The registry entry of one map.
 struct Slot {
-    /// See [`place`]. 0: no map.
+    /// The map's address range as packed by [`place`], or 0 if the slot is free.
     place: AtomicU64,
-    /// The addresses from the first page to the last that could not be read. The start is above the end if there is
-    /// none.
+    /// The addresses from the first to the last unreadable page. `from` is greater than `to` if there is none.
     from: AtomicUsize,
     to: AtomicUsize,
 }
@@ -50,54 +50,55 @@ static SLOTS: [Slot; MAPS] = [const {
 }; MAPS];
 /// The number of slots that have ever been used.
 static USED: AtomicUsize = AtomicUsize::new(0);
-/// Those of them that are free again.
+/// The indexes of used slots that are free again.
 static FREE: Mutex<Vec<usize>> = Mutex::new(Vec::new());
 static HANDLER: OnceLock<Option<Handler>> = OnceLock::new();
 
 struct Handler {
     page: usize,
-    /// A file in memory.
+    /// The in-memory file of filler pages.
     fillers: OwnedFd,
     previous: libc::sigaction,
 }
 
-/// Start and length of a map in one word, if they fit.
+/// Packs the start and length of a map into one word, or returns `None` if they do not fit.
 fn place(map: &[u8]) -> Option<u64> {
     let start = map.as_ptr().addr() as u64 >> UNIT;
     let units = (map.len() as u64).div_ceil(1 << UNIT);
     (start < 1 << (u64::BITS - LENGTH) && units < 1 << LENGTH).then_some(start << LENGTH | units)
 }
 
-/// The addresses of a map, in whole units.
-fn addresses(place: u64) -> Range<usize> {
-    let start = place >> LENGTH;
-    let end = start + (place & ((1 << LENGTH) - 1));
-    // They come from addresses: no truncation.
+/// Unpacks an address range, which is rounded up to whole units.
+fn addresses(packed: u64) -> Range<usize> {
+    let start = packed >> LENGTH;
+    let end = start + (packed & ((1 << LENGTH) - 1));
+    // The casts are lossless, because the values came from addresses.
     (start << UNIT) as usize..(end << UNIT) as usize
 }
 
-/// A registered map. It must be dropped before the memory is unmapped.
+/// The registration of a map with the handler. It must be dropped before the memory is unmapped.
 pub(super) struct Registered(usize);
 
 impl Registered {
-    /// Registers a map. `None`: there are too many, it is too long, or the system does not allow it.
+    /// Registers a map. Returns `None` if there are too many maps, the map is too long, or the handler cannot be
+    /// installed.
     pub(super) fn new(map: &[u8]) -> Option<Self> {
         let installed = || {
-            install().inspect_err(|error| tracing::warn!(%error, "a sector that the disk cannot read will end this process")).ok()
+            install().inspect_err(|error| tracing::warn!(%error, "no SIGBUS handler: a sector that the disk cannot read will crash this process")).ok()
         };
         HANDLER.get_or_init(installed).as_ref()?;
-        let place = place(map)?;
+        let packed = place(map)?;
         let mut free = FREE.lock();
         let at = free.pop().unwrap_or_else(|| USED.load(Ordering::Relaxed));
         let slot = SLOTS.get(at)?;
         slot.from.store(usize::MAX, Ordering::Relaxed);
         slot.to.store(0, Ordering::Relaxed);
-        slot.place.store(place, Ordering::Release);
+        slot.place.store(packed, Ordering::Release);
         USED.fetch_max(at + 1, Ordering::Release);
         Some(Self(at))
     }
 
-    /// The bytes of the map from the first page to the last that could not be read so far.
+    /// Returns the byte range of the map from the first to the last page that has failed to read.
     pub(super) fn unreadable(&self) -> Option<Range<usize>> {
         let slot = &SLOTS[self.0];
         let start = addresses(slot.place.load(Ordering::Relaxed)).start;
@@ -118,7 +119,7 @@ fn page_size() -> usize {
     usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(1 << UNIT)
 }
 
-/// Installs the handler. A signal that arrives before this returns is raised again until it has.
+/// Installs the handler. A signal that arrives before the installation completes is raised again until it has.
 fn install() -> io::Result<Handler> {
     let fillers = rustix::fs::memfd_create("unreadable", rustix::fs::MemfdFlags::CLOEXEC)?;
     let mut file = std::fs::File::from(fillers);
@@ -141,25 +142,25 @@ fn install() -> io::Result<Handler> {
 
 extern "C" fn on_bus(signal: libc::c_int, info: *mut libc::siginfo_t, context: *mut libc::c_void) {
     let Some(Some(handler)) = HANDLER.get() else { return };
-    // SAFETY: the kernel passes valid information with this signal. A code above 0 means that it raised the signal
-    // itself, so that there is an address.
+    // SAFETY: the kernel passes a valid `siginfo_t` with this signal. A code above 0 means that the kernel raised it,
+    // so the address is set.
     let address = unsafe { ((*info).si_code > 0).then(|| (*info).si_addr().addr()) };
     if !address.is_some_and(|address| replace(address, handler)) {
         pass_on(&handler.previous, signal, info, context);
     }
 }
 
-/// Replaces a page, if it belongs to a registered map.
+/// Maps a filler page at `address` if it belongs to a registered map. Returns whether it did.
 fn replace(address: usize, handler: &Handler) -> bool {
     let used = USED.load(Ordering::Acquire).min(MAPS);
     let here = |slot: &&Slot| addresses(slot.place.load(Ordering::Acquire)).contains(&address);
     let Some(slot) = SLOTS[..used].iter().find(here) else { return false };
     let page = handler.page;
     let start = address & !(page - 1);
-    // Below FILLERS: no truncation.
+    // The cast is lossless, because the offset is within the filler file.
     let offset = (start % FILLERS) as libc::off_t;
-    // SAFETY: the page belongs to a map of a file, which is only read, and which stays mapped while the interrupted code
-    // reads it. `errno` is kept because that code may be about to look at it.
+    // SAFETY: the page belongs to a read-only file mapping, which stays mapped while the interrupted code reads it.
+    // `errno` is restored because that code may be about to read it.
     let replaced = unsafe {
         let errno = *libc::__errno_location();
         let flags = libc::MAP_SHARED | libc::MAP_FIXED;
@@ -175,8 +176,8 @@ fn replace(address: usize, handler: &Handler) -> bool {
     replaced
 }
 
-/// Calls the handler that was there before. Without one, the default action ends the process when the signal is raised
-/// again.
+/// Calls the previous handler. If there was none, restores the default action, which kills the process when the signal
+/// is raised again.
 fn pass_on(
     previous: &libc::sigaction,
     signal: libc::c_int,
@@ -191,18 +192,18 @@ fn pass_on(
         }
     } else if previous.sa_flags & libc::SA_SIGINFO != 0 {
         type Informed = extern "C" fn(libc::c_int, *mut libc::siginfo_t, *mut libc::c_void);
-        // SAFETY: with this flag the action is such a function.
+        // SAFETY: with `SA_SIGINFO`, the handler has this signature.
         let call = unsafe { std::mem::transmute::<usize, Informed>(previous.sa_sigaction) };
         call(signal, info, context);
     } else {
         type Plain = extern "C" fn(libc::c_int);
-        // SAFETY: without the flag it is such a function.
+        // SAFETY: without `SA_SIGINFO`, the handler has this signature.
         let call = unsafe { std::mem::transmute::<usize, Plain>(previous.sa_sigaction) };
         call(signal);
     }
 }
 
-/// A page that a file has lost raises the same signal as one that the disk cannot read.
+/// The tests truncate a mapped file, which raises the same signal as an unreadable page.
 #[cfg(test)]
 mod tests {
     use std::path::Path;
@@ -221,7 +222,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         let page = page_size();
-        // It ends in the middle of a page.
+        // The file ends in the middle of a page.
         let bytes = vec![7; 5 * page - 100];
         let map = map(&path, &bytes);
         assert_eq!((map.all()[page], map.unreadable()), (7, None));

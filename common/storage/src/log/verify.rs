@@ -1,9 +1,10 @@
-//! Verifies what the disk has of a log that is in use. Readers see the page cache, which does not notice when the disk
-//! loses data.
+//! Scrubs an open log by reading it from the disk. Normal reads use the page cache, which hides data that the disk has
+//! lost.
 //!
 //! **Invariants**
-//! * Only what is synced is read, since later bytes may not be on disk yet.
-//! * Where records begin, and whose they are, comes from the map. So a record that is lost on disk can still be named.
+//! * Only synced bytes are verified, because later ones may not be on disk yet.
+//! * Record boundaries and partitions come from the memory map, so a record that is corrupt on disk can still be
+//!   identified.
 
 use std::io;
 
@@ -13,19 +14,19 @@ use super::segment::HEADER;
 use super::shared::Shared;
 use stela_types::ids::PartitionKey;
 
-/// The result of one step.
+/// The result of one verification step.
 #[derive(Debug)]
 pub struct Verified {
     /// The start of the next step.
     pub next: Position,
     /// The number of bytes that were read.
     pub bytes: u64,
-    /// The records that the disk does not have any more, with their partitions.
+    /// The positions and partitions of the records that are corrupt on disk.
     pub lost: Vec<(Position, PartitionKey)>,
 }
 
 impl Shared {
-    /// Verifies about `step` bytes from a position on. `None`: there is no more.
+    /// Verifies about `step` bytes starting at `from`. Returns `None` when no synced data is left.
     pub(super) fn verify(&self, from: Position, step: u64) -> io::Result<Option<Verified>> {
         let synced = self.syncing.synced();
         let Some(segment) = self.segment_from(from.0 / self.length) else { return Ok(None) };
@@ -46,24 +47,24 @@ impl Shared {
             let more = sealed && limit == end;
             return Ok(more.then_some(Verified { next, bytes: 0, lost: Vec::new() }));
         }
-        let whole = |raw: &[u8]| record::check(raw).is_ok_and(|one| one.raw.len() == raw.len());
+        let is_intact = |raw: &[u8]| record::check(raw).is_ok_and(|one| one.raw.len() == raw.len());
         let mut lost = Vec::new();
         let read = segment.file.read_from_disk(begin..byte);
         for (range, partition) in records {
             let at = segment.position(range.start);
-            let whole = match &read {
-                // A segment is at most 1 GiB: no truncation.
+            let is_intact = match &read {
+                // The casts are lossless, because a segment is at most 1 GiB.
                 Ok(read) => {
-                    whole(&read[(range.start - begin) as usize..(range.end - begin) as usize])
+                    is_intact(&read[(range.start - begin) as usize..(range.end - begin) as usize])
                 }
-                // One bad sector fails the whole read.
+                // One bad sector fails the entire read, so read each record separately.
                 Err(_) => match segment.file.read_from_disk(range) {
-                    Ok(read) => whole(&read),
+                    Ok(read) => is_intact(&read),
                     Err(error) if error.kind() == io::ErrorKind::InvalidData => false,
                     Err(error) => return Err(error),
                 },
             };
-            if !whole {
+            if !is_intact {
                 lost.push((at, partition));
             }
         }

@@ -1,10 +1,9 @@
-//! Reads records: one by its position, or all from a position on. It copies nothing, and locks only to look up a
-//! segment.
+//! Reads records, either by position or sequentially. Reads are zero-copy, and take a lock only to look up a segment.
 //!
 //! **Invariants**
 //! * Only bytes below the published end are read. A record keeps the map of its segment alive, and a segment with
 //!   readers is not recycled.
-//! * The log's own records are not returned. Damaged places are skipped: recovery has reported them.
+//! * A walk skips the log's internal records, and corrupt ranges, which recovery has already reported.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -29,19 +28,19 @@ pub struct RecordRef {
 }
 
 impl RecordRef {
-    /// The position of the record.
+    /// Returns the position of the record.
     #[must_use]
     pub fn position(&self) -> Position {
         self.segment.position(self.range.start)
     }
 
-    /// The kind of the record.
+    /// Returns the kind of the record.
     #[must_use]
     pub fn kind(&self) -> Kind {
         self.kind
     }
 
-    /// The partition of the record.
+    /// Returns the partition of the record.
     #[must_use]
     pub fn partition(&self) -> PartitionKey {
         self.partition
@@ -65,14 +64,14 @@ impl RecordRef {
         self.commit_lag
     }
 
-    /// Header and body as on disk, including the checksum.
+    /// Returns the header and body as stored on disk, including the checksum.
     #[inline]
     #[must_use]
     pub fn raw(&self) -> &[u8] {
         self.segment.bytes(self.range.clone()).unwrap_or_default()
     }
 
-    /// The body.
+    /// Returns the body.
     #[inline]
     #[must_use]
     pub fn body(&self) -> &[u8] {
@@ -94,8 +93,8 @@ impl std::fmt::Debug for RecordRef {
     }
 }
 
-/// A segment that stays in memory as long as this exists. It is for callers that remember places inside of records, for
-/// example of values, and read them without the log.
+/// A reference that keeps a segment mapped. It lets callers that store positions inside records, such as those of
+/// values, read them without going through the log.
 #[derive(Clone)]
 pub struct SegmentRef {
     segment: Held,
@@ -103,8 +102,8 @@ pub struct SegmentRef {
 }
 
 impl SegmentRef {
-    /// The bytes from a position on, as far as they had been written when this was taken. `None`: the position is not
-    /// in this segment, or is damaged.
+    /// Returns the bytes from `at` to the end of the data that was written when this reference was taken. Returns
+    /// `None` if `at` is outside the segment or in a corrupt range.
     #[inline]
     #[must_use]
     pub fn from(&self, at: Position) -> Option<&[u8]> {
@@ -115,22 +114,22 @@ impl SegmentRef {
         self.segment.bytes(byte..self.limit)
     }
 
-    /// All bytes that [`from`](Self::from) returns for any position, and the first of these positions. `None`: some are
-    /// damaged.
+    /// Returns the position of the first batch, and all bytes that [`from`](Self::from) can return. Returns `None` if
+    /// the segment has corrupt ranges.
     #[must_use]
     pub fn whole(&self) -> Option<(Position, &[u8])> {
         let bytes = self.segment.bytes(HEADER..self.limit)?;
         (!self.segment.has_holes()).then_some((self.segment.position(HEADER), bytes))
     }
 
-    /// Whether the disk could not read bytes there. To be asked after they were read.
+    /// Returns whether the disk failed to read any of these bytes. Call this after reading them.
     #[must_use]
     pub fn is_unreadable(&self, at: Position, len: usize) -> bool {
         let byte = at.0.saturating_sub(self.segment.base) as usize;
         self.segment.map.is_unreadable(byte..byte.saturating_add(len))
     }
 
-    /// Prefetches the first bytes of the record at this position into the processor's cache.
+    /// Prefetches the first bytes of the record at `at` into the CPU cache.
     #[inline]
     pub fn fetch(&self, at: Position) {
         if let Some(byte) = at.0.checked_sub(self.segment.base) {
@@ -138,7 +137,7 @@ impl SegmentRef {
         }
     }
 
-    /// The record that begins at this position.
+    /// Returns the record that starts at `at`.
     #[inline]
     #[must_use]
     pub fn record(&self, at: Position) -> Option<Record<'_>> {
@@ -180,7 +179,7 @@ impl Shared {
         })
     }
 
-    /// The segment that contains `at`, the byte in it, and the end of its visible bytes.
+    /// Returns the segment that contains `at`, the offset in it, and the end of its visible bytes.
     #[inline]
     fn locate(&self, at: Position) -> Result<(Held, u64, u64), ReadError> {
         let end = self.end();
@@ -201,7 +200,7 @@ impl Shared {
     }
 }
 
-/// A walk through the log. It can continue after more records were appended.
+/// A cursor over the records of the log. It can continue after more records have been appended.
 pub struct Walk {
     log: Arc<Shared>,
     at: Position,
@@ -213,22 +212,23 @@ impl Walk {
         Self { log, at: from, segment: None }
     }
 
-    /// The next record, or `None` at the current end of the log.
-    #[allow(clippy::should_implement_trait)] // it lends
+    /// Returns the next record, or `None` at the current end of the log.
+    #[allow(clippy::should_implement_trait)] // a lending iterator
     pub fn next(&mut self) -> Option<Record<'_>> {
         self.next_at().map(|(_, record)| record)
     }
 
-    /// The next record with its position.
+    /// Returns the next record and its position.
     pub fn next_at(&mut self) -> Option<(Position, Record<'_>)> {
-        let behind = self.settle()?;
-        let at = std::mem::replace(&mut self.at, behind);
+        let end = self.settle()?;
+        let at = std::mem::replace(&mut self.at, end);
         let segment = self.segment.as_deref()?;
-        let bytes = segment.bytes(at.0 - segment.base..behind.0 - segment.base)?;
+        let bytes = segment.bytes(at.0 - segment.base..end.0 - segment.base)?;
         Some((at, record::decode(bytes).ok()?))
     }
 
-    /// The position of the record that [`next`](Self::next) returns next, or the end of the log if there is none yet.
+    /// Returns the position of the record that [`next`](Self::next) will return, or the end of the log if there is none
+    /// yet.
     pub fn position(&mut self) -> Position {
         if self.settle().is_none() {
             self.at = self.at.max(self.log.end());
@@ -236,11 +236,11 @@ impl Walk {
         self.at
     }
 
-    /// Moves on to the next record of the owner and returns its end.
+    /// Advances to the next record that is not internal to the log, and returns its end.
     fn settle(&mut self) -> Option<Position> {
         loop {
-            // Read before the segment is looked up: if the segment is sealed meanwhile, its end is still right for this
-            // end of the log.
+            // Read the end before looking up the segment. If the segment is sealed in between, its own end is still
+            // correct for this end of the log.
             let end = self.log.end();
             let segment = match self.segment.take() {
                 Some(segment) => segment,
@@ -252,10 +252,10 @@ impl Walk {
             while let Some((start, record)) = segment.record(byte, limit) {
                 byte = start + record.raw.len() as u64;
                 if record.kind != Kind::Ends {
-                    let behind = segment.position(byte);
+                    let record_end = segment.position(byte);
                     self.at = segment.position(start);
                     self.segment = Some(segment);
-                    return Some(behind);
+                    return Some(record_end);
                 }
             }
             self.at = segment.position(byte.max(limit));

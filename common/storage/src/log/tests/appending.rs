@@ -1,4 +1,4 @@
-//! Appends: their limits, a full disk, many threads.
+//! Tests of appends: size limits, a full disk, and concurrency.
 
 use super::*;
 
@@ -8,39 +8,39 @@ fn full(op: &Op) -> Option<io::Error> {
 
 #[test]
 fn a_full_disk_is_an_error_value_and_the_log_goes_on() {
-    let place = Place::new();
-    let (log, _) = place.open();
+    let dir = Place::new();
+    let (log, _) = dir.open();
     put(&log, 1, 1, b"before");
     let end = log.end();
-    place.recorder.inject(full);
+    dir.recorder.inject(full);
     let body: [&[u8]; 1] = [&[1; 100]];
     let batch = [record(Kind::Entry, 1, 2, 1, &body), record(Kind::Entry, 1, 3, 1, &body)];
     let error = log.append(&batch).unwrap_err();
     assert!(error.is_full(), "{error}");
     assert_eq!(log.end(), end);
     assert_eq!(all(&log).len(), 1, "all or nothing");
-    place.recorder.heal();
+    dir.recorder.heal();
     put(&log, 1, 2, b"after");
     until_synced(&log);
     let expected = [(1, 1, b"before".to_vec()), (1, 2, b"after".to_vec())];
     assert_eq!(all(&log), expected);
     drop(log);
-    let (log, recovery) = place.open();
+    let (log, recovery) = dir.open();
     assert_eq!((all(&log), recovery.torn), (expected.to_vec(), None));
 }
 
 #[test]
 fn a_part_of_a_batch_that_failed_is_not_found_again() {
-    let place = Place::new();
-    let (log, _) = place.open();
+    let dir = Place::new();
+    let (log, _) = dir.open();
     put(&log, 1, 1, b"whole");
     let at = log.end();
     drop(log);
-    let (log, _) = place.open();
-    // The machine stopped after the full disk took the whole batch but its last bytes.
+    let (log, _) = dir.open();
+    // Simulate a crash after a full disk accepted all but the last bytes of the batch.
     let (next, end) = (log.end(), put(&log, 1, 2, &[7; 5000]));
     assert!(at < next && next < end);
-    let copy = place.copied();
+    let copy = dir.copied();
     copy.edit(Position(end.0 + 4000), |bytes| bytes[..2000].fill(0));
     // A failed write leaves no header.
     copy.edit(next, |bytes| bytes[..40].fill(0));
@@ -52,17 +52,17 @@ fn a_part_of_a_batch_that_failed_is_not_found_again() {
 
 #[test]
 fn no_space_for_a_new_segment_is_an_error_until_there_is() {
-    let mut place = Place::new();
-    place.options.spares = 0;
-    let (log, _) = place.open();
+    let mut dir = Place::new();
+    dir.options.spares = 0;
+    let (log, _) = dir.open();
     put(&log, 1, 1, &[1; 60_000]);
-    place.recorder.inject(full);
+    dir.recorder.inject(full);
     for _ in 0..3 {
         let error = log.append(&[record(Kind::Entry, 1, 2, 1, &[&[2; 30_000]])]).unwrap_err();
         assert!(error.is_full(), "{error}");
     }
     // A smaller batch that still fits is accepted.
-    place.recorder.heal();
+    dir.recorder.heal();
     put(&log, 1, 2, b"small");
     put(&log, 1, 3, &[3; 30_000]);
     assert_eq!(log.size().segments, 2);
@@ -72,8 +72,8 @@ fn no_space_for_a_new_segment_is_an_error_until_there_is() {
 
 #[test]
 fn what_cannot_be_appended_changes_nothing() {
-    let place = Place::new();
-    let (log, _) = place.open();
+    let dir = Place::new();
+    let (log, _) = dir.open();
     let end = log.end();
     let large = log.append(&[record(Kind::Entry, 1, 1, 1, &[&[0; SEGMENT as usize]])]).unwrap_err();
     assert!(matches!(large, AppendError::TooLarge { .. }), "{large}");
@@ -89,21 +89,21 @@ fn what_cannot_be_appended_changes_nothing() {
 
 #[test]
 fn a_batch_of_nearly_a_segment_fits() {
-    let place = Place::new();
-    let (log, _) = place.open();
+    let dir = Place::new();
+    let (log, _) = dir.open();
     let len = (SEGMENT - 4096 - 4 * 40 - 2 * 40) as usize;
     for offset in 1..=3 {
         put(&log, 1, offset, &vec![1; len - 200]);
     }
     until_synced(&log);
     drop(log);
-    assert_eq!(all(&place.open().0).len(), 3);
+    assert_eq!(all(&dir.open().0).len(), 3);
 }
 
 #[test]
 fn readers_and_writers_at_once() {
-    let place = Place::new();
-    let (log, _) = place.open();
+    let dir = Place::new();
+    let (log, _) = dir.open();
     std::thread::scope(|scope| {
         for pid in 0..4 {
             let log = &log;
@@ -138,7 +138,7 @@ fn readers_and_writers_at_once() {
     assert!(log.size().segments > 5);
 }
 
-/// Appends once waited until a new file was full of zeros: 160 ms.
+/// Waiting for a new file to be zero-filled would stall an append for about 160 ms.
 #[test]
 fn no_append_waits_until_a_segment_is_filled() {
     let place = Place::new();

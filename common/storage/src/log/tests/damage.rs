@@ -1,4 +1,4 @@
-//! Damage is reported with its position and the partitions that may have lost entries (R30), and never truncated.
+//! Corruption is reported with its position and the partitions that may have lost entries (R30). It is never truncated.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use super::*;
 /// With this number of entries, the log ends in the middle of a segment.
 const ENTRIES: usize = 57;
 
-/// A log with entries of partitions 1, 2 and 3 in turn, over several segments.
+/// A log of several segments, with entries that alternate between partitions 1, 2 and 3.
 pub(super) struct Written {
     pub(super) place: Place,
     /// The partition, offset and position of each entry.
@@ -26,7 +26,7 @@ pub(super) fn written(clean: bool) -> Written {
     if clean {
         log.close().unwrap();
     } else {
-        // So that everything before it is marked as synced.
+        // This batch carries a sync mark for everything before it.
         vote(&log);
     }
     Written { place, entries }
@@ -54,7 +54,7 @@ impl Written {
 
     #[track_caller]
     fn recover(&self, missing: &[usize], suspects: &[&[u32]]) {
-        // Several times: the damage stays in the file.
+        // Recover twice, because the corruption stays in the file.
         for _ in 0..2 {
             let (log, recovery) = self.place.open();
             assert_eq!(recovery.torn, None);
@@ -99,7 +99,7 @@ fn a_lost_batch_header_is_damage_too() {
 fn the_last_entries_before_a_clean_stop_are_judged_by_its_record() {
     let log = written(true);
     log.flip(55);
-    // No later entry follows. The record of the stop has the ends.
+    // No later entry follows, but the clean-shutdown record has the partition ends.
     log.recover(&[55], &[&[2]]);
 }
 
@@ -112,12 +112,11 @@ fn without_evidence_only_partitions_that_continue_are_whole() {
         "no segment behind it may tell"
     );
     log.flip(53);
-    // Entries 54 of partition 1 and 55 of partition 2 follow and prove these. Entry 56 of partition 3 lacks its
-    // predecessor.
+    // Entries 54 and 55 show that partitions 1 and 2 are intact. Entry 56 of partition 3 lacks its predecessor.
     log.recover(&[53], &[&[3]]);
     let log = written(false);
     log.flip(55);
-    // Entry 56 proves partition 3. No entry of partition 1 follows.
+    // Entry 56 shows that partition 3 is intact. No entry of partition 1 follows.
     log.recover(&[55], &[&[1, 2]]);
 }
 
@@ -138,14 +137,14 @@ fn a_lost_segment_header_loses_nothing_else() {
     log.recover(&[], &[&[]]);
 }
 
-/// Found by drill disk-corruption: one bit of one copy was flipped, and nobody would ever have known.
+/// Regression test from the drill disk-corruption: a bit flip in one copy of the header must not go unnoticed.
 #[test]
 fn d13_a_header_page_that_has_changed_anywhere_is_noticed_and_nothing_is_lost() {
     let log = written(false);
     for byte in [3, 1000, 2050, 4000] {
         edit(&log.place.segment(1), |bytes| bytes[byte] ^= 1);
-        let said = capture(|| log.recover(&[], &[]));
-        assert!(said.contains("header page is damaged"), "byte {byte}: {said}");
+        let logged = capture(|| log.recover(&[], &[]));
+        assert!(logged.contains("header page is corrupt"), "byte {byte}: {logged}");
         edit(&log.place.segment(1), |bytes| bytes[byte] ^= 1);
     }
     assert!(!capture(|| log.recover(&[], &[])).contains("header page"));
@@ -201,8 +200,8 @@ fn a_shortened_file_is_damage() {
     assert_eq!(recovery.damage[0].suspects, [key(1), key(2), key(3)].into());
 }
 
-/// Found by drill disk-corruption: the marks had gone with the end of the file, so that what was lost was taken for a
-/// torn tail. Once a new segment had begun, that one testified for replicas that had lost something.
+/// Regression test from the drill disk-corruption. The sync marks are lost with the end of the file, but the loss must
+/// not be mistaken for a torn tail. A later segment must not vouch for replicas that have lost entries either.
 #[test]
 fn d13_a_shortened_last_file_is_damage_at_every_start() {
     for clean in [false, true] {
@@ -231,7 +230,7 @@ fn d13_a_shortened_last_file_is_damage_at_every_start() {
     }
 }
 
-/// At the end of the log there is no later evidence. A new segment must not record more than is known.
+/// There is no later evidence at the end of the log, so a new segment must not record the ends of suspects.
 #[test]
 fn a_suspect_stays_one_when_the_log_continues_in_a_new_segment() {
     let log = written(false);
@@ -274,8 +273,8 @@ fn damage_and_a_torn_tail_are_told_apart() {
 
 #[test]
 fn a_change_of_epoch_behind_damage_proves_nothing() {
-    let place = Place::new();
-    let (log, _) = place.open();
+    let dir = Place::new();
+    let (log, _) = dir.open();
     let hit = put(&log, 2, 1, b"hit");
     put(&log, 1, 1, b"before");
     let damaged = put(&log, 2, 2, b"hit");
@@ -284,23 +283,23 @@ fn a_change_of_epoch_behind_damage_proves_nothing() {
     log.append(&[record(Kind::Entry, 2, 3, 1, &[])]).unwrap();
     drop(log);
     assert!(hit < damaged);
-    place.edit(Position(damaged.0 + 41), |bytes| bytes[0] ^= 1);
-    let (_, recovery) = place.open();
+    dir.edit(Position(damaged.0 + 41), |bytes| bytes[0] ^= 1);
+    let (_, recovery) = dir.open();
     assert_eq!(recovery.damage[0].suspects, [key(1), key(2)].into());
 }
 
 #[test]
 fn a_snapshot_behind_damage_makes_whole() {
-    let place = Place::new();
-    let (log, _) = place.open();
+    let dir = Place::new();
+    let (log, _) = dir.open();
     put(&log, 1, 1, b"");
     let damaged = put(&log, 1, 2, b"hit");
     log.append(&[record(Kind::Installed, 1, 9, 3, &[])]).unwrap();
     until_synced(&log);
     put(&log, 4, 1, b"");
     drop(log);
-    place.edit(Position(damaged.0 + 41), |bytes| bytes[0] ^= 1);
-    let (_, recovery) = place.open();
+    dir.edit(Position(damaged.0 + 41), |bytes| bytes[0] ^= 1);
+    let (_, recovery) = dir.open();
     assert_eq!(recovery.damage.len(), 1);
     assert_eq!(recovery.damage[0].suspects, [].into());
     let end = recovery.ends[&key(1)];

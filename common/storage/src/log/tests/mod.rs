@@ -1,4 +1,4 @@
-//! The log through its public interface, on a disk that records every call and fails on request.
+//! Tests of the log's public interface, on a disk that records every call and can inject failures.
 
 mod appending;
 mod damage;
@@ -23,7 +23,7 @@ use super::*;
 use crate::fs::{self, Disk, Handle, Hook, Op, Recorder, Synced, Why};
 use stela_types::ids::{Epoch, Offset, PartitionKey};
 
-/// A disk that calls a function before each operation that is no sync.
+/// A hook that calls a function before each operation other than a sync.
 struct Before<F>(F);
 
 impl<F: Fn(&Op) + Send + Sync> Hook for Before<F> {
@@ -79,7 +79,7 @@ impl Place {
         self.try_open().unwrap()
     }
 
-    /// A copy of the files as they are now: the state that the next process finds after a kill.
+    /// Copies the files in their current state, as the next process would find them after a kill.
     fn copied(&self) -> Self {
         let copy = Self { options: self.options.clone(), ..Self::new() };
         for path in fs::read_dir(self.dir.path()).unwrap() {
@@ -138,7 +138,7 @@ fn put(log: &Log, pid: u32, offset: u64, body: &[u8]) -> Position {
     log.append(&[record(Kind::Entry, pid, offset, 1, &[body])]).unwrap().positions[0]
 }
 
-/// The partition, offset and body of all records.
+/// Returns the partition, offset and body of all records.
 fn all(log: &Log) -> Vec<(u32, u64, Vec<u8>)> {
     let mut walk = log.walk(Position(0));
     let mut found = Vec::new();

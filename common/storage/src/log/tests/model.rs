@@ -1,4 +1,4 @@
-//! The log against a list: after any calls it has what was appended and nothing else.
+//! A model-based test. After any sequence of calls, the log holds exactly the appended records.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::*;
 enum Step {
     /// The length and the partition of each body.
     Append(Vec<(usize, u8)>),
-    /// Existing records, repeated as bytes, and a new one.
+    /// Appends raw copies of existing records, followed by a new record.
     Mixed(Vec<prop::sample::Index>),
     Read(prop::sample::Index),
     Walk(prop::sample::Index),
@@ -59,7 +59,7 @@ impl Model {
         for (at, raw) in read {
             let entry = parse(&raw).next().unwrap().unwrap();
             self.ends.insert(entry.partition, (entry.offset, entry.epoch));
-            assert!(self.records.last().is_none_or(|(last, _)| *last < at), "places grow");
+            assert!(self.records.last().is_none_or(|(last, _)| *last < at), "positions increase");
             self.records.push((at, raw));
         }
     }
@@ -159,9 +159,9 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
     #[test]
     fn a_log_holds_what_was_appended(steps in steps()) {
-        let place = Place::new();
-        let log = Some(place.open().0);
-        let mut model = Model { place, log, records: vec![], ends: Default::default(), purged: Position(0) };
+        let dir = Place::new();
+        let log = Some(dir.open().0);
+        let mut model = Model { place: dir, log, records: vec![], ends: Default::default(), purged: Position(0) };
         for step in steps {
             model.step(step);
         }

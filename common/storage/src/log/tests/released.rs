@@ -1,4 +1,4 @@
-//! Segments of released versions are read, and written, in the same way (`docs/compatibility.md`).
+//! The segment format must stay identical to that of released versions (`docs/compatibility.md`).
 
 use super::*;
 use crate::log::LogId;
@@ -12,7 +12,7 @@ use stela_golden::{Variants, alike};
 const FILE: &str = "log.txt";
 const ID: LogId = LogId(*b"0123456789abcdef");
 
-/// A record with its own body.
+/// A record that owns its body.
 #[derive(Clone, PartialEq, Debug)]
 struct Sample {
     kind: Kind,
@@ -50,7 +50,7 @@ fn read(raw: &[u8]) -> Result<Sample, String> {
     })
 }
 
-/// A new kind of record needs a level: an older version would take the record for the end of the log.
+/// A new record kind needs a new format level, because an older version cannot read a log that contains it.
 fn kinds() -> Variants<Kind> {
     variants!(Kind { 1: Entry EpochStart Truncate Purge Ends Vote Note Installed; })
 }
@@ -95,7 +95,7 @@ fn segments_of_a_release() {
     alike(FILE, "Record", records, write, read);
 
     let header = Header { id: ID, number: 9, length: 64 << 10 };
-    // The page has the header twice, and nothing else.
+    // The rest of the page holds only a second copy of the header.
     let short = |header: &Header| header.encode()[..64].to_vec();
     let found = |bytes: &[u8]| match Header::decode(bytes) {
         FoundHeader::Good(header) => Ok(header),

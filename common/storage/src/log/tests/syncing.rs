@@ -1,4 +1,4 @@
-//! Which records are reported as synced, and when.
+//! Tests of which records are reported as synced, and when.
 
 use std::io;
 
@@ -7,19 +7,19 @@ use crate::fs::{Op, Why};
 
 #[test]
 fn a_failed_sync_is_fatal_once() {
-    let place = Place::new();
-    let (log, _) = place.open();
+    let dir = Place::new();
+    let (log, _) = dir.open();
     let mut reports = log.watch_synced();
     put(&log, 1, 1, b"good");
     until_synced(&log);
     let synced = log.synced();
-    place.recorder.inject(|op| {
+    dir.recorder.inject(|op| {
         let commit = matches!(op, Op::SyncStart { why: Why::Commit, .. });
         commit.then(|| io::Error::from_raw_os_error(5))
     });
     put(&log, 1, 2, b"lost");
-    until("the owner hears of it", || place.fatal.load(Ordering::SeqCst) == 1);
-    place.recorder.heal();
+    until("the owner is notified", || dir.fatal.load(Ordering::SeqCst) == 1);
+    dir.recorder.heal();
     until("appends are refused", || {
         matches!(log.append(&[record(Kind::Entry, 1, 3, 1, &[])]), Err(AppendError::Fatal(_)))
     });
@@ -28,9 +28,9 @@ fn a_failed_sync_is_fatal_once() {
     until("the channel ends", || reports.has_changed().is_err());
     assert_eq!(*reports.borrow_and_update(), synced);
     assert!(log.close().is_err());
-    assert_eq!(place.fatal.load(Ordering::SeqCst), 1);
+    assert_eq!(dir.fatal.load(Ordering::SeqCst), 1);
     // The log is never synced again. Another thread may still prepare a spare segment.
-    let ops = place.recorder.ops();
+    let ops = dir.recorder.ops();
     let is_lost = |op: &Op| matches!(op, Op::Write { bytes, .. } if bytes.ends_with(b"lost"));
     let after = &ops[ops.iter().position(is_lost).unwrap()..];
     let syncs_log = |op: &Op| matches!(op, Op::SyncStart { why, .. } if *why != Why::Prepare);
@@ -40,15 +40,15 @@ fn a_failed_sync_is_fatal_once() {
 #[test]
 fn a_failed_sync_of_the_directory_is_fatal_too() {
     for why in [Why::Roll, Why::Purge] {
-        let place = Place::new();
-        let (log, _) = place.open();
+        let dir = Place::new();
+        let (log, _) = dir.open();
         let mut last = Position(0);
         for offset in 1..=3 {
             last = put(&log, 1, offset, &[0; 40_000]);
             until_synced(&log);
         }
         let synced = log.synced();
-        place.recorder.inject(move |op| {
+        dir.recorder.inject(move |op| {
             let this = matches!(op, Op::SyncDirStart { why: found, .. } if *found == why);
             this.then(|| io::Error::from_raw_os_error(5))
         });
@@ -57,7 +57,7 @@ fn a_failed_sync_of_the_directory_is_fatal_too() {
         } else {
             log.purge(last).unwrap_err();
         }
-        until("the owner hears of it", || place.fatal.load(Ordering::SeqCst) == 1);
+        until("the owner is notified", || dir.fatal.load(Ordering::SeqCst) == 1);
         assert_eq!(log.synced(), synced);
         assert!(matches!(
             log.append(&[record(Kind::Entry, 1, 5, 1, &[])]),
@@ -68,9 +68,9 @@ fn a_failed_sync_of_the_directory_is_fatal_too() {
 
 #[test]
 fn an_idle_log_marks_what_is_synced() {
-    let mut place = Place::new();
-    place.options.mark_idle = true;
-    let (log, _) = place.open();
+    let mut dir = Place::new();
+    dir.options.mark_idle = true;
+    let (log, _) = dir.open();
     let at = put(&log, 1, 1, b"safe");
     until_synced(&log);
     let end = log.end();
@@ -79,8 +79,8 @@ fn an_idle_log_marks_what_is_synced() {
     // There is only one mark.
     std::thread::sleep(Duration::from_millis(700));
     assert_eq!(log.end(), marked);
-    // The mark proves that the entry was synced. If it is not readable, that is damage and not a torn tail.
-    let copy = place.copied();
+    // The mark proves that the entry was synced, so an invalid entry is corruption rather than a torn tail.
+    let copy = dir.copied();
     copy.edit(at, |bytes| bytes[41] ^= 1);
     let (_, recovery) = copy.open();
     assert_eq!((recovery.damage.len(), recovery.torn), (1, None));
@@ -88,20 +88,20 @@ fn an_idle_log_marks_what_is_synced() {
 
 #[test]
 fn many_appends_share_a_sync() {
-    let place = Place::new();
-    let (log, _) = place.open();
-    place.recorder.slow(true);
+    let dir = Place::new();
+    let (log, _) = dir.open();
+    dir.recorder.slow(true);
     put(&log, 1, 1, b"");
     until("a sync has begun", || {
-        place.recorder.ops().iter().any(|op| matches!(op, Op::SyncStart { why: Why::Commit, .. }))
+        dir.recorder.ops().iter().any(|op| matches!(op, Op::SyncStart { why: Why::Commit, .. }))
     });
     for offset in 2..=100 {
         put(&log, 1, offset, b"");
     }
     assert!(log.synced() < log.end());
-    place.recorder.slow(false);
+    dir.recorder.slow(false);
     until_synced(&log);
-    let syncs = place
+    let syncs = dir
         .recorder
         .ops()
         .iter()
@@ -112,8 +112,8 @@ fn many_appends_share_a_sync() {
 
 #[test]
 fn reports_arrive_by_channel() {
-    let place = Place::new();
-    let (log, _) = place.open();
+    let dir = Place::new();
+    let (log, _) = dir.open();
     let mut reports = log.watch_synced();
     let end = log.append(&[record(Kind::Entry, 1, 1, 1, &[])]).unwrap().end;
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -122,27 +122,27 @@ fn reports_arrive_by_channel() {
     assert!(runtime.block_on(reports.changed()).is_err(), "it ends with the log");
 }
 
-/// An append that may wait is synced with the next one that may not, or when its time is over.
+/// An append with a sync delay is synced with the next urgent append, or at its deadline.
 #[test]
 fn an_append_that_may_wait_is_synced_in_time_and_delays_no_other() {
-    let place = Place::new();
-    let (log, _) = place.open();
+    let dir = Place::new();
+    let (log, _) = dir.open();
     put(&log, 1, 1, b"first");
     until_synced(&log);
     let first = log.synced();
     let record = record(Kind::Entry, 1, 2, 1, &[b"patient"]);
-    let patient = log.append_within(&[Piece::New(record)], Duration::from_secs(3600)).unwrap();
+    let delayed = log.append_within(&[Piece::New(record)], Duration::from_secs(3600)).unwrap();
     assert_eq!(log.synced(), first);
     put(&log, 1, 3, b"in a hurry");
     until_synced(&log);
-    assert!(log.synced() >= patient.end);
+    assert!(log.synced() >= delayed.end);
     let soon = log.append_within(
         &[Piece::New(super::record(Kind::Entry, 1, 4, 1, &[b"soon"]))],
         Duration::from_millis(20),
     );
     let soon = soon.unwrap().end;
     until("its time is over", || log.synced() >= soon);
-    // A clean stop does not wait for it.
+    // A clean shutdown does not wait for the delay.
     let last = log.append_within(
         &[Piece::New(super::record(Kind::Entry, 1, 5, 1, &[b"last"]))],
         Duration::from_secs(3600),
@@ -152,12 +152,12 @@ fn an_append_that_may_wait_is_synced_in_time_and_delays_no_other() {
     assert_eq!(log.syncing_since(), None);
 }
 
-/// Found by the log's own tests under load: the thread was woken for an append that it had synced already. The state
-/// said that a sync was due, so later appends did not wake the thread.
+/// A wakeup for an append that is already synced must not leave a deadline set, or later appends would not wake the
+/// thread.
 #[test]
 fn a_wake_after_the_sync_does_not_silence_the_next() {
-    let place = Place::new();
-    let (log, _) = place.open();
+    let dir = Place::new();
+    let (log, _) = dir.open();
     for offset in 1..=20 {
         put(&log, 1, offset, b"x");
         until_synced(&log);

@@ -1,5 +1,5 @@
-//! Pages that the disk cannot read are damage, wherever they are. A file that is cut while it is mapped raises the same
-//! signal.
+//! Unreadable pages count as corruption wherever they are. The tests simulate them by truncating a mapped file, which
+//! raises the same signal.
 
 use super::damage::{Written, written};
 use super::*;
@@ -14,7 +14,7 @@ fn a_log_with_unreadable_pages_in_the_middle_opens_and_names_the_partitions() {
         let log = written(false);
         // All partitions have entries in this segment, and in the next one.
         let file = log.place.segment(2);
-        // It is cut when the next one is opened, so that it is mapped then.
+        // Truncate the file when the next one is opened, because it is mapped by then.
         let (mapped, next) = (file.clone(), log.place.segment(3));
         log.place.recorder.inject(move |op| {
             if matches!(op, Op::Open { path, .. } if *path == next) {
@@ -46,7 +46,7 @@ fn a_log_with_unreadable_pages_in_the_middle_opens_and_names_the_partitions() {
     }
 }
 
-/// Reads the log after the last segment was cut at this byte. Returns the end, the damage and the torn tail.
+/// Maps the log, truncates its last segment to `len` bytes, and scans it. Returns the end and the recovery plan.
 fn cut_last(log: &Written, len: u64) -> (Position, RecoveryPlan) {
     let dir = log.place.dir.path();
     let list = files::list(dir).unwrap().segments;
@@ -63,7 +63,7 @@ fn an_unreadable_end_of_the_log_is_damage_and_no_torn_tail() {
     for clean in [false, true] {
         let log = written(clean);
         let last = log.entries.last().unwrap().2;
-        // From the page on in which the last batch begins.
+        // Truncate at the page in which the last batch starts.
         let page = (last.0 - BATCH_HEADER as u64) % SEGMENT / 4096 * 4096;
         let (end, plan) = cut_last(&log, page);
         assert_eq!((plan.torn, plan.clean), (None, false));
