@@ -1,4 +1,4 @@
-//! The bodies of requests.
+//! Reads and parses request bodies within size limits.
 
 use std::convert::Infallible;
 use std::io::Read as _;
@@ -13,17 +13,16 @@ use stela_common::infinite::Infinite;
 
 use super::reply::{Failure, Result};
 
-/// The longest body, in bytes.
 const LONGEST: usize = 16 << 20;
-/// The most objects and lists in a body, and the most values and names.
+/// Limits on the number of objects and arrays in a body, and on its total number of values and keys.
 const NESTED: usize = 100_000;
 const VALUES: usize = 2_000_000;
-/// A body is in memory as text, as values, and as encoded rows.
+/// A body is held in memory three times: as text, as parsed values, and as encoded rows.
 const COPIES: usize = 3;
-/// The memory that a parsed value takes besides its text.
+/// The memory overhead of a parsed value, in addition to its text.
 const VALUE_BYTES: usize = 48;
 
-/// A body, and the account of its sender.
+/// A request body and the memory account of its sender.
 pub(crate) struct Sent {
     body: Body,
     account: Account,
@@ -44,12 +43,13 @@ impl<S: Sync> FromRequest<S> for Sent {
     }
 }
 
-/// Reads a body, and calls `with` while the body and its values are charged.
+/// Reads a body and calls `handle` with it. The body and its parsed values stay charged to the sender until `handle`
+/// returns.
 pub(crate) async fn read<T>(
-    sent: impl Into<Sent>,
-    with: impl AsyncFnOnce(Bytes) -> Result<T>,
+    request: impl Into<Sent>,
+    handle: impl AsyncFnOnce(Bytes) -> Result<T>,
 ) -> Result<T> {
-    let Sent { body, account } = sent.into();
+    let Sent { body, account } = request.into();
     let values = |bytes: &[u8]| count(bytes).1.min(VALUES) * VALUE_BYTES;
     let bytes =
         budget::collect(body, LONGEST, &account, COPIES, values).await.map_err(|error| {
@@ -62,10 +62,10 @@ pub(crate) async fn read<T>(
             })
         })?;
 
-    with(bytes.clone()).await
+    handle(bytes.clone()).await
 }
 
-/// Counts the objects and lists, and all values and names, in a text that should be JSON.
+/// Returns the number of objects and arrays, and the total number of values and keys, without parsing the JSON.
 fn count(json: &[u8]) -> (usize, usize) {
     let (mut nested, mut all, mut quoted, mut escaped) = (0, 0, false, false);
     for byte in json {
@@ -81,7 +81,7 @@ fn count(json: &[u8]) -> (usize, usize) {
     (nested, all)
 }
 
-/// Parses a body as JSON: one value, or several after each other, as in lines of JSON.
+/// Parses a body as a sequence of JSON values, such as JSON Lines or a single value.
 pub(crate) fn values(bytes: &[u8]) -> Result<Vec<Value>> {
     // Small values take many times their length in memory.
     let (nested, all) = count(bytes);
@@ -107,12 +107,12 @@ pub(crate) fn values(bytes: &[u8]) -> Result<Vec<Value>> {
     })
 }
 
-/// Parses a body as one value.
+/// Parses a body as exactly one JSON value.
 pub(crate) fn value<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     let [value] = <[Value; 1]>::try_from(values(bytes)?).map_err(|values| {
         Failure::before(Refusal::new(
             Code::Malformed,
-            format!("the body must have one JSON value, and has {}", values.len()),
+            format!("the body must contain exactly one JSON value, found {}", values.len()),
         ))
     })?;
     serde_json::from_value(value).map_err(|e| {

@@ -1,4 +1,4 @@
-//! `PATCH`: changes of a table's definition.
+//! The `PATCH` endpoint, which alters a table's definition.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::manage::{Column, Index, done, no_write};
 use super::reply::{Failure, Result, ok};
 use super::{Gateway, Name, body};
 
-/// The changes, in the order in which they are made. The first one that fails ends them.
+/// The requested changes, applied in field order. The first failure aborts the rest.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Changes {
@@ -24,7 +24,7 @@ struct Changes {
     add_indexes: Vec<Index>,
     #[serde(default)]
     drop_indexes: Vec<String>,
-    /// Of all indexes. If one of the two is given, the other is 0 by default, which is no limit.
+    /// The TTL of all indexes. If only one of the two limits is given, the other defaults to 0, which means unlimited.
     ttl_minutes: Option<u64>,
     ttl_rows: Option<u64>,
 }
@@ -33,15 +33,15 @@ struct Changes {
 pub(super) async fn change(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<Name>,
-    sent: Sent,
+    request: Sent,
 ) -> Result {
-    body::read(sent, async |bytes| {
+    body::read(request, async |bytes| {
         stela_client::extend_idempotency_key(&bytes);
         let changes = body::value::<Changes>(&bytes)?;
         let table = gateway.table(&name).await?;
         for column in &changes.add_columns {
             if column.not_null {
-                let text = format!("column {}: rows that are there have null", column.name);
+                let text = format!("column {}: an added column must be nullable, because it is null in existing rows", column.name);
                 return Err(Failure::invalid(text));
             }
             table.add_column(&column.name, column.kind()?).await?;

@@ -6,13 +6,14 @@ use axum::middleware::Next;
 use axum::response::Response;
 use stela_common::guard::Caller;
 
-/// The key of a request, if it has one.
+/// Returns the idempotency key of a request, if it has one.
 pub(crate) fn key(headers: &HeaderMap) -> Option<String> {
     headers.get("idempotency-key").map(|key| String::from_utf8_lossy(key.as_bytes()).into_owned())
 }
 
-/// Applies the key to the changes of databases and tables that a request makes. The nameservers have one set of ids for all
-/// users and tables, so the id includes both. Writes of rows pass the key to their partitions themselves.
+/// Middleware that applies the key to a request's metadata changes. The nameservers share one set of request ids among
+/// all users and tables, so the id includes the user and the URI. Row writes pass the key to their partitions
+/// themselves.
 pub(crate) async fn of_metadata(request: Request, next: Next) -> Response {
     let Some(key) = key(request.headers()) else { return next.run(request).await };
     let user = request.extensions().get::<Caller>().map_or("", Caller::name);

@@ -1,5 +1,6 @@
-//! Rows as JSON. Bytes that are no text are `{"base64": ".."}`, and numbers that JSON does not have are `"NaN"`,
-//! `"Infinity"` and `"-Infinity"`, in both directions. An integer of 64 bits may also be text: JavaScript rounds numbers.
+//! Converts rows to and from JSON. In both directions, bytes that are not UTF-8 are written as `{"base64": ".."}`, and
+//! non-finite numbers as `"NaN"`, `"Infinity"` and `"-Infinity"`. A 64-bit integer may also be a string, because
+//! JavaScript rounds large numbers.
 
 use std::fmt;
 
@@ -12,17 +13,17 @@ use stela_types::schema::{ColumnType, Table};
 
 const BASE64: &str = "base64";
 
-/// The numbers that JSON does not have.
+/// The string forms of the numbers that JSON cannot represent.
 const NOT_FINITE: [(&str, f64); 3] =
     [("NaN", f64::NAN), ("Infinity", f64::INFINITY), ("-Infinity", f64::NEG_INFINITY)];
 
-/// A row that was received: an object by the names of the columns, or a list in their order.
+/// A row from a request: an object keyed by column name, or an array in column order.
 pub(crate) struct Given<'a> {
     row: &'a Value,
     table: &'a Table,
 }
 
-/// The value of one column, and its type if there is such a column.
+/// The value of one column, and the column's type if the column exists.
 struct Field<'a>(&'a Value, Option<ColumnType>);
 
 impl<'a> Given<'a> {
@@ -81,12 +82,12 @@ impl Serialize for Field<'_> {
         match bytes.map(|text| BASE64_STANDARD.decode(text)) {
             None => self.0.serialize(to),
             Some(Ok(bytes)) => to.serialize_bytes(&bytes),
-            Some(Err(e)) => Err(S::Error::custom(format!("no base64: {e}"))),
+            Some(Err(e)) => Err(S::Error::custom(format!("invalid base64: {e}"))),
         }
     }
 }
 
-/// The columns of a row whose numbers JavaScript may have rounded: integers of 64 bits beyond 2^53.
+/// Returns the columns of a row that JavaScript may have rounded: 64-bit integers of magnitude 2^53 or more.
 pub(crate) fn rounded<'a>(row: &Value, table: &'a Table) -> Vec<&'a str> {
     let is_long = |value: &Value| value.as_i64().is_some_and(|n| n.unsigned_abs() >= 1 << 53);
     let columns = table.columns.iter().enumerate();
@@ -99,12 +100,12 @@ pub(crate) fn rounded<'a>(row: &Value, table: &'a Table) -> Vec<&'a str> {
         .collect()
 }
 
-/// A row that was read: its columns in their order.
+/// A row for a response, with its columns in schema order.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct ReadRow(Vec<(String, Value)>);
 
 impl ReadRow {
-    /// About how many bytes its values have.
+    /// Returns the approximate size of the row in bytes.
     pub(crate) fn size(&self) -> usize {
         let size = |(name, value): &(String, Value)| match value {
             Value::String(text) => name.len() + text.len(),
@@ -113,7 +114,7 @@ impl ReadRow {
         self.0.iter().map(size).sum()
     }
 
-    /// Writes the integers of 64 bits as text.
+    /// Converts 64-bit integers to strings.
     pub(crate) fn with_numbers_as_text(mut self, table: &Table) -> Self {
         for (name, value) in &mut self.0 {
             let is_long = |at: usize| table.columns[at].kind == ColumnType::BigInt;
@@ -153,7 +154,7 @@ impl<'de> Deserialize<'de> for ReadRow {
     }
 }
 
-/// The value of one column as it is stored.
+/// A stored column value, converted to JSON.
 struct Stored(Value);
 
 impl<'de> Deserialize<'de> for Stored {

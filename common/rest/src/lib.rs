@@ -1,15 +1,15 @@
-//! Tables over HTTP and JSON, on the port of every server.
+//! The HTTP/JSON API for tables, served on the port of every server.
 //!
-//! A server passes requests on with a client of its own, which finds the leaders. `rows` reads and writes rows,
-//! `watch` returns new ones as they come, `manage` has databases and tables, and `openmldb` the calls that
-//! OpenMLDB's API server has. `GET /openapi.json` describes all of them.
+//! A server forwards requests through its own client, which routes them to the leaders. `rows` reads and writes rows,
+//! `watch` streams new rows, `manage` creates and drops databases and tables, and `openmldb` implements the endpoints
+//! of OpenMLDB's API server. `GET /openapi.json` describes all endpoints.
 //!
 //! **Invariants**
-//! * Input from outside can neither cause a panic nor grow without a bound: bodies, pages, queries and watches draw from
-//!   the server's [budget](stela_common::budget).
-//! * Requests are handled on threads of their own. Much JSON delays neither heartbeats nor elections.
-//! * The answer to a write says whether something was stored: `"stored"` is a number of rows, or `null` if it is not
-//!   known.
+//! * External input can neither cause a panic nor use unbounded memory: bodies, pages, queries and watches are charged
+//!   to the server's [budget](stela_common::budget).
+//! * Requests run on dedicated threads, so heavy JSON processing delays neither heartbeats nor elections.
+//! * The response to a write reports whether anything was stored: `"stored"` is the number of rows, or `null` if the
+//!   outcome is unknown.
 
 mod body;
 mod change;
@@ -40,27 +40,26 @@ use stela_common::guard::Route;
 use stela_common::http::ApiRouter;
 use tokio::sync::OnceCell;
 
-/// The description of all calls.
+/// The OpenAPI description of all endpoints.
 const OPENAPI: &str = include_str!("../openapi.json");
 
-/// How long an open table is used before it is opened again.
+/// How long a cached table handle is used before it is refreshed.
 const FRESH: Duration = Duration::from_secs(1);
-/// How long the nameservers may take to say whether it has changed.
+/// How long a request waits for the nameservers to refresh a table before it uses the cached handle.
 const ANSWERS: Duration = Duration::from_millis(500);
-/// The most open tables.
 const TABLES: usize = 10_000;
 
-/// The way from a server to its cluster.
+/// Forwards a server's HTTP requests to its cluster.
 pub struct Gateway {
     options: Box<dyn Fn() -> Options + Send + Sync>,
     client: OnceCell<Client>,
-    /// Open tables, and since when. Each is opened again after a while, as it may have changed.
+    /// Cached table handles and the time each was cached. Handles expire because a table's schema can change.
     tables: Mutex<HashMap<Name, (Instant, Arc<TableHandle>)>>,
     threads: Threads,
 }
 
 impl Gateway {
-    /// A gateway to the cluster with these options, which are asked for when the first request arrives.
+    /// Creates a gateway. It calls `options` and connects when the first request arrives.
     #[must_use]
     pub fn new(options: impl Fn() -> Options + Send + Sync + 'static) -> Arc<Self> {
         Arc::new(Self {
@@ -81,29 +80,30 @@ impl Gateway {
     }
 
     async fn table(self: &Arc<Self>, name: &Name) -> Result<Arc<TableHandle>, Refusal> {
-        let known = self.tables.lock().get(name).cloned();
-        let known = match known {
+        let cached = self.tables.lock().get(name).cloned();
+        let cached = match cached {
             Some((since, table)) if since.elapsed() < FRESH => return Ok(table),
-            known => known.map(|(_, table)| table),
+            cached => cached.map(|(_, table)| table),
         };
-        let Some(known) = known else { return self.open(name).await };
-        // One request looks whether it has changed. Without a nameserver, what is known is as good as before.
-        self.keep(name, known.clone());
-        let (this, asked) = (self.clone(), name.clone());
-        let opened = tokio::spawn(async move { this.open(&asked).await });
+        let Some(cached) = cached else { return self.open(name).await };
+        // Resetting the cache time lets only this request refresh the table. If no nameserver is reachable, the cached
+        // handle stays in use.
+        self.keep(name, cached.clone());
+        let (this, table_name) = (self.clone(), name.clone());
+        let opened = tokio::spawn(async move { this.open(&table_name).await });
         match tokio::time::timeout(ANSWERS, opened).await {
             Ok(Ok(Err(e))) if !matches!(e.code, Code::RpcFailed | Code::NotLeader) => Err(e),
             Ok(Ok(Ok(table))) => Ok(table),
-            _ => Ok(known),
+            _ => Ok(cached),
         }
     }
 
-    /// Calls `with` with a table. If that fails since it has another column or index now, or was dropped and another one has its
-    /// name, calls it again: what a command has confirmed is so for every client.
+    /// Runs `operation` on a table. If it fails because the schema has changed or the table was recreated, runs it
+    /// again with a fresh handle, so that a confirmed schema change is visible to every client.
     async fn on<T, F: Future<Output = reply::Result<T>>>(
         self: &Arc<Self>,
         name: &Name,
-        with: impl Fn(Arc<TableHandle>) -> F,
+        operation: impl Fn(Arc<TableHandle>) -> F,
     ) -> reply::Result<T> {
         let table = self.table(name).await?;
         let shape = |table: &TableHandle| {
@@ -111,13 +111,13 @@ impl Gateway {
             (table.tid(), schema.columns.len(), schema.live_indexes().count(), schema.version())
         };
         let before = shape(&table);
-        let done = with(table.clone()).await;
-        if !done.as_ref().is_err_and(Failure::may_be_of_an_old_table) {
-            return done;
+        let result = operation(table.clone()).await;
+        if !result.as_ref().is_err_and(Failure::may_be_of_an_old_table) {
+            return result;
         }
         match self.open(name).await {
-            Ok(new) if shape(&new) != before => with(new).await,
-            _ => done,
+            Ok(new) if shape(&new) != before => operation(new).await,
+            _ => result,
         }
     }
 
@@ -141,16 +141,16 @@ impl Gateway {
         }
     }
 
-    /// A table was created or dropped here.
+    /// Clears the table cache after this gateway has created, altered or dropped a table.
     fn forget_tables(&self) {
         self.tables.lock().clear();
     }
 }
 
-/// The database and the table in a path.
+/// The database and table names in a request path.
 #[derive(serde::Deserialize, Clone, PartialEq, Eq, Hash, Debug)]
 struct Name {
-    /// Empty: the table is in no database.
+    /// Empty if the table belongs to no database.
     #[serde(default)]
     db: String,
     #[serde(default)]

@@ -1,4 +1,4 @@
-//! Databases and tables: created and dropped.
+//! Endpoints that create and drop databases and tables.
 
 use std::sync::Arc;
 
@@ -18,17 +18,17 @@ struct Table {
     columns: Vec<Column>,
     #[serde(default)]
     indexes: Vec<Index>,
-    /// Rows expire after that many minutes.
+    /// Rows expire after this many minutes.
     #[serde(default)]
     ttl_minutes: u64,
-    /// Of a key, only that many rows stay.
+    /// The maximum number of rows to keep per key.
     #[serde(default)]
     ttl_rows: u64,
     partitions: Option<u32>,
     replicas: Option<u32>,
     /// This table option has a field of its own, because released applications rely on its error message.
     replace: Option<String>,
-    /// It may be there already.
+    /// Succeed if the table already exists.
     #[serde(default)]
     exist_ok: bool,
     /// All other fields, which must be table options.
@@ -61,7 +61,7 @@ impl Column {
 pub(super) struct Index {
     name: Option<String>,
     pub(super) columns: Vec<String>,
-    /// The column with the time.
+    /// The time column.
     pub(super) time: Option<String>,
     /// The unit of a `bigint` time column.
     time_unit: Option<String>,
@@ -134,9 +134,9 @@ fn unknown_field_error(name: &str) -> Failure {
 pub(super) async fn create_table(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<Name>,
-    sent: Sent,
+    request: Sent,
 ) -> Result {
-    body::read(sent, async |bytes| {
+    body::read(request, async |bytes| {
         stela_client::extend_idempotency_key(&bytes);
         let table = body::value::<Table>(&bytes)?.definition(&name.db)?;
         gateway.client().await?.create_table(table).await?;
@@ -158,13 +158,13 @@ pub(super) async fn drop_table(
 }
 
 /// `POST /dbs` with `{"name": ..}`
-pub(super) async fn create_db(State(gateway): State<Arc<Gateway>>, sent: Sent) -> Result {
+pub(super) async fn create_db(State(gateway): State<Arc<Gateway>>, request: Sent) -> Result {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Database {
         name: String,
     }
-    body::read(sent, async |bytes| {
+    body::read(request, async |bytes| {
         stela_client::extend_idempotency_key(&bytes);
         let Database { name } = body::value(&bytes)?;
         gateway.client().await?.create_db(&name).await?;
@@ -184,7 +184,7 @@ pub(super) fn done() -> Result {
     Ok(ok(Map::new()))
 }
 
-/// No rows are concerned.
+/// Removes the `stored` field from the failure of a request that writes no rows.
 pub(super) fn no_write(failure: Failure) -> Failure {
     Failure { stored: None, ..failure }
 }

@@ -1,4 +1,4 @@
-//! Charges what reads buffer to the caller's share of the server's budget.
+//! Charges the memory that reads buffer to the caller's share of the server's budget.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::reply::Result;
 pub(crate) const PAGE_BYTES: usize = 4 << 20;
 const SLOW_READ: Duration = Duration::from_millis(500);
 
-/// The account of the caller.
+/// The caller's memory account.
 pub(crate) struct Memory(pub(crate) Account);
 
 impl<S: Sync> FromRequestParts<S> for Memory {
@@ -30,7 +30,7 @@ impl<S: Sync> FromRequestParts<S> for Memory {
 }
 
 impl Memory {
-    /// Reads a page of rows once there is room for it.
+    /// Reads a page of rows once the budget has capacity for it.
     pub(crate) async fn page(&self, read: impl Future<Output = Result>) -> Result {
         let charge = self.0.reserve(PAGE_BYTES).await?;
         Ok(hand_over(read.await?, charge))
@@ -88,19 +88,20 @@ fn hand_over(mut response: Response, mut charge: Charge) -> Response {
     response
 }
 
-/// Follows the memory of one attempt at a query.
+/// Tracks the memory usage of one attempt at a query.
 pub(crate) struct Meter(Mutex<Usage>);
 
 struct Usage {
     charge: Charge,
     needed: usize,
-    /// The attempt has the largest reservation, and continues whatever it needs, up to the limits of a query.
+    /// Whether the attempt has the largest reservation. If so, it is never restarted and is bound only by the query
+    /// limits.
     is_final: bool,
     is_exceeded: bool,
 }
 
 impl Meter {
-    /// Charges more bytes, or ends the attempt.
+    /// Charges more bytes, or aborts the attempt if the budget is exhausted.
     pub(crate) fn add(&self, bytes: usize) -> std::result::Result<(), Refusal> {
         let mut usage = self.0.lock();
         usage.needed += bytes;

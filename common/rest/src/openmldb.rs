@@ -1,5 +1,5 @@
-//! The calls for tables that OpenMLDB's API server has, with its answers: the status is always 200, and the code is 0, or
-//! -1 and the reason.
+//! The table endpoints of OpenMLDB's API server, with its response format: the HTTP status is always 200, and `code` is
+//! 0 on success or -1 with a message on failure.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ fn answer(result: Result) -> Response {
         Err(Failure { refusal, stored }) => {
             let mut body =
                 Map::from_iter([("code".into(), json!(-1)), ("msg".into(), json!(refusal.text))]);
-            // Not of OpenMLDB: its clients ignore these.
+            // These fields are Stela's additions. OpenMLDB's clients ignore them.
             body.insert("reason".into(), json!(refusal.code as i32));
             if let Some(stored) = stored {
                 let none = (stored == Stored::Nothing).then_some(0);
@@ -61,10 +61,10 @@ pub(super) async fn tables(
         let client = gateway.client().await?;
         check_db(&gateway, &name.db).await?;
         let tables = client.tables(&name.db).await?;
-        // With those of a database come the ones that are in none.
-        let shown = tables.iter().map(|table| &table.definition);
-        let shown = shown.filter(|table| may_read(caller.as_deref(), &table.db));
-        let tables: Vec<Value> = shown.map(described).collect();
+        // The listing for a database also includes tables that belong to no database.
+        let visible = tables.iter().map(|table| &table.definition);
+        let visible = visible.filter(|table| may_read(caller.as_deref(), &table.db));
+        let tables: Vec<Value> = visible.map(described).collect();
         Ok(ok(json!({ "tables": tables })))
     };
     answer(tables().await)
@@ -93,14 +93,14 @@ async fn check_db(gateway: &Gateway, db: &str) -> Result<()> {
     if known { Ok(()) } else { Err(said("DB not found")) }
 }
 
-/// `PUT /dbs/{db}/tables/{table}` with `{"value": [[..]]}`: a row has one value per column. OpenMLDB takes one row at a
-/// time; here it may be many.
+/// `PUT /dbs/{db}/tables/{table}` with `{"value": [[..]]}`, where a row has one value per column. OpenMLDB accepts one
+/// row per request, and Stela accepts many.
 pub(super) async fn put(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<Name>,
     headers: HeaderMap,
-    Extension(gone): Extension<Disconnected>,
-    sent: Sent,
+    Extension(disconnected): Extension<Disconnected>,
+    request: Sent,
 ) -> Response {
     #[derive(serde::Deserialize)]
     struct Put {
@@ -108,7 +108,7 @@ pub(super) async fn put(
     }
     let put = async || {
         gateway.table(&name).await.map_err(Failure::before)?;
-        body::read(sent, async |bytes| {
+        body::read(request, async |bytes| {
             let Put { value } = body::value(&bytes)?;
             if value.is_empty() || !value.iter().all(Value::is_array) {
                 return Err(Failure {
@@ -116,9 +116,10 @@ pub(super) async fn put(
                     ..said("Invalid value in body")
                 });
             }
-            let (value, headers, gone) = (&value, &headers, &gone);
-            let put =
-                |table: Arc<_>| async move { rows::put(&table, value, false, headers, gone).await };
+            let (value, headers, disconnected) = (&value, &headers, &disconnected);
+            let put = |table: Arc<_>| async move {
+                rows::put(&table, value, false, headers, disconnected).await
+            };
             gateway.on(&name, put).await.map_err(Failure::of_write)
         })
         .await
@@ -174,11 +175,12 @@ fn index(index: &Index) -> Value {
         TtlKind::AbsOrLat => "absorlat",
     };
     let ttl = json!({ "ttl_type": kind, "abs_ttl": index.ttl.abs, "lat_ttl": index.ttl.lat });
-    let mut found =
+    let mut description =
         json!({ "index_name": index.name, "col_name": index.columns, "flag": 0, "ttl": ttl });
-    if let (Some(found), Some(ts)) = (found.as_object_mut(), &index.ts) {
-        found.insert("ts_name".into(), json!(ts));
-        found.extend(index.time_unit.map(|unit| ("time_unit".into(), json!(unit.to_string()))));
+    if let (Some(description), Some(ts)) = (description.as_object_mut(), &index.ts) {
+        description.insert("ts_name".into(), json!(ts));
+        description
+            .extend(index.time_unit.map(|unit| ("time_unit".into(), json!(unit.to_string()))));
     }
-    found
+    description
 }

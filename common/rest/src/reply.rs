@@ -1,4 +1,5 @@
-//! Answers: `{"code": .., "msg": ..}` and what was asked for. A code of 0 is a success; others are those of Stela.
+//! Builds responses: `{"code": .., "msg": ..}` plus the requested data. Code 0 means success, and any other is a Stela
+//! error code.
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -6,15 +7,15 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 use stela_client::{Code, Refusal, WriteError};
 
-/// An error and what it says about the request.
+/// An error, and whether the failed request stored anything.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Failure {
     pub(crate) refusal: Refusal,
-    /// Whether something was stored; `None`: the request was no write.
+    /// The outcome of the write, or `None` if the request was not a write.
     pub(crate) stored: Option<Stored>,
 }
 
-/// What is known of the rows of a write that failed.
+/// The outcome of a failed write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stored {
     Nothing,
@@ -40,17 +41,17 @@ impl From<WriteError> for Failure {
 }
 
 impl Failure {
-    /// Nothing was stored.
+    /// Creates the failure of a write that was rejected before anything was stored.
     pub(crate) fn before(refusal: Refusal) -> Self {
         Self { refusal, stored: Some(Stored::Nothing) }
     }
 
-    /// The same failure of a write. Unless it says something else, nothing was stored.
+    /// Marks this as the failure of a write. If it has no outcome yet, nothing was stored.
     pub(crate) fn of_write(self) -> Self {
         Self { stored: self.stored.or(Some(Stored::Nothing)), ..self }
     }
 
-    /// Whether nothing was done, and the reason may be that the table has another definition now.
+    /// Returns whether the request had no effect and may have failed because the cached schema is stale.
     pub(crate) fn may_be_of_an_old_table(&self) -> bool {
         let codes =
             [Code::TableNotFound, Code::IndexNotFound, Code::InvalidParameter, Code::PutFailed];
@@ -76,7 +77,7 @@ impl IntoResponse for Failure {
     }
 }
 
-/// The status for a code.
+/// Returns the HTTP status for an error code.
 pub(crate) fn status(code: Code) -> StatusCode {
     match code {
         Code::TableNotFound | Code::DatabaseNotFound | Code::IndexNotFound | Code::KeyNotFound => {
@@ -106,7 +107,7 @@ pub(crate) fn status(code: Code) -> StatusCode {
     }
 }
 
-/// A success, with the fields of `rest`.
+/// Returns a success response that includes the fields of `rest`.
 pub(crate) fn ok(rest: impl Serialize) -> Response {
     #[derive(Serialize)]
     struct Answer<T> {
@@ -118,11 +119,13 @@ pub(crate) fn ok(rest: impl Serialize) -> Response {
     match serde_json::to_string(&Answer { code: 0, msg: "ok", rest }) {
         Ok(mut body) => {
             body.push('\n');
-            // The budget charges the length.
+            // The budget is charged by length, so release the spare capacity.
             body.shrink_to_fit();
             text(StatusCode::OK, body)
         }
-        Err(e) => Failure::invalid(format!("the answer is not JSON: {e}")).into_response(),
+        Err(e) => {
+            Failure::invalid(format!("cannot serialize the response as JSON: {e}")).into_response()
+        }
     }
 }
 

@@ -1,10 +1,10 @@
-//! Rows: read, written, replaced, counted, deleted.
+//! Endpoints that read, write, replace, count and delete rows.
 //!
-//! `?key=..` names a key of the first index, or of `index=..`. The names of the columns of an index do the same:
-//! `?city=lisbon&line=7`. `start` and `end` are times in ms since 1970, of which the end does not belong to the range;
-//! `from` and `to` are the same, and both belong to it. `?avg=celsius&every=1h` asks for aggregates instead of
-//! rows, and `where` is a condition. `next` of an answer is `page` of the request for the next page.
-//! Where a column has the name of a parameter, `/page` is certainly the parameter: no column has a slash in its name.
+//! `?key=..` selects a key of the first index, or of the index named by `index=..`. A key can also be given by the
+//! columns of its index: `?city=lisbon&line=7`. `start` and `end` bound a half-open time range in ms since 1970; `from`
+//! and `to` bound an inclusive one. `?avg=celsius&every=1h` returns aggregates instead of rows, and `where` filters
+//! rows. To fetch the next page, pass the response's `next` as `page`. If a column has the same name as a parameter, a
+//! leading slash (`/page`) selects the parameter, because column names cannot contain a slash.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,23 +25,23 @@ use super::reply::{Failure, Result, ok};
 use super::threads::Disconnected;
 use super::{Gateway, Name, body, idempotency};
 
-/// How many rows a page has if the request does not say, and at most.
+/// The default and the maximum number of rows per page.
 const ROWS: usize = 1000;
 const MOST: usize = 10_000;
 
-/// About how many bytes of stored rows a page has.
+/// The approximate size limit of the stored rows in a page.
 const BYTES: usize = 4 << 20;
 
 type Words = Query<Vec<(String, String)>>;
 
-/// The end of a range of times.
+/// The end of a time range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum End {
     Before(u64),
     With(u64),
 }
 
-/// A request with the index and the range that are asked for.
+/// Applies the requested index and time range to a client request.
 macro_rules! within {
     ($request:expr, $asked:expr) => {{
         let mut request = $request;
@@ -61,12 +61,13 @@ macro_rules! within {
 
 /// The parameters that select rows of a key.
 const RANGE: [&str; 6] = ["key", "index", "from", "to", "start", "end"];
-/// Those that came after the first release. Programs may compare the text that lists the others.
+/// Parameters added after the first release. The error that lists the valid parameters omits them, because applications
+/// may match on its text.
 const LATER: [&str; 6] = ["numbers", "start", "end", "oldest_first", "where", QUESTION];
-/// A request that takes this parameter takes all words of a question.
+/// An endpoint that accepts this parameter accepts all parameters of an aggregate query.
 const QUESTION: &str = "every";
 
-/// What a request asks for in its query.
+/// The parsed query string of a request.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Asked {
     pub(super) keys: Vec<GivenKey>,
@@ -80,52 +81,52 @@ pub(super) struct Asked {
     page: Option<String>,
     newest: bool,
     if_absent: bool,
-    /// What is computed instead of returning rows. Its conditions also hold for rows that are returned.
+    /// The aggregates to compute instead of returning rows. The query's filters also apply to plain reads.
     pub(super) question: QuestionText,
-    /// Integers of 64 bits are text.
+    /// Return 64-bit integers as strings.
     pub(super) numbers_as_text: bool,
-    /// Of a watch.
+    /// The token after which a watch resumes.
     pub(super) after: Option<String>,
 }
 
 impl Asked {
-    /// Reads the query of a request that takes these words.
+    /// Parses the query string of an endpoint that supports the parameters in `accepted`.
     pub(super) fn parse(
         table: &TableHandle,
-        words: &[(String, String)],
-        takes: &[&str],
+        pairs: &[(String, String)],
+        accepted: &[&str],
     ) -> Result<Self> {
-        let mut asked = Self::default();
+        let mut params = Self::default();
         let mut columns: Vec<(&str, &str)> = Vec::new();
         let is_column = |name: &str| table.schema().column(name).is_some();
-        let is_taken = |name: &str| {
-            takes.contains(&name) || takes.contains(&QUESTION) && QuestionText::takes(name)
+        let is_accepted = |name: &str| {
+            accepted.contains(&name) || accepted.contains(&QUESTION) && QuestionText::takes(name)
         };
         let mut named: Vec<&str> = Vec::new();
-        // Who names a key names no columns.
+        // If the request has `key`, it selects no key by columns, so ambiguous names are parameters.
         let has_key =
-            words.iter().any(|(name, _)| name == "/key" || name == "key" && !is_column(name));
-        for (word, value) in words {
+            pairs.iter().any(|(name, _)| name == "/key" || name == "key" && !is_column(name));
+        for (word, value) in pairs {
             let value = value.as_str();
             let name = word.strip_prefix('/').unwrap_or(word);
-            let is_parameter = name.len() < word.len() || has_key && is_taken(name);
-            let wrong = |what: &str| Failure::invalid(format!("{name}={value} is {what}"));
+            let is_parameter = name.len() < word.len() || has_key && is_accepted(name);
+            let invalid = |what: &str| Failure::invalid(format!("{name}={value} is {what}"));
             let instant = value.strip_suffix("ms");
             let number = || {
                 instant
                     .unwrap_or(value)
                     .parse::<u64>()
-                    .map_err(|_| wrong("no time in ms since 1970"))
+                    .map_err(|_| invalid("no time in ms since 1970"))
             };
-            let flag = || value.parse().map_err(|_| wrong("neither true nor false"));
-            // A column may have the name of a parameter: then it is meant.
+            let flag = || value.parse().map_err(|_| invalid("neither true nor false"));
+            // If a column has the same name as a parameter, the column takes precedence.
             if !is_parameter && is_column(name) {
                 columns.push((name, value));
                 continue;
             }
-            if !is_taken(name) {
+            if !is_accepted(name) {
                 let columns = table.schema().columns.iter().map(|c| c.name.as_str());
-                let listed = takes.iter().copied().filter(|name| !LATER.contains(name));
+                let listed = accepted.iter().copied().filter(|name| !LATER.contains(name));
                 let all: Vec<&str> = listed.chain(columns).collect();
                 return Err(Failure::invalid(format!(
                     "no parameter '{name}': there are {}",
@@ -136,26 +137,26 @@ impl Asked {
                 return Err(Failure::invalid(format!("give {name} only once")));
             }
             named.push(name);
-            asked.instants[0] |= instant.is_some() && ["from", "start"].contains(&name);
-            asked.instants[1] |= instant.is_some() && ["to", "end"].contains(&name);
+            params.instants[0] |= instant.is_some() && ["from", "start"].contains(&name);
+            params.instants[1] |= instant.is_some() && ["to", "end"].contains(&name);
             match name {
-                "key" => asked.keys.push(value.given()),
-                "index" => asked.index = Some(value.to_owned()),
-                "from" | "start" => asked.start = Some(number()?),
-                "to" => asked.end = Some(End::With(number()?)),
-                "end" => asked.end = Some(End::Before(number()?)),
-                "oldest_first" => asked.oldest_first = flag()?,
+                "key" => params.keys.push(value.given()),
+                "index" => params.index = Some(value.to_owned()),
+                "from" | "start" => params.start = Some(number()?),
+                "to" => params.end = Some(End::With(number()?)),
+                "end" => params.end = Some(End::Before(number()?)),
+                "oldest_first" => params.oldest_first = flag()?,
                 "limit" => {
                     let limit = value.parse().ok().filter(|limit| (1..=MOST).contains(limit));
-                    asked.limit = Some(limit.ok_or_else(|| wrong("no number from 1 to 10000"))?);
+                    params.limit = Some(limit.ok_or_else(|| invalid("no number from 1 to 10000"))?);
                 }
-                "page" => asked.page = Some(value.to_owned()),
-                "newest" => asked.newest = flag()?,
-                "if_absent" => asked.if_absent = flag()?,
-                name if QuestionText::takes(name) => asked.question.set(name, value)?,
-                "numbers" if value == "text" => asked.numbers_as_text = true,
-                "numbers" => return Err(wrong("not 'numbers=text'")),
-                _ => asked.after = Some(value.to_owned()),
+                "page" => params.page = Some(value.to_owned()),
+                "newest" => params.newest = flag()?,
+                "if_absent" => params.if_absent = flag()?,
+                name if QuestionText::takes(name) => params.question.set(name, value)?,
+                "numbers" if value == "text" => params.numbers_as_text = true,
+                "numbers" => return Err(invalid("not 'numbers=text'")),
+                _ => params.after = Some(value.to_owned()),
             }
         }
         for [one, other] in [["start", "from"], ["end", "to"], ["newest", "oldest_first"]] {
@@ -163,47 +164,48 @@ impl Asked {
                 return Err(Failure::invalid(format!("give either {one} or {other}")));
             }
         }
-        let is_question = !asked.question.aggregates.is_empty();
-        let misfits = |name: &str| match is_question {
+        let is_aggregate = !params.question.aggregates.is_empty();
+        let is_misplaced = |name: &str| match is_aggregate {
             true => ["limit", "page", "newest", "oldest_first"].contains(&name),
             false => name != "where" && QuestionText::takes(name),
         };
-        if let Some(name) = named.iter().find(|name| misfits(name)) {
-            return Err(Failure::invalid(match is_question {
+        if let Some(name) = named.iter().find(|name| is_misplaced(name)) {
+            return Err(Failure::invalid(match is_aggregate {
                 true => format!("{name} does not go with aggregates, such as count=true"),
                 false => format!("{name} needs an aggregate, such as count=true or avg=COLUMN"),
             }));
         }
-        // Otherwise `zone=UTC` would be a key without rows, where a column has that name.
-        let is_also_word = |(name, value): &&(&str, &str)| {
-            let mut other = asked.question.clone();
-            is_question
+        // Reject ambiguous names. Otherwise `zone=UTC` would silently select an empty key in a table with a column
+        // `zone`.
+        let is_also_parameter = |(name, value): &&(&str, &str)| {
+            let mut other = params.question.clone();
+            is_aggregate
                 && other.set(name, value).is_ok()
                 && other.question(&table.schema().columns, None).is_ok()
         };
-        if let Some((name, value)) = columns.iter().find(is_also_word) {
+        if let Some((name, value)) = columns.iter().find(is_also_parameter) {
             return Err(Failure::invalid(format!(
                 "{name} is a column and a parameter: write /{name}={value} for the parameter, or /key=.. for a key"
             )));
         }
         if !columns.is_empty() {
-            if !asked.keys.is_empty() || asked.index.is_some() {
+            if !params.keys.is_empty() || params.index.is_some() {
                 return Err(Failure::invalid("give either the key, or the columns of an index"));
             }
-            // One column with several values names several keys.
+            // Repeating one column with several values selects several keys.
             let is_one = columns.iter().all(|(name, _)| *name == columns[0].0);
             for columns in columns.chunks(if is_one { 1 } else { columns.len() }) {
                 let (index, key) = table.key_of(columns).map_err(|mut e| {
-                    for (name, _) in columns.iter().filter(|(name, _)| is_taken(name)) {
+                    for (name, _) in columns.iter().filter(|(name, _)| is_accepted(name)) {
                         e.text += &format!("; for the parameter {name}, write /{name}=..");
                     }
                     e
                 })?;
-                asked.index = Some(index);
-                asked.keys.push(key);
+                params.index = Some(index);
+                params.keys.push(key);
             }
         }
-        Ok(asked)
+        Ok(params)
     }
 
     /// Converts the bounds that are instants, such as `end=1766200000000ms`, to the unit of the index.
@@ -222,12 +224,12 @@ impl Asked {
         Ok(self)
     }
 
-    /// A row in the form that is asked for.
+    /// Formats a row as the request specifies.
     pub(super) fn shown(&self, table: &TableHandle, row: ReadRow) -> ReadRow {
         if self.numbers_as_text { row.with_numbers_as_text(table.schema()) } else { row }
     }
 
-    /// The key, which the request must have.
+    /// Returns the request's key, or an error unless there is exactly one.
     fn key(&self, table: &TableHandle) -> Result<&GivenKey> {
         match &self.keys[..] {
             [key] => Ok(key),
@@ -254,35 +256,35 @@ struct Rows {
     next: Option<String>,
 }
 
-/// `GET`: rows of a key, newest first; without a key, rows of all keys.
+/// `GET`: returns the rows of a key, newest first, or the rows of all keys if none is given.
 pub(super) async fn read(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<Name>,
-    Query(words): Words,
+    Query(pairs): Words,
     memory: Memory,
 ) -> Result {
-    let (gateway, words, memory) = (&gateway, &words, &memory);
-    gateway.on(&name, |table| async move { read_from(gateway, &table, words, memory).await }).await
+    let (gateway, pairs, memory) = (&gateway, &pairs, &memory);
+    gateway.on(&name, |table| async move { read_from(gateway, &table, pairs, memory).await }).await
 }
 
 async fn read_from(
     gateway: &Gateway,
     table: &TableHandle,
-    words: &[(String, String)],
+    pairs: &[(String, String)],
     memory: &Memory,
 ) -> Result {
     let others = ["limit", "page", "newest", "numbers", "oldest_first", QUESTION];
-    let takes = [&RANGE[..], &others].concat();
-    let asked = Asked::parse(table, words, &takes)?.in_unit_of(table).await?;
-    if !asked.question.aggregates.is_empty() {
-        return memory.query(|meter| aggregates(table, &asked, meter)).await;
+    let accepted = [&RANGE[..], &others].concat();
+    let params = Asked::parse(table, pairs, &accepted)?.in_unit_of(table).await?;
+    if !params.question.aggregates.is_empty() {
+        return memory.query(|meter| aggregates(table, &params, meter)).await;
     }
-    if asked.keys.is_empty() {
-        return memory.page(all(gateway, table, &asked)).await;
+    if params.keys.is_empty() {
+        return memory.page(all(gateway, table, &params)).await;
     }
     let probe = async {
-        for key in &asked.keys {
-            asked
+        for key in &params.keys {
+            params
                 .index
                 .iter()
                 .fold(table.count(key), |count, index| count.index(index))
@@ -291,32 +293,33 @@ async fn read_from(
         }
         Ok(())
     };
-    memory.page_when_reachable(|| of_keys(table, &asked), probe).await
+    memory.page_when_reachable(|| of_keys(table, &params), probe).await
 }
 
-/// A page of the rows of some keys.
-async fn of_keys(table: &TableHandle, asked: &Asked) -> Result {
-    let conditions = &asked.question.conditions;
-    if asked.newest && !conditions.is_empty() {
+/// Returns a page of the rows of the requested keys.
+async fn of_keys(table: &TableHandle, params: &Asked) -> Result {
+    let conditions = &params.question.conditions;
+    if params.newest && !conditions.is_empty() {
         let text = "newest and where go together only without a key: for the newest row that meets a condition, give limit=1";
         return Err(Failure::invalid(text));
     }
-    // With several keys, a page begins with the number of its key.
-    let several = asked.keys.len() > 1;
-    let mut page = asked.page.as_deref();
-    let mut at = 0;
+    // With several keys, the page token starts with the index of the key to resume at.
+    let several = params.keys.len() > 1;
+    let mut page = params.page.as_deref();
+    let mut key_index = 0;
     if let Some((key, rest)) = page.filter(|_| several).and_then(|page| page.split_once('k')) {
-        let number = key.parse().ok().filter(|at| *at < asked.keys.len());
-        at = number.ok_or_else(|| Failure::invalid(format!("no such page: {key}k{rest}")))?;
+        let number = key.parse().ok().filter(|key_index| *key_index < params.keys.len());
+        key_index =
+            number.ok_or_else(|| Failure::invalid(format!("no such page: {key}k{rest}")))?;
         page = Some(rest).filter(|rest| !rest.is_empty());
     }
-    let (mut rows, limit) = (Vec::new(), asked.limit.unwrap_or(ROWS));
+    let (mut rows, limit) = (Vec::new(), params.limit.unwrap_or(ROWS));
     let (mut next, mut bytes) = (None, 0);
-    while at < asked.keys.len() && rows.len() < limit && bytes < BYTES {
-        let mut scan = within!(table.scan::<ReadRow>(&asked.keys[at]), asked);
+    while key_index < params.keys.len() && rows.len() < limit && bytes < BYTES {
+        let mut scan = within!(table.scan::<ReadRow>(&params.keys[key_index]), params);
         scan = conditions.iter().fold(scan, ScanRows::filter);
-        scan = scan.limit(if asked.newest { 1 } else { limit - rows.len() });
-        if asked.oldest_first {
+        scan = scan.limit(if params.newest { 1 } else { limit - rows.len() });
+        if params.oldest_first {
             scan = scan.oldest_first();
         }
         if let Some(page) = page.take() {
@@ -324,66 +327,68 @@ async fn of_keys(table: &TableHandle, asked: &Asked) -> Result {
         }
         let found = scan.page().await?;
         bytes += found.rows.iter().map(ReadRow::size).sum::<usize>();
-        rows.extend(found.rows.into_iter().map(|row| asked.shown(table, row)));
-        next = found.next.filter(|_| !asked.newest);
+        rows.extend(found.rows.into_iter().map(|row| params.shown(table, row)));
+        next = found.next.filter(|_| !params.newest);
         if !several || next.is_some() {
             break;
         }
-        at += 1;
+        key_index += 1;
     }
     if several {
-        next = (at < asked.keys.len()).then(|| format!("{at}k{}", next.unwrap_or_default()));
+        next = (key_index < params.keys.len())
+            .then(|| format!("{key_index}k{}", next.unwrap_or_default()));
     }
     Ok(ok(Rows { rows, next }))
 }
 
-/// Aggregates of the rows of some keys, or of the whole table.
-async fn aggregates(table: &TableHandle, asked: &Asked, meter: Arc<Meter>) -> Result {
+/// Computes aggregates over the requested keys, or over the whole table.
+async fn aggregates(table: &TableHandle, params: &Asked, meter: Arc<Meter>) -> Result {
     let meter = |bytes| meter.add(bytes);
-    let question = match &asked.keys[..] {
+    let request = match &params.keys[..] {
         [] => table.aggregate_all::<ReadRow>(),
         keys => table.aggregate_keys(keys),
     };
-    let question = within!(question, asked).asking(asked.question.clone()).metered(&meter);
-    let (columns, mut rows) = question.with_columns().await?;
-    if asked.numbers_as_text {
+    let request = within!(request, params).asking(params.question.clone()).metered(&meter);
+    let (columns, mut rows) = request.with_columns().await?;
+    if params.numbers_as_text {
         rows = rows.into_iter().map(|row| row.with_numbers_as_text(&columns)).collect();
     }
     Ok(ok(Rows { rows, next: None }))
 }
 
-/// A page of the rows of all keys, partition by partition.
-async fn all(gateway: &Gateway, table: &TableHandle, asked: &Asked) -> Result {
-    if asked.start.is_some() || asked.end.is_some() || asked.index.is_some() {
+/// Returns a page of the rows of all keys, partition by partition.
+async fn all(gateway: &Gateway, table: &TableHandle, params: &Asked) -> Result {
+    if params.start.is_some() || params.end.is_some() || params.index.is_some() {
         return Err(Failure::invalid("from, to and index need a key"));
     }
-    if asked.oldest_first {
+    if params.oldest_first {
         return Err(Failure::invalid("oldest_first needs a key"));
     }
-    let wrong = || Failure::invalid("'page' is not from an answer to the same request");
-    // The partition, the cursor in it, and the last key: tablets of the first release return its older rows as well.
-    let (mut pid, mut cursor, mut last) = match &asked.page {
+    let invalid_page = || Failure::invalid("'page' is not from an answer to the same request");
+    // The page token holds the partition, the cursor in it, and the last key. The key is needed because tablets of the
+    // first release also return its older rows.
+    let (mut pid, mut cursor, mut last) = match &params.page {
         None => (0, Bytes::new(), Bytes::new()),
         Some(page) => {
             let parts: Vec<&str> = page.split('.').collect();
-            let [pid, cursor, last] = parts[..] else { return Err(wrong()) };
-            let bytes = |text| BASE64_URL_SAFE_NO_PAD.decode(text).map_err(|_| wrong());
-            (pid.parse().map_err(|_| wrong())?, bytes(cursor)?.into(), bytes(last)?.into())
+            let [pid, cursor, last] = parts[..] else { return Err(invalid_page()) };
+            let bytes = |text| BASE64_URL_SAFE_NO_PAD.decode(text).map_err(|_| invalid_page());
+            (pid.parse().map_err(|_| invalid_page())?, bytes(cursor)?.into(), bytes(last)?.into())
         }
     };
     let client = gateway.client().await?;
-    let limit = asked.limit.unwrap_or(ROWS);
+    let limit = params.limit.unwrap_or(ROWS);
     let (mut rows, partitions) = (Vec::new(), table.schema().partition_num);
     let mut bytes = 0;
     while rows.len() < limit && bytes < BYTES && pid < partitions {
         let left = u32::try_from(limit - rows.len()).unwrap_or(0).min(1000);
-        let conditions = &asked.question.conditions;
+        let conditions = &params.question.conditions;
         let page =
-            client.traverse_where(table, pid, left, cursor, asked.newest, conditions).await?;
+            client.traverse_where(table, pid, left, cursor, params.newest, conditions).await?;
         for (key, time, value) in page.rows {
             bytes += key.len() + value.len();
-            if !(asked.newest && std::mem::replace(&mut last, key.clone()) == key) {
-                rows.push(asked.shown(table, table.convert(&key, time, &value)?));
+            if !(params.newest && std::mem::replace(&mut last, key.clone()) == key) {
+                rows.push(params.shown(table, table.convert(&key, time, &value)?));
             }
         }
         (pid, cursor) = match page.next {
@@ -398,14 +403,14 @@ async fn all(gateway: &Gateway, table: &TableHandle, asked: &Asked) -> Result {
 
 #[derive(Serialize)]
 struct Written {
-    /// The rows of the request that are there now.
+    /// The number of rows of the request that are now stored.
     stored: usize,
-    /// With `if_absent`: all rows were there already.
+    /// With `if_absent`, whether all rows already existed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     existed: bool,
 }
 
-/// The rows in a body: objects or lists, one after the other or in a list.
+/// Extracts the rows of a body. Each row is an object or an array, either at the top level or inside an array.
 pub(super) fn rows(values: Vec<Value>) -> Vec<Value> {
     let is_row = |value: &Value| value.is_object() || value.is_array();
     let each = values.into_iter().flat_map(|value| match value {
@@ -416,38 +421,39 @@ pub(super) fn rows(values: Vec<Value>) -> Vec<Value> {
     each.collect()
 }
 
-/// `POST`: stores rows. With the header `Idempotency-Key`, a repeated request stores nothing twice.
+/// `POST`: stores rows. With the header `Idempotency-Key`, a retried request stores no duplicates.
 pub(super) async fn write(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<Name>,
-    Query(words): Words,
+    Query(pairs): Words,
     headers: HeaderMap,
-    Extension(gone): Extension<Disconnected>,
-    sent: Sent,
+    Extension(disconnected): Extension<Disconnected>,
+    request: Sent,
 ) -> Result {
     let table = gateway.table(&name).await.map_err(Failure::before)?;
-    let asked =
-        Asked::parse(&table, &words, &["if_absent"]).map_err(|e| Failure::before(e.refusal))?;
-    body::read(sent, async |bytes| {
+    let params =
+        Asked::parse(&table, &pairs, &["if_absent"]).map_err(|e| Failure::before(e.refusal))?;
+    body::read(request, async |bytes| {
         let rows = rows(body::values(&bytes)?);
-        let (rows, asked, headers, gone) = (&rows, &asked, &headers, &gone);
-        let put =
-            |table: Arc<_>| async move { put(&table, rows, asked.if_absent, headers, gone).await };
+        let (rows, params, headers, disconnected) = (&rows, &params, &headers, &disconnected);
+        let put = |table: Arc<_>| async move {
+            put(&table, rows, params.if_absent, headers, disconnected).await
+        };
         gateway.on(&name, put).await.map_err(Failure::of_write)
     })
     .await
 }
 
-/// Stores rows, and says how many.
+/// Stores rows and responds with their number.
 pub(super) async fn put(
     table: &TableHandle,
     rows: &[Value],
     if_absent: bool,
     headers: &HeaderMap,
-    gone: &Disconnected,
+    disconnected: &Disconnected,
 ) -> Result {
     let given: Vec<Given<'_>> = rows.iter().map(|row| Given::new(row, table.schema())).collect();
-    let mut put = table.put_all(&given).until_cancelled(gone.0.clone());
+    let mut put = table.put_all(&given).until_cancelled(disconnected.0.clone());
     if if_absent {
         put = put.if_absent();
     }
@@ -459,12 +465,12 @@ pub(super) async fn put(
     Ok(ok(Written { stored: rows.len(), existed }))
 }
 
-/// `PUT`: stores `row` if `expected` is the newest row of its key, or `null` and the key has none.
+/// `PUT`: stores `row` if `expected` is the newest row of its key, or if `expected` is `null` and the key has no rows.
 pub(super) async fn replace(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<Name>,
     headers: HeaderMap,
-    sent: Sent,
+    request: Sent,
 ) -> Result {
     #[derive(serde::Deserialize)]
     #[serde(deny_unknown_fields)]
@@ -473,11 +479,11 @@ pub(super) async fn replace(
         row: Value,
     }
     gateway.table(&name).await.map_err(Failure::before)?;
-    // `fetch` of JavaScript sends it. Other programs have all digits of their numbers, and mean them.
+    // JavaScript's `fetch` sends this header. Other clients send exact numbers, which are compared exactly.
     let may_round = headers.contains_key("sec-fetch-mode");
     let id = idempotency::key(&headers);
     let id = id.as_deref();
-    body::read(sent, async |bytes| {
+    body::read(request, async |bytes| {
         let Exchange { expected, row } = body::value(&bytes)?;
         let (expected, row) = (&expected, &row);
         let put = |table: Arc<TableHandle>| async move {
@@ -498,18 +504,18 @@ pub(super) async fn replace(
 pub(super) async fn count(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<Name>,
-    Query(words): Words,
+    Query(pairs): Words,
 ) -> Result {
     #[derive(Serialize)]
     struct Count {
         count: u64,
     }
-    let words = &words;
+    let pairs = &pairs;
     let count = |table: Arc<TableHandle>| async move {
-        let asked = Asked::parse(&table, words, &[&RANGE[..], &["where"]].concat())?;
-        let asked = asked.in_unit_of(&table).await?;
-        let count = within!(table.count(asked.key(&table)?), asked);
-        let count = asked.question.conditions.iter().fold(count, CountRows::filter);
+        let params = Asked::parse(&table, pairs, &[&RANGE[..], &["where"]].concat())?;
+        let params = params.in_unit_of(&table).await?;
+        let count = within!(table.count(params.key(&table)?), params);
+        let count = params.question.conditions.iter().fold(count, CountRows::filter);
         Ok(ok(Count { count: count.await? }))
     };
     gateway.on(&name, count).await
@@ -519,16 +525,17 @@ pub(super) async fn count(
 pub(super) async fn delete(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<Name>,
-    Query(words): Words,
+    Query(pairs): Words,
     headers: HeaderMap,
 ) -> Result {
-    let (words, headers) = (&words, &headers);
+    let (pairs, headers) = (&pairs, &headers);
     let delete = |table: Arc<TableHandle>| async move {
-        let asked = Asked::parse(&table, words, &RANGE)?.in_unit_of(&table).await?;
-        let mut delete = within!(table.delete(asked.key(&table)?), asked);
+        let params = Asked::parse(&table, pairs, &RANGE)?.in_unit_of(&table).await?;
+        let mut delete = within!(table.delete(params.key(&table)?), params);
         if let Some(id) = idempotency::key(headers) {
-            // With the query, a key that is reused for other rows does not skip their deletion.
-            delete = delete.once(format!("{id} {words:?}"));
+            // The id includes the query string, so reusing an idempotency key for other rows does not skip their
+            // deletion.
+            delete = delete.once(format!("{id} {pairs:?}"));
         }
         delete.await?;
         Ok(ok(serde_json::Map::new()))

@@ -1,4 +1,4 @@
-//! Requests to the gateway of a cluster that does not answer, and what can be said without one.
+//! Tests of the gateway that need no running cluster.
 
 use std::collections::BTreeSet;
 
@@ -118,7 +118,7 @@ fn bytes_that_are_no_text_are_base64() {
     assert_eq!(serde_json::to_value(&found).unwrap(), json!({"a": null, "b": 1, "c": 2.5}));
 }
 
-/// JSON has no such numbers, and JavaScript rounds long ones.
+/// JSON has no non-finite numbers, and JavaScript rounds large integers.
 #[test]
 fn numbers_that_are_read_can_be_sent_back() {
     let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
@@ -141,7 +141,7 @@ fn numbers_that_are_read_can_be_sent_back() {
         let found = ReadRow::deserialize(read).unwrap();
         let row = serde_json::to_value(&found).unwrap();
         assert_eq!(row, json!({ "wind": name }));
-        // JSON shows what is sent as null.
+        // `serde_json` serializes the parsed non-finite number as null.
         assert_eq!(given(row), json!({ "wind": null }));
     }
     let found: ReadRow = serde_json::from_value(json!({"id": 7, "wind": 7, "text": "7"})).unwrap();

@@ -1,5 +1,5 @@
-//! The threads on which requests are handled. A nameserver has one thread for everything else, and rows in JSON may
-//! take it a second.
+//! The threads that handle HTTP requests. A nameserver does all other work on one thread, which a large JSON body could
+//! block for a second.
 
 use std::sync::{Arc, OnceLock};
 
@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::Gateway;
 use super::reply::Failure;
 
-/// The threads, which start with the first request.
+/// The request runtime, started by the first request.
 #[derive(Default)]
 pub(crate) struct Threads(OnceLock<Runtime>);
 
@@ -26,7 +26,7 @@ impl Threads {
         }
         let mut threads = Builder::new_multi_thread();
         let runtime = threads.worker_threads(2).thread_name("stela-rest").enable_all().build()?;
-        // If another request was first, these threads end.
+        // If a concurrent request installed its runtime first, shut this one down.
         if let Err(other) = self.0.set(runtime) {
             other.shutdown_background();
         }
@@ -46,14 +46,15 @@ impl Drop for Threads {
 #[derive(Clone)]
 pub(crate) struct Disconnected(pub(crate) CancellationToken);
 
-/// Handles a request on these threads, until its caller disconnects. A change of rows is not aborted, because that could leave
-/// a row in only some indexes: a put stops before its next batch, and a deletion completes its key.
+/// Runs a request on the request runtime until its caller disconnects. Row changes are not aborted, because that could
+/// leave a row in only some indexes: a put stops before its next batch, and a deletion completes its key.
 pub(crate) async fn elsewhere(
     State(gateway): State<Arc<Gateway>>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    let unable = |text: String| Failure::from(Refusal::new(Code::Busy, text)).into_response();
+    let busy_response =
+        |text: String| Failure::from(Refusal::new(Code::Busy, text)).into_response();
     let changes_rows = match *request.method() {
         Method::PUT => true,
         Method::POST | Method::DELETE => request.uri().path().ends_with("/rows"),
@@ -64,8 +65,8 @@ pub(crate) async fn elsewhere(
     let _on_disconnect = disconnected.drop_guard();
     let task = match gateway.threads.runtime() {
         Ok(runtime) => runtime.spawn(next.run(request)),
-        Err(e) => return unable(format!("cannot start threads: {e}")),
+        Err(e) => return busy_response(format!("cannot start threads: {e}")),
     };
-    let ended = if changes_rows { task.await } else { AbortOnDropHandle::new(task).await };
-    ended.unwrap_or_else(|e| unable(format!("the request was not finished: {e}")))
+    let result = if changes_rows { task.await } else { AbortOnDropHandle::new(task).await };
+    result.unwrap_or_else(|e| busy_response(format!("the request was not finished: {e}")))
 }

@@ -1,8 +1,8 @@
-//! New rows as server-sent events. The id of an event is the token to go on from; browsers send the last one by
-//! themselves after a cut connection (`Last-Event-ID`).
+//! Streams new rows as server-sent events. The id of an event is the token to resume from. Browsers automatically send
+//! the last id when they reconnect (`Last-Event-ID`).
 //!
-//! A watch has a request open at each partition, whose reply arrives whether or not the client reads. So when the client
-//! or the budget holds it up, the watch is closed, and later reopened from its token.
+//! A watch keeps a request open on each partition, whose reply arrives whether or not the client reads. To bound
+//! memory, the watch is closed when the client or the budget stalls it, and is later reopened from its token.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -26,51 +26,51 @@ use super::reply::{Result, status};
 use super::rows::Asked;
 use super::{Gateway, Name};
 
-/// The number of events that wait for a slow client.
+/// The maximum number of events queued for a slow client.
 const QUEUED_EVENTS: usize = 64;
 /// After this time without a row, the token is sent if it has moved past rows that the filter skipped. Otherwise a quiet
 /// watch would fall out of the log, and could not resume.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// A client that makes no room for an event within this time holds the watch up.
+/// The watch counts as stalled if the event queue stays full for this long.
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// `GET .../watch`: with `?key=..` or the columns of an index, only rows of these keys. `after` is the token of an
-/// earlier event.
+/// `GET .../watch`: streams new rows. `?key=..` or the columns of an index restrict the stream to these keys. `after`
+/// is the token of an earlier event.
 pub(super) async fn watch(
     State(gateway): State<Arc<Gateway>>,
     Path(name): Path<Name>,
-    Query(words): Query<Vec<(String, String)>>,
+    Query(pairs): Query<Vec<(String, String)>>,
     headers: HeaderMap,
     Memory(account): Memory,
 ) -> Result {
-    let (words, headers, account) = (&words, &headers, &account);
+    let (pairs, headers, account) = (&pairs, &headers, &account);
     gateway
-        .on(&name, |table| async move { begin(table, words, headers, account.clone()).await })
+        .on(&name, |table| async move { begin(table, pairs, headers, account.clone()).await })
         .await
 }
 
 async fn begin(
     table: Arc<TableHandle>,
-    words: &[(String, String)],
+    pairs: &[(String, String)],
     headers: &HeaderMap,
     account: Account,
 ) -> Result {
-    let mut asked = Asked::parse(&table, words, &["key", "index", "after", "numbers", "where"])?;
+    let mut params = Asked::parse(&table, pairs, &["key", "index", "after", "numbers", "where"])?;
     if let Some(last) = headers.get("last-event-id") {
-        asked.after = Some(String::from_utf8_lossy(last.as_bytes()).into_owned());
+        params.after = Some(String::from_utf8_lossy(last.as_bytes()).into_owned());
     }
-    let after = asked.after.as_deref().map(str::parse::<WatchToken>).transpose()?;
+    let after = params.after.as_deref().map(str::parse::<WatchToken>).transpose()?;
     let (events, queued) = mpsc::channel(QUEUED_EVENTS);
-    let (began, begins) = oneshot::channel();
+    let (opened_tx, opened_rx) = oneshot::channel();
     tokio::spawn(async move {
-        let feed = Feed { table, asked, account, events };
+        let feed = Feed { table, asked: params, account, events };
         tokio::select! {
             () = feed.events.closed() => {}
-            _ = feed.run(after, began) => {}
+            _ = feed.run(after, opened_tx) => {}
         }
     });
-    // What is wrong with the request is said before the stream begins.
-    if let Ok(Err(refusal)) = begins.await {
+    // Report an invalid request as an HTTP error, before the stream starts.
+    if let Ok(Err(refusal)) = opened_rx.await {
         return Err(refusal.into());
     }
     let events = ReceiverStream::new(queued).map(|(event, _)| Ok::<_, Infallible>(event));
@@ -89,16 +89,16 @@ impl Feed {
     async fn run(
         &self,
         after: Option<WatchToken>,
-        began: oneshot::Sender<std::result::Result<(), Refusal>>,
+        opened_tx: oneshot::Sender<std::result::Result<(), Refusal>>,
     ) -> Option<()> {
         let mut token = match self.open(after.clone()).await {
             Ok(watch) => watch.token().clone(),
-            Err(refusal) => return began.send(Err(refusal)).ok(),
+            Err(refusal) => return opened_tx.send(Err(refusal)).ok(),
         };
-        began.send(Ok(())).ok()?;
-        // An id without data: a client that is cut off before the first row goes on from here.
+        opened_tx.send(Ok(())).ok()?;
+        // Send an id without data, so that a client that disconnects before the first row resumes from here.
         self.events.send(self.position(&token)).await.ok()?;
-        // A watch that resumes has rows waiting for it.
+        // A resumed watch probably has a backlog of rows, so reserve memory for a page.
         let mut reservation = if after.is_some() { PAGE_BYTES } else { 0 };
         loop {
             let Ok(charge) = self.account.reserve(reservation).await else { continue };
@@ -132,8 +132,8 @@ impl Feed {
         watch.await
     }
 
-    /// Sends the rows of a watch until something holds it up, and returns the token after the last event that was sent.
-    /// `buffered` starts as the reservation for the first rows, and then follows what the watch has buffered.
+    /// Forwards the rows of a watch until it stalls, and returns the token after the last event sent. `buffered` starts
+    /// as the reservation for the first rows, and then tracks the size of the watch's buffer.
     async fn forward(
         &self,
         mut watch: Watch<'_, ReadRow>,

@@ -1,7 +1,7 @@
-//! Programs that were written by the description of a release, or generated from it, work with later versions.
+//! Checks that clients written against, or generated from, a released OpenAPI description still work.
 //!
-//! Both descriptions are taken apart into what a program may rely on, a fact on a line. Calls, parameters and fields may
-//! be added, and existing ones neither removed nor changed.
+//! The released and the current description are flattened into facts that a client may rely on, one per line.
+//! Endpoints, parameters and fields may be added, but existing ones must not be removed or changed.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// What a program may rely on.
+/// The facts of an API description that a client may rely on.
 struct Facts<'a> {
     api: &'a Value,
     all: BTreeSet<String>,
@@ -37,75 +37,75 @@ impl<'a> Facts<'a> {
         self.all.insert(fact);
     }
 
-    /// What a reference stands for, or the value itself.
+    /// Returns the target of a `$ref`, or the value itself if it is not a reference.
     fn resolved(&self, it: &'a Value) -> &'a Value {
         let target = it["$ref"].as_str().and_then(|to| to.strip_prefix('#'));
         target.map_or(it, |to| self.api.pointer(to).unwrap_or_else(|| panic!("no {to}")))
     }
 
-    fn call(&mut self, place: &str, call: &'a Value, shared: &'a Value) {
-        self.add(place.to_owned());
-        self.add(format!("{place} is {}", text(&call["operationId"])));
+    fn call(&mut self, location: &str, call: &'a Value, shared: &'a Value) {
+        self.add(location.to_owned());
+        self.add(format!("{location} is {}", text(&call["operationId"])));
         let own = call["parameters"].as_array().into_iter().flatten();
         for parameter in shared.as_array().into_iter().flatten().chain(own) {
             let parameter = self.resolved(parameter);
             let name = format!("{} {}", text(&parameter["in"]), text(&parameter["name"]));
-            self.schema(&format!("{place} {name}"), &parameter["schema"]);
+            self.schema(&format!("{location} {name}"), &parameter["schema"]);
             if parameter["required"] == true {
-                self.add(format!("{place} needs {name}"));
+                self.add(format!("{location} needs {name}"));
             }
         }
         let body = self.resolved(&call["requestBody"]);
-        self.content(&format!("{place} body"), body);
+        self.content(&format!("{location} body"), body);
         if body["required"] == true {
-            self.add(format!("{place} needs body"));
+            self.add(format!("{location} needs body"));
         }
         for (status, answer) in call["responses"].as_object().into_iter().flatten() {
-            let place = format!("{place} answers {status}");
-            self.add(place.clone());
-            self.content(&place, self.resolved(answer));
+            let location = format!("{location} answers {status}");
+            self.add(location.clone());
+            self.content(&location, self.resolved(answer));
         }
     }
 
-    fn content(&mut self, place: &str, of: &'a Value) {
+    fn content(&mut self, location: &str, of: &'a Value) {
         for (kind, content) in of["content"].as_object().into_iter().flatten() {
-            self.schema(&format!("{place} {kind}"), &content["schema"]);
+            self.schema(&format!("{location} {kind}"), &content["schema"]);
         }
     }
 
-    fn schema(&mut self, place: &str, schema: &'a Value) {
+    fn schema(&mut self, location: &str, schema: &'a Value) {
         let schema = self.resolved(schema);
-        self.add(place.to_owned());
-        let answered = place.contains(" answers ");
+        self.add(location.to_owned());
+        let answered = location.contains(" answers ");
         let nullable = schema["nullable"] == true;
         if let Some(kind) = schema["type"].as_str() {
             let null = if answered && nullable { " or null" } else { "" };
-            self.add(format!("{place} is {kind}{null}"));
+            self.add(format!("{location} is {kind}{null}"));
         }
         if nullable && !answered {
-            self.add(format!("{place} = null"));
+            self.add(format!("{location} = null"));
         }
         for value in schema["enum"].as_array().into_iter().flatten() {
-            self.add(format!("{place} = {value}"));
+            self.add(format!("{location} = {value}"));
         }
-        // An answer has these fields always, and a request needs them.
+        // Required fields are always present in a response, and must be sent in a request.
         let word = if answered { "has" } else { "needs" };
         for name in schema["required"].as_array().into_iter().flatten() {
-            self.add(format!("{place} {word} {}", text(name)));
+            self.add(format!("{location} {word} {}", text(name)));
         }
         for (name, field) in schema["properties"].as_object().into_iter().flatten() {
-            self.schema(&format!("{place}.{name}"), field);
+            self.schema(&format!("{location}.{name}"), field);
         }
         if let Some(items) = schema.get("items") {
-            self.schema(&format!("{place}[]"), items);
+            self.schema(&format!("{location}[]"), items);
         }
         for part in ["allOf", "oneOf"].iter().filter_map(|word| schema[word].as_array()).flatten() {
-            self.schema(place, part);
+            self.schema(location, part);
         }
     }
 }
 
-/// What programs of the release miss, and what they do not send.
+/// Returns the released facts that no longer hold, and new requirements that released clients do not meet.
 fn broken(released: &Value, present: &Value) -> Vec<String> {
     let (released, present) = (Facts::of(released), Facts::of(present));
     let gone = released.difference(&present).filter(|fact| !fact.contains(" needs "));
