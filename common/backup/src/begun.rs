@@ -1,7 +1,8 @@
-//! A backup that was begun: its token, and what an interrupted one has left.
+//! The lease of an unfinished backup, stored in its `token` file, and the progress that an interrupted backup leaves
+//! behind.
 //!
-//! Invariant: one process at a time works on a backup. The token names that process, and is written again as long as it
-//! runs.
+//! Invariant: only one process works on a backup at a time. The token identifies that process, which renews it for as
+//! long as it runs.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,7 @@ use crate::manifest::{Backup, PartitionBackup};
 use crate::piece::Piece;
 use crate::place::{Error, Place};
 
-/// A backup whose token is older is not being made any more, ms.
+/// A backup whose token has not been renewed for this long counts as interrupted.
 const DEAD: i64 = 45_000;
 
 /// Identifies a process across machines. It is serialized as the array `[machine, pid]`.
@@ -40,24 +41,24 @@ impl From<ProcessId> for (String, u32) {
     }
 }
 
-/// A backup that was begun: the content of its token.
+/// The content of the token file of an unfinished backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Begun {
-    /// Its name.
+    /// The name of the backup.
     pub name: String,
-    /// The identity of its cluster.
+    /// The unique ID of the source cluster.
     pub id: String,
-    /// What it is of, as in [`Backup`].
+    /// The scope of the backup, as in [`Backup`].
     pub of: String,
-    /// When it was begun, ms since 1970.
+    /// The start time, in milliseconds since the Unix epoch.
     pub begun: u64,
-    /// A random text that only those know who can read the place.
+    /// A random string that proves read access to the backup location.
     pub secret: String,
     /// The process that is creating the backup.
     pub by: ProcessId,
 }
 
-/// What was written of one partition, for a continuation.
+/// The progress of one partition, saved so that an interrupted backup can resume.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Part {
     pub(crate) tid: u32,
@@ -67,16 +68,16 @@ pub(crate) struct Part {
 }
 
 impl Begun {
-    /// Reads the token of a folder; `None`: it has none.
+    /// Reads the token in `folder`. Returns `None` if the folder has no valid token.
     ///
     /// # Errors
-    /// The place does not answer.
+    /// Fails if the backup location cannot be read.
     pub async fn read(place: &Place, folder: &str) -> Result<Option<Self>, Error> {
         match place.read(&Backup::path(folder, TOKEN)).await {
-            // Others may write to the place: what a token says must not lead elsewhere.
+            // Others may write to the location, so a token must not redirect us to another folder.
             Ok(bytes) => {
-                let begun: Option<Self> = serde_json::from_slice(&bytes).ok();
-                Ok(begun.filter(|begun| begun.name == folder && is_name(folder)))
+                let lease: Option<Self> = serde_json::from_slice(&bytes).ok();
+                Ok(lease.filter(|lease| lease.name == folder && is_name(folder)))
             }
             Err(Error::Missing(_)) => Ok(None),
             Err(e) => Err(e),
@@ -88,17 +89,17 @@ impl Begun {
         place.write(&Backup::path(&self.name, TOKEN), text).await
     }
 
-    /// Shows that the process still runs.
+    /// Renews the lease to show that this process is still running.
     pub(crate) async fn renew(&self, place: &Place) {
         let token = Backup::path(&self.name, TOKEN);
-        // A new file could not be read by others for a moment.
+        // Prefer touching the file, because a new file is briefly unreadable for other users.
         if !place.touch(&token) {
-            // The place may be away for a moment: what matters fails by itself.
+            // Ignore the error: an outage may be brief, and essential writes report their own errors.
             let _ = self.write(place).await;
         }
     }
 
-    /// When its token was written last, as the place has it.
+    /// Returns the modification time of the token, by the clock of the backup location.
     async fn seen(&self, place: &Place) -> Result<Option<DateTime<Utc>>, Error> {
         let token = Backup::path(&self.name, TOKEN);
         let files = place.files(&self.name).await?;
@@ -110,15 +111,15 @@ impl Begun {
         let parts = files.into_iter().map(|(name, _)| name).filter(|name| name.ends_with(".part"));
         let read = futures::stream::iter(parts).map(|name| async move { place.read(&name).await });
         let read: Vec<_> = read.buffer_unordered(16).try_collect().await?;
-        // One that was cut off is as none.
+        // A truncated checkpoint is ignored.
         let parts = read.iter().filter_map(|bytes| serde_json::from_slice::<Part>(bytes).ok());
         Ok(parts.filter(|p| p.partition.pieces.iter().all(Piece::is_in_a_backup)).collect())
     }
 
-    /// The files that it needs to be continued.
+    /// Returns the paths of the chunks that are required to resume this backup.
     ///
     /// # Errors
-    /// The place does not answer.
+    /// Fails if the backup location cannot be read.
     pub async fn needs(&self, place: &Place) -> Result<BTreeSet<String>, Error> {
         let parts = self.parts(place).await?;
         let pieces = parts.into_iter().flat_map(|part| part.partition.pieces);
@@ -126,39 +127,41 @@ impl Begun {
     }
 }
 
-/// This machine or container, and the number of this process there.
+/// Returns the identity of the current process.
 pub(crate) fn this_process() -> ProcessId {
     let read = |name| fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default();
     let machine = format!("{} {}", read("random/boot_id").trim(), read("hostname").trim());
     ProcessId { machine, pid: std::process::id() }
 }
 
-/// Refuses to touch a backup that is being made at this moment.
-pub(crate) async fn refuse_running(place: &Place, begun: &Begun) -> Result<(), Error> {
-    let ProcessId { machine, pid } = &begun.by;
+/// Fails if a process is still working on the backup.
+pub(crate) async fn refuse_running(place: &Place, lease: &Begun) -> Result<(), Error> {
+    let ProcessId { machine, pid } = &lease.by;
     if *machine == this_process().machine && !fs::exists(format!("/proc/{pid}")) {
         return Ok(());
     }
-    let now = now(place, &begun.name).await?;
-    match begun.seen(place).await? {
+    let now = now(place, &lease.name).await?;
+    match lease.seen(place).await? {
         Some(seen) if (now - seen).num_milliseconds() < DEAD => Err(Error::Refused(format!(
             "backup {} is being made: wait until it is done, or for a minute if it was interrupted",
-            begun.name
+            lease.name
         ))),
         _ => Ok(()),
     }
 }
 
-/// The time as the place has it. That also shows that the place can be written to.
+/// Returns the current time by the clock of the backup location. This also checks that the location is writable.
 async fn now(place: &Place, folder: &str) -> Result<DateTime<Utc>, Error> {
     let path = Backup::path(folder, "time");
     place.write(&path, "").await?;
     let files = place.files(folder).await?;
-    // Some places keep everything for some time. The file is removed with the backup.
+    // Deletion may fail under a retention policy. The file is then removed with the backup.
     let _ = place.delete(&path).await;
     let time =
         files.into_iter().find(|(name, _)| *name == path).map(|(_, meta)| meta.last_modified);
-    time.ok_or_else(|| Error::Place(format!("{} does not show what was written", place.url())))
+    time.ok_or_else(|| {
+        Error::Place(format!("{} does not list a file that was just written", place.url()))
+    })
 }
 
 #[cfg(test)]
@@ -193,7 +196,7 @@ mod tests {
         let running = begin(&place, &found, "c", "").await.unwrap_err().to_string();
         assert!(running.contains("is being made"), "{running}");
         let (other, _) = begin(&place, &found, "c", "db/t").await.unwrap();
-        assert_ne!(other.name, first.name, "it is of something else");
+        assert_ne!(other.name, first.name, "the scope differs");
 
         let dead = Begun { by: ProcessId { pid: u32::MAX, ..this_process() }, ..first.clone() };
         refuse_running(&place, &dead).await.unwrap();

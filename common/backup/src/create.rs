@@ -1,15 +1,16 @@
-//! Makes a backup of a running cluster. The tablets write the rows themselves; this tells them what, and writes down what
-//! they wrote.
+//! Coordinates the backup of a running cluster. The tablets upload the rows themselves. The coordinator sends them
+//! requests and records the results.
 //!
-//! 1. A folder is begun, or one that an interrupted backup has left is continued.
-//! 2. The leader of each partition writes what the place does not have yet: the log since the last backup, or all rows.
-//!    This takes long. What is done is noted, for a continuation.
-//! 3. A time is chosen, and each leader adds its log up to that time, which is short. So all partitions are as they were
-//!    at one moment. If one had to write all rows, which may be newer, all go on to a later time.
-//! 4. `backup.json` completes it, if all pieces are there.
+//! 1. Create a backup folder, or resume an interrupted backup.
+//! 2. Each partition leader uploads what the location lacks: the log since the previous backup, or a full snapshot.
+//!    This is the slow step, so each finished partition is checkpointed.
+//! 3. Choose a backup time, and let each leader upload the short remainder of its log up to that time, so that all
+//!    partitions are consistent. If a leader had to upload a snapshot, which may be newer, repeat this step with a
+//!    later time.
+//! 4. Check that all chunks exist, and write `backup.json` to complete the backup.
 //!
-//! Tables that were dropped are saved once more, so that any moment before that can be restored. Tables that are created
-//! meanwhile are added.
+//! A dropped table is backed up one last time, so that any point in time before the drop can be restored. Tables that
+//! are created during the backup are included.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -36,45 +37,45 @@ use crate::probe;
 use crate::source::{self, HISTORY, SCHEDULE};
 use crate::tablets::{Known, Tablets, for_tablets, outcome, passes, waits};
 
-/// It is written again at this interval while a backup is being made.
+/// The interval at which a running backup renews its token.
 const ALIVE: Duration = Duration::from_secs(10);
 /// How long a partition may be without a leader.
 const NO_LEADER_LIMIT: Duration = Duration::from_secs(60);
 const AGAIN: Duration = Duration::from_millis(200);
-/// How often a later time is chosen.
+/// The maximum number of attempts to bring all partitions to the same backup time.
 const PASSES: usize = 10;
-/// The most files behind the rows of a partition.
+/// The maximum number of log chunks after a partition's latest snapshot.
 const LOGS: usize = 200;
-/// The partitions that are worked on at a time, in the whole cluster.
+/// The number of partitions that are backed up concurrently across the cluster.
 const AT_ONCE: usize = 64;
 
 /// What to back up, and how.
 #[derive(Clone, Debug, Default)]
 pub struct Wanted {
-    /// Only this database; `None`: all.
+    /// Limits the backup to this database. `None` selects all databases.
     pub db: Option<String>,
-    /// Only this table of the database.
+    /// Limits the backup to this table of the database.
     pub table: Option<String>,
-    /// All rows again, not only what has changed since the last backup.
+    /// Makes a full backup instead of an incremental one.
     pub full: bool,
-    /// Keeps the log, so that any moment between this backup and the one before can be restored.
+    /// Keeps the log, which allows a point-in-time restore to any time since the previous backup.
     pub log: bool,
-    /// The most bytes per second that each tablet reads; 0: no limit.
+    /// The read rate limit of each tablet, in bytes per second. 0 disables the limit.
     pub bytes_s: u64,
-    /// The schedule asks for it.
+    /// Whether the backup schedule started this backup.
     pub scheduled: bool,
-    /// No hashes of passwords and tokens are saved. Only an admin can save them.
+    /// Omits the hashes of passwords and tokens, which only an admin may back up.
     pub without_passwords: bool,
 }
 
-/// How far a backup is.
+/// The progress of a backup or restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BackupProgress {
-    /// The partitions that are done.
+    /// The number of finished partitions.
     pub done: usize,
-    /// All partitions.
+    /// The total number of partitions.
     pub partitions: usize,
-    /// The bytes that were read.
+    /// The number of bytes read so far.
     pub bytes: u64,
 }
 
@@ -82,52 +83,53 @@ pub struct BackupProgress {
 struct Work {
     table: Table,
     pid: u32,
-    /// What the place has of it.
+    /// The chunks of this partition that the location already has.
     has: PartitionBackup,
-    /// The time of the backup that has this; 0: there is none.
+    /// The time of the backup that `stored` comes from, or 0 if there is none.
     before: u64,
-    /// All rows are written again.
+    /// Whether to request a full snapshot.
     whole: bool,
-    /// All rows were written in the last pass.
+    /// Whether the latest pass uploaded a snapshot.
     anew: bool,
 }
 
+/// The state of a running backup.
 struct Run<'a> {
     client: &'a Client,
     place: &'a Place,
     begun: Begun,
     wanted: &'a Wanted,
     level: Level,
-    /// Tables with the time of a drop until which the place has them.
+    /// The dropped tables, with their drop times, that earlier backups cover up to the drop.
     ended: BTreeSet<(TableKey, u64)>,
-    /// The time of the backup before; 0: there is none.
+    /// The time of the previous backup, or 0 if there is none.
     previous: u64,
     tablets: Tablets,
     done: AtomicUsize,
     partitions: AtomicUsize,
     bytes: AtomicU64,
-    /// The latest time that a tablet has said.
+    /// The latest time that any tablet has reported.
     time: AtomicU64,
     progress: &'a (dyn Fn(BackupProgress) + Sync),
 }
 
-/// Makes a backup. If it fails or is interrupted, the next one of the same tables continues it.
+/// Creates a backup. If it fails or is interrupted, the next backup with the same scope resumes it.
 ///
 /// # Errors
-/// The place or the cluster refuses, or does not answer for a minute.
+/// Fails if the backup location or the cluster rejects a request or stays unreachable.
 pub fn create<'a>(
     client: &'a Client,
     place: &'a Place,
-    wanted: &'a Wanted,
+    options: &'a Wanted,
     progress: &'a (dyn Fn(BackupProgress) + Sync),
 ) -> BoxFuture<'a, Result<Backup, Error>> {
-    Box::pin(make(client, place, wanted, progress))
+    Box::pin(make(client, place, options, progress))
 }
 
 async fn make(
     client: &Client,
     place: &Place,
-    wanted: &Wanted,
+    options: &Wanted,
     progress: &(dyn Fn(BackupProgress) + Sync),
 ) -> Result<Backup, Error> {
     let refused = |what: &str, e: Refusal| Error::Refused(format!("{what}: {}", e.text));
@@ -137,11 +139,11 @@ async fn make(
     let id = source::new_identity(client)
         .await
         .map_err(|e| refused("the identity of the cluster", e))?;
-    let of = scope(wanted.db.as_deref(), wanted.table.as_deref());
+    let of = scope(options.db.as_deref(), options.table.as_deref());
 
     let all = keep::list(place).await?;
-    let (db, table) = (wanted.db.as_deref(), wanted.table.as_deref());
-    // Backups of some tables alone do not count for the others: they may be deleted at any time.
+    let (db, table) = (options.db.as_deref(), options.table.as_deref());
+    // Only backups that cover this scope can serve as a base. Narrower ones may be deleted at any time.
     let series = |found: &BackupFolder| match found {
         BackupFolder::Complete(backup) => backup.id == id && backup.covers(db, table),
         _ => true,
@@ -155,12 +157,12 @@ async fn make(
     let (place, begun, mut parts) = probe::begin(place, &all, &id, &of).await?;
     let place = &place;
     let is_new = parts.is_empty();
-    if wanted.full {
-        // What was begun before may go on from files that are damaged.
+    if options.full {
+        // The interrupted attempt may build on corrupt chunks of earlier backups.
         let folder = Backup::path(&begun.name, "");
         parts.retain(|part| part.partition.pieces.iter().all(|p| p.path.starts_with(&folder)));
     }
-    let mut known = known(all, wanted.full);
+    let mut known = known(all, options.full);
     for part in parts {
         let has = known.entry((part.tid, part.created_index, part.pid)).or_default();
         has.0 = part.partition;
@@ -168,7 +170,7 @@ async fn make(
     let run = Run {
         client,
         place,
-        wanted,
+        wanted: options,
         level,
         ended,
         previous,
@@ -180,12 +182,12 @@ async fn make(
         progress,
         begun,
     };
-    let mut early = run.tables().await?;
-    if early.is_empty() {
-        source::refuse_nothing(wanted.db.as_deref(), wanted.table.as_deref())?;
+    let mut earlier_tables = run.tables().await?;
+    if earlier_tables.is_empty() {
+        source::refuse_nothing(options.db.as_deref(), options.table.as_deref())?;
     }
     let mut work = Vec::new();
-    for table in &early {
+    for table in &earlier_tables {
         for pid in 0..table.partition_num {
             let key = (table.tid.0, table.created_index, pid);
             let (has, before) = known.remove(&key).unwrap_or_default();
@@ -207,7 +209,7 @@ async fn make(
     }
     let made = async {
         probe::check_ranges(place, &run.begun).await?;
-        let mut seen: BTreeSet<TableKey> = early.iter().map(key_of).collect();
+        let mut seen: BTreeSet<TableKey> = earlier_tables.iter().map(key_of).collect();
         let mut written = run.all(work, 0).await?;
         for _ in 0..PASSES {
             let time = match run.time.load(Ordering::Relaxed) {
@@ -221,18 +223,18 @@ async fn make(
             let again = again.map(|work| Work { whole: false, anew: false, ..work });
             written = run.all(again.chain(new).collect(), time).await?;
             if written.iter().all(|work| !work.anew) {
-                return run.complete(written, early, time, &cluster).await;
+                return run.complete(written, earlier_tables, time, &cluster).await;
             }
-            early = now;
+            earlier_tables = now;
         }
-        Err(Error::Refused("leaders change all the time: repeat the command later".into()))
+        Err(Error::Refused("partition leaders keep changing: retry the command later".into()))
     };
     let made = tokio::select! {
         made = made => made,
         failed = run.keep_alive() => Err(failed),
     };
     if made.is_err() && is_new && run.bytes.load(Ordering::Relaxed) == 0 {
-        // Nothing is there to be continued, and maybe nobody else could.
+        // There is nothing to resume, and another user might be unable to take over the token.
         let _ = place.delete(&Backup::path(&run.begun.name, TOKEN)).await;
     }
     let backup = made?;
@@ -243,14 +245,14 @@ async fn make(
     Ok(backup)
 }
 
-/// A table by its number and its creation.
+/// Identifies a table by its ID and the log index of its creation.
 type TableKey = (u32, u64);
 
 fn key_of(table: &Table) -> TableKey {
     (table.tid.0, table.created_index)
 }
 
-/// A dropped table, and when it was dropped.
+/// Returns the key and the drop time of a table, if it was dropped.
 fn dropped_at(table: &Table) -> Option<(TableKey, u64)> {
     match table.hidden {
         Some(Hidden::Dropped(at)) => Some((key_of(table), at)),
@@ -259,17 +261,17 @@ fn dropped_at(table: &Table) -> Option<(TableKey, u64)> {
 }
 
 impl Work {
-    /// The place has nothing of it.
+    /// Creates the task for a partition that has no earlier backup.
     fn new(table: &Table, pid: u32) -> Self {
         let (has, table) = (PartitionBackup::default(), table.clone());
         Self { table, pid, has, before: 0, whole: false, anew: false }
     }
 }
 
-/// A partition by the number of its table, its creation, and its own number.
+/// Identifies a partition by table ID, the table's creation index, and partition ID.
 type Key = (u32, u64, u32);
 
-/// What the newest backup of each partition has of it, and the time of that. If all rows are written again, nothing.
+/// Returns the latest backup of each partition, with its time. The result is empty for a full backup.
 fn known(all: Vec<BackupFolder>, full: bool) -> BTreeMap<Key, (PartitionBackup, u64)> {
     let mut complete: Vec<Backup> = keep::complete(all).filter(|_| !full).collect();
     complete.sort_by_key(|backup| backup.time);
@@ -285,10 +287,11 @@ fn known(all: Vec<BackupFolder>, full: bool) -> BTreeMap<Key, (PartitionBackup, 
     known
 }
 
-/// Whether the log since the last rows is longer than these, or in too many files: restoring would take too long.
-fn grown(has: &PartitionBackup) -> bool {
-    let rows = has.pieces.iter().rposition(|p| p.rows);
-    let (base, log) = has.pieces.split_at(rows.map_or(0, |at| at + 1));
+/// Returns whether the log after the latest snapshot would take too long to restore, because it is larger than the
+/// snapshot or has too many chunks.
+fn grown(stored: &PartitionBackup) -> bool {
+    let rows = stored.pieces.iter().rposition(|p| p.rows);
+    let (base, log) = stored.pieces.split_at(rows.map_or(0, |at| at + 1));
     let base = base.last().map_or(0, |p| p.bytes);
     log.len() > LOGS || log.iter().map(|p| p.bytes).sum::<u64>() > base.max(64 << 20)
 }
@@ -297,10 +300,10 @@ fn taken_over() -> Error {
     Error::Refused("another backup has taken over from this one".into())
 }
 
-/// Before level 3, a table does not say how it was when the time of the backup was chosen: an index that did not have all
-/// rows before is still filling.
-fn as_filled(mut table: Table, early: &BTreeMap<u32, Table>) -> Table {
-    let Some(before) = early.get(&table.tid.0) else { return table };
+/// Marks an index as still backfilling unless it was complete in the `earlier_tables` definition. Below format level 3,
+/// a table has no history from which to get its definition at the backup time.
+fn as_filled(mut table: Table, earlier_tables: &BTreeMap<u32, Table>) -> Table {
+    let Some(before) = earlier_tables.get(&table.tid.0) else { return table };
     for (at, index) in table.indexes.iter_mut().enumerate() {
         index.added.filling |= before.indexes.get(at).is_none_or(|before| before.added.filling);
     }
@@ -308,7 +311,7 @@ fn as_filled(mut table: Table, early: &BTreeMap<u32, Table>) -> Table {
 }
 
 impl Run<'_> {
-    /// The tables as they are defined now, and dropped ones that the place does not have up to their end.
+    /// Returns the current table definitions, plus the dropped tables that no earlier backup covers up to their drop.
     async fn tables(&self) -> Result<Vec<Table>, Error> {
         let (db, table) = (self.wanted.db.as_deref(), self.wanted.table.as_deref());
         let mut tables = source::tables(self.client, db, table).await?;
@@ -320,7 +323,8 @@ impl Run<'_> {
         Ok(tables)
     }
 
-    /// Writes the token again and again, so that nobody else takes this backup for interrupted.
+    /// Renews the token periodically, so that the backup is not considered interrupted. Returns only if another process
+    /// has taken over.
     async fn keep_alive(&self) -> Error {
         loop {
             tokio::time::sleep(ALIVE).await;
@@ -331,7 +335,7 @@ impl Run<'_> {
         }
     }
 
-    /// Works on all partitions, many at a time. Tables that are dropped meanwhile are left out.
+    /// Backs up the partitions concurrently. Tables that are dropped meanwhile and cannot be saved are omitted.
     async fn all(&self, work: Vec<Work>, until: u64) -> Result<Vec<Work>, Error> {
         self.done.store(0, Ordering::Relaxed);
         self.partitions.store(work.len(), Ordering::Relaxed);
@@ -353,14 +357,15 @@ impl Run<'_> {
         });
     }
 
-    /// Has one partition written by its leader, whoever that is. `None`: its table was dropped, and cannot be saved.
+    /// Backs up one partition through its current leader, retrying on transient errors. Returns `None` if the table was
+    /// dropped and cannot be saved.
     async fn one(&self, mut work: Work, until: u64) -> Result<Option<Work>, Error> {
         let mut since = Instant::now();
-        // Such a table may have lost its tablets, and nobody would miss them.
+        // A dropped table may have lost its tablets unnoticed, so it gets a shorter timeout.
         let is_dropped = work.table.hidden.is_some();
-        let patience = if is_dropped { NO_LEADER_LIMIT / 10 } else { NO_LEADER_LIMIT };
+        let timeout = if is_dropped { NO_LEADER_LIMIT / 10 } else { NO_LEADER_LIMIT };
         loop {
-            let begun = Instant::now();
+            let attempt_start = Instant::now();
             let Some(leader) = self.leader(&work).await? else { return Ok(None) };
             let attempt = match leader {
                 Some(leader) => self.write(&leader, &mut work, until).await,
@@ -373,7 +378,7 @@ impl Run<'_> {
                     }
                     return Ok(Some(work));
                 }
-                Err(refusal) if passes(&refusal) && waits(&mut since, begun, patience) => {
+                Err(refusal) if passes(&refusal) && waits(&mut since, attempt_start, timeout) => {
                     tokio::time::sleep(AGAIN).await;
                 }
                 Err(refusal) if is_dropped => {
@@ -382,46 +387,48 @@ impl Run<'_> {
                     return Ok(None);
                 }
                 Err(refusal) => {
-                    let goes_on = match self.bytes.load(Ordering::Relaxed) {
+                    let resume_hint = match self.bytes.load(Ordering::Relaxed) {
                         0 => "",
                         _ => "; what is done is kept, and the same command continues",
                     };
-                    let (pid, table, why) = (work.pid, work.table.full_name(), refusal.text);
-                    let text =
-                        format!("partition {pid} of table {table} is not saved: {why}{goes_on}");
+                    let (pid, table, reason) = (work.pid, work.table.full_name(), refusal.text);
+                    let text = format!(
+                        "partition {pid} of table {table} is not saved: {reason}{resume_hint}"
+                    );
                     return Err(Error::Refused(text));
                 }
             }
         }
     }
 
-    /// The address of the leader of a partition, if it has one; `None`: the table is gone.
+    /// Looks up the address of a partition's leader. Returns `None` if the table no longer exists, and `Some(None)` if
+    /// the partition has no leader.
     async fn leader(&self, work: &Work) -> Result<Option<Option<String>>, Error> {
         let (db, name, admin) = (&work.table.db, &work.table.name, self.client.admin());
         let refused =
-            |e: Refusal| Error::Refused(format!("no nameserver says who leads: {}", e.text));
+            |e: Refusal| Error::Refused(format!("cannot look up the partition leader: {}", e.text));
         let mut shown = match admin.show_table(db, name, false).await {
             Ok(shown) => shown.tables,
             Err(e) if e.code == Code::TableNotFound => Vec::new(),
             Err(e) => return Err(refused(e)),
         };
-        let is_it = |row: &ns::TableRow| {
+        let is_same_table = |row: &ns::TableRow| {
             row.table.as_ref().is_some_and(|t| t.tid == work.table.tid.0 && t.db == *db)
         };
-        if self.level >= HISTORY && !shown.iter().any(is_it) {
+        if self.level >= HISTORY && !shown.iter().any(is_same_table) {
             shown = admin.show_dropped().await.map_err(refused)?.tables;
-            if !shown.iter().any(is_it) {
-                // It may have been brought back under another name.
+            if !shown.iter().any(is_same_table) {
+                // The table may have been undropped under another name.
                 shown = admin.show_table(db, "", true).await.map_err(refused)?.tables;
             }
         }
-        let Some(row) = shown.iter().find(|row| is_it(row)) else { return Ok(None) };
+        let Some(row) = shown.iter().find(|row| is_same_table(row)) else { return Ok(None) };
         let partition = row.partitions.iter().find(|p| p.pid == work.pid);
         let leader = partition.and_then(|p| p.replicas.iter().find(|r| r.leader && r.alive));
         Ok(Some(leader.map(|r| r.endpoint.clone())))
     }
 
-    /// Has the leader write what the place does not have. Returns whether it wrote something.
+    /// Requests that the leader upload what the location lacks. Returns whether it uploaded any chunk.
     async fn write(&self, leader: &str, work: &mut Work, until: u64) -> Result<bool, Refusal> {
         let Known { mut tablet, places, answered } = self.tablets.at(leader)?;
         let _place = places.acquire().await;
@@ -451,7 +458,9 @@ impl Run<'_> {
         loop {
             let reply = match replies.message().await {
                 Ok(Some(reply)) => reply,
-                Ok(None) => return Err(Refusal::new(Code::RpcFailed, "it ended in the middle")),
+                Ok(None) => {
+                    return Err(Refusal::new(Code::RpcFailed, "the reply stream ended early"));
+                }
                 Err(status) => {
                     return Err(outcome(Err(&status)).err().unwrap_or(Code::RpcFailed.into()));
                 }
@@ -469,7 +478,7 @@ impl Run<'_> {
             self.time.fetch_max(reply.time, Ordering::Relaxed);
             let changed = !reply.pieces.is_empty();
             if reply.anew {
-                // Its log does not go on where the last backup ended.
+                // The leader's log does not continue from the end of the previous backup.
                 work.has.pieces.clear();
             }
             work.anew |= reply.pieces.iter().any(|piece| piece.rows);
@@ -483,7 +492,7 @@ impl Run<'_> {
         }
     }
 
-    /// Notes what was written of a partition.
+    /// Saves the progress of a partition, so that the backup can resume after an interruption.
     async fn note(&self, work: &Work) -> Result<(), Error> {
         let (tid, pid) = (work.table.tid.0, work.pid);
         let created_index = work.table.created_index;
@@ -492,19 +501,21 @@ impl Run<'_> {
         self.place.write(&Backup::path(&self.begun.name, &format!("{tid}_{pid}.part")), text).await
     }
 
+    /// Writes the metadata and the manifest, which completes the backup.
     async fn complete(
         &self,
         written: Vec<Work>,
-        early: Vec<Table>,
+        earlier_tables: Vec<Table>,
         time: u64,
         cluster: &str,
     ) -> Result<Backup, Error> {
         let refused = |e: Refusal| Error::Refused(e.text);
-        // Definitions may have changed since the backup was begun.
+        // Definitions may have changed since the backup started.
         let now = self.tables().await?;
-        let early: BTreeMap<u32, Table> = early.into_iter().map(|t| (t.tid.0, t)).collect();
-        let is_known = self.level >= HISTORY;
-        let defined = |table| if is_known { table } else { as_filled(table, &early) };
+        let earlier_tables: BTreeMap<u32, Table> =
+            earlier_tables.into_iter().map(|t| (t.tid.0, t)).collect();
+        let has_history = self.level >= HISTORY;
+        let defined = |table| if has_history { table } else { as_filled(table, &earlier_tables) };
         let now = now.into_iter().map(|t| (t.tid.0, defined(t)));
         let now: BTreeMap<u32, Table> = now.collect();
         let mut tables: Vec<TableBackup> = Vec::new();
@@ -512,7 +523,7 @@ impl Run<'_> {
             if self.wanted.log {
                 work.has.forget_before(work.before);
             } else {
-                // Only the end of it is restored.
+                // Without the log, only the final state can be restored.
                 work.has.pieces = work.has.needed(None).unwrap_or(work.has.pieces);
             }
             match tables.last_mut().filter(|t| t.table.tid == work.table.tid) {
@@ -523,7 +534,7 @@ impl Run<'_> {
                 }
             }
         }
-        // A table that was dropped in the middle is left out as a whole.
+        // A table that was dropped during the backup and lacks partitions is omitted entirely.
         tables.retain(|t| t.partitions.len() == t.table.partition_num as usize);
         let partitions = || tables.iter().flat_map(|t| &t.partitions);
         let since = partitions()
@@ -538,7 +549,7 @@ impl Run<'_> {
                 Ok(schedule) => {
                     settings.extend(schedule.rows.into_iter().map(|row| (row.key, row.value)));
                 }
-                // There is none.
+                // No schedule is configured.
                 Err(e) if e.code == Code::InvalidParameter => {}
                 Err(e) => return Err(refused(e)),
             }
@@ -565,7 +576,7 @@ impl Run<'_> {
         let private = PRIVATE.map(|name| Backup::path(&backup.name, name));
         if backup.of.is_empty() {
             match admin.saved_metadata(!self.wanted.without_passwords).await {
-                // So does an older nameserver to whoever gets it at all.
+                // An older nameserver ignores the request to omit password hashes.
                 Ok(saved) if self.wanted.without_passwords && !saved.without_passwords => {
                     tracing::warn!("the backup has no metadata, since it would have passwords");
                 }
@@ -583,18 +594,19 @@ impl Run<'_> {
                 Err(e) => return Err(refused(e)),
             }
         }
-        // Somebody may have deleted files, or taken over.
+        // Another process may have deleted files or taken over the backup.
         let missing = keep::missing(self.place, backup.pieces()).await?;
         if Begun::read(self.place, &backup.name).await?.as_ref() != Some(&self.begun) {
             return Err(taken_over());
         }
         if let Some(path) = missing.first() {
-            let text = format!("{path} was deleted meanwhile: repeat the command");
+            let text = format!("{path} was deleted during the backup: retry the command");
             return Err(Error::Refused(text));
         }
         probe::read_back(self.place, &backup).await?;
         backup.write(self.place).await?;
-        // What only a continuation needs; if it stays, the next deletion removes it.
+        // Remove the files that were only needed to resume. This is best effort: leftovers are removed when the backup
+        // is deleted.
         let needed: BTreeSet<&str> = backup.pieces().map(|p| p.path.as_str()).collect();
         let kept = Backup::path(&backup.name, crate::manifest::FILE);
         for (path, _) in self.place.files(&backup.name).await.unwrap_or_default() {

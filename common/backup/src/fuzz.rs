@@ -1,4 +1,4 @@
-//! Checks for fuzzing: the files of a backup, and the names of places.
+//! Fuzz targets for backup files and backup location URLs.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,7 @@ use crate::{begun, keep};
 /// The name of the backup.
 const NAME: &str = "20260102T030405Z-abcd";
 
-/// A place in a directory.
+/// A backup location in a local directory.
 pub struct Backups {
     runtime: Runtime,
     place: Place,
@@ -25,7 +25,7 @@ impl Backups {
     /// Uses an empty directory.
     ///
     /// # Panics
-    /// It cannot be used.
+    /// Panics if the directory cannot be used.
     #[must_use]
     pub fn new(dir: &Path) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -36,10 +36,10 @@ impl Backups {
         Self { runtime: runtime.expect("a runtime"), place, dir }
     }
 
-    /// Reads a description of a backup, which gets a valid checksum.
+    /// Parses `input` as a token, a checkpoint and a manifest. The manifest is given a valid checksum.
     ///
     /// # Panics
-    /// It is another one when it is written again.
+    /// Panics if the manifest changes when it is written and read again.
     pub fn manifest(&self, input: &[u8]) {
         for file in ["token", "1_0.part", FILE] {
             fs::write(self.dir.join(file), input).expect("files can be written");
@@ -67,7 +67,7 @@ impl Backups {
         assert_eq!(again.expect("it was written"), backup);
     }
 
-    /// Unpacks a piece, whose length and checksum are right.
+    /// Decompresses `input` as a chunk with a valid length and checksum.
     pub fn piece(&self, input: &[u8]) {
         fs::write(self.dir.join("1_0.log"), input).expect("files can be written");
         let piece = Piece {
@@ -83,7 +83,7 @@ impl Backups {
     }
 }
 
-/// Opens a place by its name. That asks nobody.
+/// Opens `text` as a backup location. This sends no requests.
 pub fn url(text: &str) {
     let _ = Place::open(text, Settings::default());
 }

@@ -1,4 +1,4 @@
-//! What is in a place: lists, verifies and deletes backups.
+//! Lists, verifies and deletes the backups in a backup location.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,22 +12,22 @@ use crate::piece::{self, Piece};
 use crate::place::{Error, Place};
 use crate::source;
 
-/// How many files are read at a time.
+/// The number of chunks that are verified concurrently.
 const AT_ONCE: usize = 4;
 
-/// A folder in a place.
+/// The state of a folder in a backup location.
 #[derive(Clone, Debug)]
 pub enum BackupFolder {
     /// A complete backup.
     Complete(Box<Backup>),
-    /// One that was begun. The next backup of the same tables continues it.
+    /// An unfinished backup. The next backup with the same scope resumes it.
     Unfinished(Begun),
-    /// One that cannot be read, and why.
+    /// A backup that cannot be read, with its name and the error.
     Damaged(String, Error),
 }
 
 impl BackupFolder {
-    /// The backup, if it is complete.
+    /// Returns the backup if it is complete.
     #[must_use]
     pub fn backup(&self) -> Option<&Backup> {
         match self {
@@ -36,7 +36,7 @@ impl BackupFolder {
         }
     }
 
-    /// Its name.
+    /// Returns the name of the backup.
     #[must_use]
     pub fn name(&self) -> &str {
         match self {
@@ -47,10 +47,10 @@ impl BackupFolder {
     }
 }
 
-/// The backups in a place, the oldest first. Folders with other names are none of them.
+/// Lists the backups in a location, oldest first. Folders without a valid backup name are ignored.
 ///
 /// # Errors
-/// The place refuses or does not answer.
+/// Fails if the location rejects a request or is unreachable.
 pub async fn list(place: &Place) -> Result<Vec<BackupFolder>, Error> {
     let mut folders = place.folders().await?;
     folders.retain(|name| is_name(name));
@@ -59,7 +59,7 @@ pub async fn list(place: &Place) -> Result<Vec<BackupFolder>, Error> {
         let found = match Backup::read(place, &name).await {
             Ok(backup) if backup.name == name => Ok(Some(BackupFolder::Complete(Box::new(backup)))),
             Ok(backup) => Err(Error::Damaged(format!("it is a copy of {}", backup.name))),
-            // A folder may only have pieces that later backups need.
+            // The folder of a deleted backup may remain, with only the chunks that later backups need.
             Err(Error::Missing(_)) => {
                 Begun::read(place, &name).await.map(|begun| begun.map(BackupFolder::Unfinished))
             }
@@ -76,7 +76,7 @@ pub async fn list(place: &Place) -> Result<Vec<BackupFolder>, Error> {
     Ok(found.into_iter().flatten().collect())
 }
 
-/// Those that are complete.
+/// Returns the complete backups among `all`.
 pub fn complete(all: Vec<BackupFolder>) -> impl Iterator<Item = Backup> {
     all.into_iter().filter_map(|found| match found {
         BackupFolder::Complete(backup) => Some(*backup),
@@ -84,7 +84,7 @@ pub fn complete(all: Vec<BackupFolder>) -> impl Iterator<Item = Backup> {
     })
 }
 
-/// What follows an error that a backup is missing: the newest one that is there and cannot be read.
+/// Returns a suffix for a "backup not found" error that names the newest unreadable backup, if there is one.
 pub(crate) fn unread(all: &[BackupFolder]) -> String {
     let newest = all.iter().rev().find_map(|found| match found {
         BackupFolder::Damaged(name, why) => Some(format!("; {name} cannot be read: {why}")),
@@ -93,7 +93,7 @@ pub(crate) fn unread(all: &[BackupFolder]) -> String {
     newest.unwrap_or_default()
 }
 
-/// Those of the pieces that are not there with their length.
+/// Returns the paths of the chunks that do not exist or have the wrong length.
 pub(crate) async fn missing(
     place: &Place,
     pieces: impl Iterator<Item = &Piece>,
@@ -110,10 +110,11 @@ pub(crate) async fn missing(
     Ok(missing.into_keys().collect())
 }
 
-/// The complete backup with that name; empty: the newest one of a whole cluster, or of anything else if there is none.
+/// Returns the complete backup called `name`. An empty name selects the newest cluster-wide backup or, failing that,
+/// the newest backup of any scope.
 ///
 /// # Errors
-/// There is none, or it cannot be read.
+/// Fails if there is no such backup or it cannot be read.
 pub async fn find(place: &Place, name: &str) -> Result<Backup, Error> {
     if !name.is_empty() {
         return match Backup::read(place, name).await {
@@ -131,10 +132,10 @@ pub async fn find(place: &Place, name: &str) -> Result<Backup, Error> {
     newest.ok_or_else(|| Error::Refused(missing()))
 }
 
-/// The newest complete backup of a whole cluster: of this one, if the place has one.
+/// Returns the newest complete cluster-wide backup, preferring backups of the client's own cluster.
 ///
 /// # Errors
-/// There is none.
+/// Fails if there is no such backup.
 pub async fn newest(client: &Client, place: &Place) -> Result<Backup, Error> {
     let own = source::identity(client).await;
     let all = list(place).await?;
@@ -147,35 +148,36 @@ pub async fn newest(client: &Client, place: &Place) -> Result<Backup, Error> {
     })
 }
 
-/// Reads all pieces of a backup and verifies their checksums. `done` is told the number of bytes with each piece. Returns
-/// what is wrong.
+/// Reads all chunks of a backup and verifies their checksums. Calls `on_chunk` with the size of each chunk, and returns
+/// a description of each missing or corrupt chunk.
 ///
 /// # Errors
-/// The place does not answer.
+/// Fails if the location rejects a request or is unreachable.
 pub async fn verify(
     place: &Place,
     backup: &Backup,
-    done: &(dyn Fn(u64) + Sync),
+    on_chunk: &(dyn Fn(u64) + Sync),
 ) -> Result<Vec<String>, Error> {
     let verified = futures::stream::iter(backup.pieces()).map(|piece| async move {
         let read = piece::read(place, piece, |_| Ok(())).await;
-        done(piece.bytes);
+        on_chunk(piece.bytes);
         match read {
             Ok(()) => Ok(None),
             Err(Error::Damaged(what) | Error::Missing(what)) => Ok(Some(what)),
             Err(e) => Err(e),
         }
     });
-    let wrong: Vec<Option<String>> = verified.buffer_unordered(AT_ONCE).try_collect().await?;
-    Ok(wrong.into_iter().flatten().collect())
+    let problems: Vec<Option<String>> = verified.buffer_unordered(AT_ONCE).try_collect().await?;
+    Ok(problems.into_iter().flatten().collect())
 }
 
-/// Deletes backups, and all pieces that no other one needs. Returns how many bytes that frees. If one that stays cannot be
-/// read, it may need any piece that is older: these stay until it is deleted.
+/// Deletes the named backups and all chunks that no remaining backup needs. Returns the number of bytes freed.
+///
+/// An unreadable backup may depend on any older chunk, so these chunks are kept until it is deleted too.
 ///
 /// # Errors
-/// One is not there, a backup is being made, or the place refuses. Then at most some of them are deleted, and those that
-/// stay are whole.
+/// Fails if a named backup does not exist, a backup is running, or the location rejects a request. Some of the named
+/// backups may already be deleted, but the remaining backups are intact.
 pub async fn delete(place: &Place, names: &[String]) -> Result<u64, Error> {
     let all = list(place).await?;
     if let Some(name) = names.iter().find(|name| all.iter().all(|found| found.name() != *name)) {
@@ -184,7 +186,7 @@ pub async fn delete(place: &Place, names: &[String]) -> Result<u64, Error> {
     let (gone, stay): (Vec<BackupFolder>, Vec<BackupFolder>) =
         all.into_iter().partition(|found| names.iter().any(|name| name == found.name()));
     let mut needed = BTreeSet::new();
-    let mut unknown = "";
+    let mut newest_unreadable = "";
     for found in &stay {
         match found {
             BackupFolder::Complete(backup) => {
@@ -196,7 +198,7 @@ pub async fn delete(place: &Place, names: &[String]) -> Result<u64, Error> {
             }
             BackupFolder::Damaged(name, why) => {
                 tracing::warn!(name, %why, "older files stay, since this backup may need them");
-                unknown = unknown.max(name);
+                newest_unreadable = newest_unreadable.max(name);
             }
         }
     }
@@ -204,7 +206,7 @@ pub async fn delete(place: &Place, names: &[String]) -> Result<u64, Error> {
         if let BackupFolder::Unfinished(begun) = found {
             begun::refuse_running(place, begun).await?;
         }
-        // From here on it is no complete backup.
+        // Deleting the manifest first makes the backup incomplete before any chunk disappears.
         place.delete(&Backup::path(found.name(), manifest::FILE)).await?;
     }
     let mut freed = 0;
@@ -212,7 +214,8 @@ pub async fn delete(place: &Place, names: &[String]) -> Result<u64, Error> {
         if stay.iter().any(|found| found.name() == folder) || !is_name(&folder) {
             continue;
         }
-        let may_be_needed = |path: &str| *folder <= *unknown && path.strip_suffix(".zst").is_some();
+        let may_be_needed =
+            |path: &str| *folder <= *newest_unreadable && path.strip_suffix(".zst").is_some();
         for (path, meta) in place.files(&folder).await? {
             if !needed.contains(&path) && !may_be_needed(&path) {
                 place.delete(&path).await?;
@@ -223,8 +226,8 @@ pub async fn delete(place: &Place, names: &[String]) -> Result<u64, Error> {
     Ok(freed)
 }
 
-/// The names of all complete backups but the newest `keep` of each cluster and of the same tables. `schedule`: only those
-/// that were made by the schedule of that cluster.
+/// Returns the names of the complete backups beyond the newest `keep` for each cluster and scope. If `schedule` is a
+/// cluster ID, only that cluster's scheduled backups are considered.
 #[must_use]
 pub fn surplus(all: Vec<BackupFolder>, keep: usize, schedule: Option<&str>) -> Vec<String> {
     let mut series: BTreeMap<(String, String), Vec<(u64, String)>> = BTreeMap::new();
@@ -349,7 +352,10 @@ mod tests {
             of("old", 0, "1f", "d/t"),
         ]);
         assert_eq!(surplus(all.clone(), 1, None), ["a", "b", "old"]);
-        assert!(surplus(all.clone(), 1, Some("1f")).is_empty(), "nobody but its user deletes them");
+        assert!(
+            surplus(all.clone(), 1, Some("1f")).is_empty(),
+            "the schedule keeps manual backups"
+        );
         for found in &mut all {
             if let BackupFolder::Complete(backup) = found {
                 backup.scheduled = backup.name != "b";

@@ -2,26 +2,26 @@
 
 use chrono::DateTime;
 
-/// The file with the metadata of a whole cluster.
+/// The file with the cluster metadata.
 const METADATA: &str = "metadata";
 
-/// The file that says who may do what.
+/// The file with the access policy.
 pub(crate) const ACCESS: &str = "access";
 
-/// Files that only their owner reads, since they may have hashes of passwords.
+/// The files that only their owner may read, because they can contain password hashes.
 pub(crate) const PRIVATE: [&str; 2] = [METADATA, ACCESS];
 
-/// The file by which tablets see that the place is theirs to write to.
+/// The file with the lease of an unfinished backup. Tablets check its secret before they write to the folder.
 pub(crate) const TOKEN: &str = "token";
 
-/// A name for a backup: the time, and a random end.
+/// Generates a backup name from the time and a random suffix.
 pub(crate) fn new_name(now: u64) -> String {
     let time =
         i64::try_from(now).ok().and_then(DateTime::from_timestamp_millis).unwrap_or_default();
     format!("{}-{:04x}", time.format("%Y%m%dT%H%M%SZ"), rand::random::<u16>())
 }
 
-/// Whether a folder has the name of a backup.
+/// Returns whether `folder` is a valid backup name.
 pub(crate) fn is_name(folder: &str) -> bool {
     let shape = |(at, c): (usize, u8)| match at {
         8 => c == b'T',

@@ -1,24 +1,27 @@
-//! Backups: their places and formats, and the steps by which one is made and restored.
+//! Backup and restore: backup locations, file formats, and the procedures that create and restore a backup.
 //!
 //! ```text
-//! PLACE/<name>/token          begun: tablets write here only if they are given its content
-//! PLACE/<name>/*.zst          pieces: snapshots of partitions, and entries of their logs
-//! PLACE/<name>/metadata       of the whole cluster, and `access`: who may do what
-//! PLACE/<name>/backup.json    complete: what it has, and all pieces that it needs, also those of earlier backups
+//! LOCATION/<name>/token       the lease of an unfinished backup; tablets must present its secret
+//! LOCATION/<name>/*.zst       chunks: partition snapshots and log entries
+//! LOCATION/<name>/metadata    the cluster metadata; the access policy is in `access`
+//! LOCATION/<name>/backup.json the manifest; lists all required chunks, also of earlier backups
 //! ```
 //!
-//! * [`place`]: a directory or a bucket. [`piece`]: writes and reads the files with rows. [`manifest`]: `backup.json`.
-//! * [`create`]: makes a backup of a running cluster. [`begun`]: one that is being made. [`restore`]: brings one back as
-//!   new tables. `moment`: which tables there were at a time, and how they were defined. `users`: who may do what.
-//! * [`keep`]: lists, verifies and deletes backups. [`rehearse`]: restores one for a test. [`noted`]: what the cluster
-//!   notes of them.
+//! * [`place`] accesses a directory or a bucket, [`piece`] writes and reads the data files, and [`manifest`] defines
+//!   `backup.json`.
+//! * [`create`] backs up a running cluster, and [`begun`] tracks an unfinished backup. [`restore`] restores a backup as
+//!   new tables. `point_in_time` determines the tables and their definitions at a given time, and `users` restores the
+//!   access policy.
+//! * [`keep`] lists, verifies and deletes backups. [`rehearse`] runs a test restore. [`noted`] records the latest
+//!   backup and test restore in the cluster's settings.
 //!
 //! **Invariants**
-//! * A backup without `backup.json` is incomplete, and is never restored. That file is written last, and names every
-//!   piece with its length and checksum.
-//! * All partitions of a backup are as they were at one time of the cluster.
-//! * Credentials are in no file, log or error.
-//! * Files are written only in folders with the name of a backup, and read only from these, whatever other files say.
+//! * A backup without `backup.json` is incomplete and is never restored. That file is written last, and lists every
+//!   chunk with its length and checksum.
+//! * All partitions of a backup reflect the same point in cluster time.
+//! * Credentials never appear in a file, log or error.
+//! * Files are read and written only in folders that have a valid backup name, whatever paths a manifest or token
+//!   contains.
 
 pub mod begun;
 pub mod create;

@@ -1,10 +1,10 @@
-//! `backup.json`: what a complete backup has.
+//! The manifest of a complete backup, `backup.json`.
 //!
 //! ```text
 //! {"crc32c": checksum of the bytes of `backup`, "backup": {"format": 1, ...}}
 //! ```
 //!
-//! It names all pieces that are needed, also those of earlier backups. So each backup is restored by its own file.
+//! The manifest lists all required chunks, including those of earlier backups, so a restore needs no other manifest.
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -19,34 +19,34 @@ const FORMAT: u32 = 1;
 /// The name of the file in the folder of a backup.
 pub const FILE: &str = "backup.json";
 
-/// A complete backup.
+/// The manifest of a complete backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Backup {
     /// The format of this file.
     pub format: u32,
-    /// Its name, which begins with the time (UTC).
+    /// The name of the backup, which starts with its UTC start time.
     pub name: String,
     /// The name of the cluster.
     pub cluster: String,
-    /// Its identity: another cluster may have the same name, and the same numbers for other tables.
+    /// The unique ID of the cluster. Another cluster may have the same name and use the same IDs for different tables.
     pub id: String,
-    /// What it is of, as [`scope`] says it.
+    /// The scope of the backup, in the format of [`scope`].
     pub of: String,
-    /// The format level of the cluster: a version that does not know it cannot read the pieces.
+    /// The format level of the cluster. A version that does not support this level cannot read the chunks.
     pub level: Level,
-    /// Every partition is as it was at that time, ms since 1970.
+    /// The point in time that all partitions reflect, in milliseconds since the Unix epoch.
     pub time: u64,
-    /// When it was begun.
+    /// The time at which the backup started.
     pub begun: u64,
-    /// Any moment since then can be restored; 0: since the beginning.
+    /// The earliest point in time that can be restored. 0 means that the entire history is available.
     pub since: u64,
-    /// Databases, also without tables.
+    /// All databases, including empty ones.
     pub databases: Vec<String>,
     /// Settings of the cluster.
     pub settings: Vec<(String, String)>,
-    /// Its tables. Some may have been dropped since the backup before.
+    /// The tables, including those dropped since the previous backup.
     pub tables: Vec<TableBackup>,
-    /// It was made by the schedule. Earlier versions ignore this.
+    /// Whether the backup schedule created this backup. Earlier versions ignore this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub scheduled: bool,
 }
@@ -54,27 +54,27 @@ pub struct Backup {
 /// A table in a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TableBackup {
-    /// Its definition.
+    /// The table definition.
     pub table: Table,
-    /// Its partitions, in order.
+    /// The partitions, ordered by partition ID.
     pub partitions: Vec<PartitionBackup>,
 }
 
 /// A partition in a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PartitionBackup {
-    /// The last entry; 0: it is empty.
+    /// The offset of the last entry, or 0 if the partition is empty.
     pub last: u64,
-    /// The epoch of that entry.
+    /// The epoch of the last entry.
     pub epoch: u64,
-    /// The number of unclean elections until then.
+    /// The number of unclean elections up to the backup.
     pub uncleans: u64,
-    /// Its pieces, in the order of their last entries.
+    /// The chunks, ordered by their last offset.
     pub pieces: Vec<Piece>,
-    /// The rows that it had at the end; `None`: not known. From level 3 on.
+    /// The row count at the end of the backup, if known. Recorded from format level 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rows: Option<u64>,
-    /// The memory that its indexes took, in bytes; 0: not known. From level 3 on.
+    /// The memory usage of the indexes in bytes, or 0 if unknown. Recorded from format level 3.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub memory: u64,
 }
@@ -84,54 +84,56 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// What a backup is of: `DATABASE/TABLE`, `DATABASE/`, or everything if it is empty.
+/// Formats the scope of a backup: `DATABASE/TABLE`, `DATABASE/`, or an empty string for the entire cluster.
 #[must_use]
 pub fn scope(db: Option<&str>, table: Option<&str>) -> String {
     db.map_or_else(String::new, |db| format!("{db}/{}", table.unwrap_or_default()))
 }
 
 impl PartitionBackup {
-    /// The pieces that are needed for that moment, in order: the last rows before it, and the log behind them. Without
-    /// `until`, for its end. The log may go on behind the moment. `None`: some of the log was not kept.
+    /// Returns the chunks required to restore the state at `until`, or the final state if `until` is `None`: the latest
+    /// snapshot before that time, followed by the log after it. The last chunk may extend past `until`. Returns `None`
+    /// if the log has a gap.
     #[must_use]
     pub fn needed(&self, until: Option<u64>) -> Option<Vec<Piece>> {
-        let early = |p: &&Piece| p.rows && until.is_none_or(|until| p.until <= until);
-        let base = self.pieces.iter().filter(early).max_by_key(|p| p.last);
-        let mut have = base.map_or(0, |p| p.last);
+        let is_usable_snapshot = |p: &&Piece| p.rows && until.is_none_or(|until| p.until <= until);
+        let base = self.pieces.iter().filter(is_usable_snapshot).max_by_key(|p| p.last);
+        let mut covered_offset = base.map_or(0, |p| p.last);
         let mut needed: Vec<Piece> = base.cloned().into_iter().collect();
         for log in self.pieces.iter().filter(|p| !p.rows) {
-            if log.last <= have {
+            if log.last <= covered_offset {
                 continue;
             }
-            if log.first > have + 1 {
+            if log.first > covered_offset + 1 {
                 return None;
             }
             if let Some(until) = until {
                 if log.until == 0 || (log.since == 0 && log.until > until) {
-                    // The first release does not say when entries were written.
+                    // The first release did not record when entries were written.
                     return None;
                 }
                 if log.since > until {
                     return Some(needed);
                 }
             }
-            have = log.last;
+            covered_offset = log.last;
             needed.push(log.clone());
             if until.is_some_and(|until| log.until > until) {
                 return Some(needed);
             }
         }
-        (have == self.last).then_some(needed)
+        (covered_offset == self.last).then_some(needed)
     }
 
-    /// Leaves out the pieces that are only needed for moments before that one.
-    pub(crate) fn forget_before(&mut self, moment: u64) {
-        let rows = self.pieces.iter().filter(|p| p.rows && p.until <= moment);
+    /// Removes the chunks that are only required to restore points in time before `time`.
+    pub(crate) fn forget_before(&mut self, time: u64) {
+        let rows = self.pieces.iter().filter(|p| p.rows && p.until <= time);
         let Some(base) = rows.max_by_key(|p| p.last).cloned() else { return };
         self.pieces.retain(|p| p.last > base.last || *p == base);
     }
 
-    /// The first moment that can be restored: its first rows are older, and all of the log behind them is there.
+    /// Returns the earliest point in time that can be restored, which requires an older snapshot or the start of the
+    /// log, and a gapless log after it.
     #[must_use]
     pub fn since(&self) -> Option<u64> {
         let rows = self.pieces.iter().filter(|p| p.rows).map(|p| p.until);
@@ -143,13 +145,13 @@ impl PartitionBackup {
 /// The reason why a manifest is invalid. The messages continue a sentence that starts with the path of the file.
 #[derive(Debug, thiserror::Error)]
 enum ManifestError {
-    #[error("is no backup of Stela, or truncated: {0}")]
+    #[error("is truncated or not a Stela backup: {0}")]
     Syntax(#[from] serde_json::Error),
-    #[error("was altered: its checksum does not fit")]
+    #[error("was altered: its checksum does not match")]
     ChecksumMismatch,
-    #[error("is of a newer version (format {0}): use that one")]
+    #[error("was written by a newer version (format {0}): upgrade to read it")]
     NewerFormat(u32),
-    #[error("is of a newer version (level {0}): use that one")]
+    #[error("was written by a newer version (level {0}): upgrade to read it")]
     NewerLevel(Level),
     #[error("was altered: '{0}' is not a file of a backup")]
     ForeignPath(String),
@@ -169,16 +171,16 @@ struct Opened<'a> {
 }
 
 impl Backup {
-    /// The path of a file of the backup with that name.
+    /// Returns the path of `file` in the backup called `name`.
     #[must_use]
     pub fn path(name: &str, file: &str) -> String {
         format!("{name}/{file}")
     }
 
-    /// Writes it, which completes the backup.
+    /// Writes the manifest, which completes the backup.
     ///
     /// # Errors
-    /// The place refuses.
+    /// Fails if the location rejects the write.
     pub async fn write(&self, place: &Place) -> Result<(), Error> {
         let failed = |e: serde_json::Error| Error::Refused(e.to_string());
         let text = serde_json::to_string(self).map_err(failed)?;
@@ -188,10 +190,10 @@ impl Backup {
         place.write(&Self::path(&self.name, FILE), sealed).await
     }
 
-    /// Reads the backup with that name.
+    /// Reads the manifest of the backup called `name`.
     ///
     /// # Errors
-    /// It is incomplete, damaged, or of a newer version.
+    /// Fails if the backup is incomplete, corrupt, or written by a newer version.
     pub async fn read(place: &Place, name: &str) -> Result<Self, Error> {
         let path = Self::path(name, FILE);
         let bytes = place.read(&path).await?;
@@ -221,13 +223,13 @@ impl Backup {
         Ok(backup)
     }
 
-    /// The format of this version.
+    /// Returns the manifest format that this version writes.
     #[must_use]
     pub const fn format() -> u32 {
         FORMAT
     }
 
-    /// The tables that users saw at its end.
+    /// Returns the tables that were visible to users at the backup time.
     pub fn shown(&self) -> impl Iterator<Item = &TableBackup> {
         self.tables.iter().filter(|it| match it.table.hidden {
             Some(Hidden::Dropped(at)) => at > self.time,
@@ -235,18 +237,18 @@ impl Backup {
         })
     }
 
-    /// All pieces that it needs.
+    /// Returns all chunks that the backup depends on.
     pub fn pieces(&self) -> impl Iterator<Item = &Piece> {
         self.tables.iter().flat_map(|t| &t.partitions).flat_map(|p| &p.pieces)
     }
 
-    /// Whether it has everything of these tables.
+    /// Returns whether the scope of the backup includes the given scope.
     #[must_use]
     pub fn covers(&self, db: Option<&str>, table: Option<&str>) -> bool {
         self.of.is_empty() || self.of == scope(db, None) || self.of == scope(db, table)
     }
 
-    /// The length of all its pieces.
+    /// Returns the total compressed size of the chunks.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.pieces().map(|p| p.bytes).sum()
@@ -348,7 +350,7 @@ pub(crate) mod tests {
         for (wrong, what) in [
             (text[..text.len() / 2].to_owned(), "truncated"),
             (text.replace("\"t\"", "\"u\""), "altered"),
-            ("{}".to_owned(), "no backup of Stela"),
+            ("{}".to_owned(), "not a Stela backup"),
             (String::from_utf8(newer.into()).unwrap(), "newer version"),
         ] {
             place.write("b/backup.json", wrong).await.unwrap();

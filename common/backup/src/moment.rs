@@ -1,7 +1,7 @@
-//! What the backups of a place have of a moment: the tables that there were, as they were defined then, and the pieces with
-//! their rows.
+//! Plans a point-in-time restore: determines which tables existed at the requested time, how they were defined, and
+//! which chunks hold their rows.
 //!
-//! Invariant: what cannot be had is named. Nothing that came later is taken for it.
+//! Invariant: anything that cannot be restored is reported. Later data is never substituted for it.
 
 use std::collections::BTreeSet;
 
@@ -11,17 +11,17 @@ use crate::manifest::{Backup, PartitionBackup, TableBackup};
 use crate::selection::Wanted;
 use crate::source::HISTORY;
 
-/// The state of a moment.
+/// The tables and chunks that make up the state at a point in time.
 #[derive(Debug)]
 pub(crate) struct Moment {
     pub(crate) backup: Backup,
-    /// Without it, all entries of the pieces are needed.
+    /// The time at which log replay stops. If `None`, all entries in the chunks are restored.
     pub(crate) until: Option<u64>,
-    /// The tables, with the pieces that are needed.
+    /// The tables, each with only its required chunks.
     pub(crate) tables: Vec<TableBackup>,
-    /// Databases, also without tables.
+    /// The databases, including empty ones.
     pub(crate) databases: BTreeSet<String>,
-    /// What cannot be had, and what can be done.
+    /// Messages that describe what cannot be restored, with the remedy.
     pub(crate) lacks: Vec<String>,
 }
 
@@ -39,11 +39,11 @@ pub(crate) enum RestoreError {
     NotInBackup { backup: String, target: String },
     #[error("no complete backup in {url} has {target}")]
     NotInAnyBackup { url: String, target: String },
-    #[error("the table was dropped at {}: give --at with an earlier moment", time(*at))]
+    #[error("the table was dropped at {}: give --at with an earlier time", time(*at))]
     TableDropped { at: u64 },
     #[error("backup {backup} has the state of {}, not a later one", time(*end))]
     AfterBackup { backup: String, end: u64 },
-    #[error("the newest backup of it in {url} has the state of {}: choose that or an earlier moment", time(*end))]
+    #[error("the newest backup of it in {url} has the state of {}: choose that or an earlier time", time(*end))]
     AfterNewestBackup { url: String, end: u64 },
     #[error("{table} had no rows then: its first one is of {}", time(*first))]
     BeforeFirstRow { table: String, first: u64 },
@@ -53,31 +53,32 @@ pub(crate) enum RestoreError {
     NoLog { table: String, backup: String, end: u64 },
 }
 
-/// A time for people, UTC.
+/// Formats a timestamp as RFC 3339 in UTC.
 pub(crate) fn time(ms: u64) -> String {
     let time = i64::try_from(ms).ok().and_then(chrono::DateTime::from_timestamp_millis);
     time.map_or_else(|| ms.to_string(), |t| t.format("%Y-%m-%dT%H:%M:%S%.3fZ").to_string())
 }
 
-/// A table at that moment, or at the end of its backup. Definitions are saved a little later than rows.
+/// Returns the definition of a table at `until`, or at the backup time. The stored definition may be newer, because
+/// definitions are saved after the rows.
 fn as_of(table: &Table, until: Option<u64>, backup: &Backup) -> Option<Table> {
     match until {
-        // It has its rows, so it was there.
+        // The backup has the table's rows, so the table existed, whatever its creation time.
         None => Table { created: 0, ..table.clone() }.at(backup.time),
         Some(moment) => table.at(moment),
     }
 }
 
-/// The same table in another backup.
+/// Finds `table` in another backup by its ID and creation index.
 fn same<'a>(backup: &'a Backup, table: &Table) -> Option<&'a TableBackup> {
     let key = |t: &Table| (t.tid, t.created_index);
     backup.tables.iter().find(|it| key(&it.table) == key(table))
 }
 
 impl Wanted {
-    /// The table, if it is wanted and was there.
-    fn finds(&self, it: &TableBackup, backup: &Backup) -> Option<Table> {
-        as_of(&it.table, self.until(backup), backup).filter(|table| self.is_it(table))
+    /// Returns the table's definition if the table is selected and existed at the requested time.
+    fn finds(&self, saved: &TableBackup, backup: &Backup) -> Option<Table> {
+        as_of(&saved.table, self.until(backup), backup).filter(|table| self.is_it(table))
     }
 
     fn is_it(&self, table: &Table) -> bool {
@@ -89,12 +90,12 @@ impl Wanted {
         backup.covers(self.db.as_deref(), self.table.as_deref())
     }
 
-    /// The moment, if the backup has the state of a later one.
+    /// Returns the requested point in time if it is earlier than the backup time.
     fn until(&self, backup: &Backup) -> Option<u64> {
         self.at.filter(|at| *at < backup.time)
     }
 
-    /// Whether a backup has everything that is wanted.
+    /// Returns whether `backup` contains everything that is selected.
     fn is_in(&self, backup: &Backup) -> bool {
         let is_there = |it: &TableBackup| self.finds(it, backup).is_some();
         self.covered(backup) && (self.db.is_none() || backup.tables.iter().any(is_there))
@@ -133,48 +134,49 @@ impl Wanted {
     }
 }
 
-/// Finds what is wanted among all complete backups at `url`. `own` is the identity of the cluster that asks.
+/// Plans the restore of `selection` from the complete backups at `url`. `own_cluster_id` identifies the target cluster.
 pub(crate) fn find(
     url: &str,
     mut all: Vec<Backup>,
-    wanted: &Wanted,
-    own: &str,
+    selection: &Wanted,
+    own_cluster_id: &str,
 ) -> Result<Moment, RestoreError> {
     all.sort_by_key(|backup| backup.time);
-    let mut backup = choose(url, &all, wanted, own)?;
-    if !wanted.is_in(&backup) {
-        return Err(wanted.not_found_error(url, std::slice::from_ref(&backup)));
+    let mut backup = choose(url, &all, selection, own_cluster_id)?;
+    if !selection.is_in(&backup) {
+        return Err(selection.not_found_error(url, std::slice::from_ref(&backup)));
     }
-    if wanted.at.is_some_and(|at| at > backup.time) {
+    if selection.at.is_some_and(|at| at > backup.time) {
         return Err(RestoreError::AfterBackup { backup: backup.name, end: backup.time });
     }
-    if wanted.at.is_some() {
-        // A dropped table may have been saved by a later backup, when its tablet was back.
+    if selection.at.is_some() {
+        // A dropped table may only have been saved by a later backup, after its tablet came back.
         let later = all.iter().filter(|other| other.id == backup.id && other.time > backup.time);
-        for it in later.filter(|other| wanted.covered(other)).flat_map(|other| &other.tables) {
+        for it in later.filter(|other| selection.covered(other)).flat_map(|other| &other.tables) {
             if it.table.hidden.is_some() && same(&backup, &it.table).is_none() {
                 backup.tables.push(it.clone());
             }
         }
     }
-    let (backup, at) = before_its_drop(&all, &backup, wanted).unwrap_or((backup, wanted.at));
-    let wanted = &Wanted { at, ..wanted.clone() };
+    let (backup, at) = before_its_drop(&all, &backup, selection).unwrap_or((backup, selection.at));
+    let selection = &Wanted { at, ..selection.clone() };
     let is_earlier =
         |other: &Backup| other.id == backup.id && at.is_some_and(|at| other.time <= at);
     all.retain(|other| is_earlier(other) && other.name != backup.name);
-    state(backup, &all, wanted)
+    state(backup, &all, selection)
 }
 
-/// A table that was dropped since its last backup may have newer rows in the next one, up to the drop.
+/// Finds a later backup with the selected table's final rows, if the table was dropped after `chosen`. Returns that
+/// backup and the time just before the drop.
 fn before_its_drop(
     all: &[Backup],
     chosen: &Backup,
-    wanted: &Wanted,
+    selection: &Wanted,
 ) -> Option<(Backup, Option<u64>)> {
-    if wanted.at.is_some() || !wanted.backup.is_empty() || wanted.table.is_none() {
+    if selection.at.is_some() || !selection.backup.is_empty() || selection.table.is_none() {
         return None;
     }
-    let table = chosen.tables.iter().find_map(|it| wanted.finds(it, chosen))?;
+    let table = chosen.tables.iter().find_map(|it| selection.finds(it, chosen))?;
     let later = all.iter().filter(|other| other.id == chosen.id && other.time > chosen.time);
     later.rev().find_map(|other| {
         let it = same(other, &table)?;
@@ -185,26 +187,31 @@ fn before_its_drop(
     })
 }
 
-fn choose(url: &str, all: &[Backup], wanted: &Wanted, own: &str) -> Result<Backup, RestoreError> {
-    if !wanted.backup.is_empty() {
-        let named = all.iter().find(|backup| backup.name == wanted.backup);
+fn choose(
+    url: &str,
+    all: &[Backup],
+    selection: &Wanted,
+    own_cluster_id: &str,
+) -> Result<Backup, RestoreError> {
+    if !selection.backup.is_empty() {
+        let named = all.iter().find(|backup| backup.name == selection.backup);
         return named.cloned().ok_or_else(|| RestoreError::UnknownBackup {
-            name: wanted.backup.clone(),
+            name: selection.backup.clone(),
             url: url.to_owned(),
         });
     }
-    let fit: Vec<&Backup> = all.iter().filter(|backup| wanted.is_in(backup)).collect();
-    let mut ids: BTreeSet<&str> = fit.iter().map(|backup| backup.id.as_str()).collect();
-    if ids.len() > 1 && ids.contains(own) {
-        ids.retain(|id| *id == own);
+    let candidates: Vec<&Backup> = all.iter().filter(|backup| selection.is_in(backup)).collect();
+    let mut ids: BTreeSet<&str> = candidates.iter().map(|backup| backup.id.as_str()).collect();
+    if ids.len() > 1 && ids.contains(own_cluster_id) {
+        ids.retain(|id| *id == own_cluster_id);
     }
-    let newest = |id: &str| fit.iter().rfind(|backup| backup.id == id).copied();
+    let newest = |id: &str| candidates.iter().rfind(|backup| backup.id == id).copied();
     let one = ids.first().copied().unwrap_or_default();
-    let found = match (ids.len(), wanted.at) {
+    let found = match (ids.len(), selection.at) {
         (0, _) => None,
         (1, None) => newest(one),
         (1, Some(at)) => {
-            let mut of_one = fit.iter().filter(|backup| backup.id == one);
+            let mut of_one = candidates.iter().filter(|backup| backup.id == one);
             let Some(first) = of_one.find(|backup| backup.time >= at) else {
                 let end = newest(one).map_or(0, |backup| backup.time);
                 return Err(RestoreError::AfterNewestBackup { url: url.to_owned(), end });
@@ -220,22 +227,22 @@ fn choose(url: &str, all: &[Backup], wanted: &Wanted, own: &str) -> Result<Backu
             });
         }
     };
-    found.cloned().ok_or_else(|| wanted.not_found_error(url, all))
+    found.cloned().ok_or_else(|| selection.not_found_error(url, all))
 }
 
-/// What was there. `earlier` are backups of earlier states, the oldest first.
-fn state(backup: Backup, earlier: &[Backup], wanted: &Wanted) -> Result<Moment, RestoreError> {
-    let until = wanted.until(&backup);
-    let before = earlier.iter().rfind(|other| until.is_some() && wanted.covered(other));
-    // Tables say how they were defined from level 3 on.
-    let is_vague = |table: &Table| {
+/// Builds the plan from the chosen backup. `earlier` contains the preceding backups, oldest first.
+fn state(backup: Backup, earlier: &[Backup], selection: &Wanted) -> Result<Moment, RestoreError> {
+    let until = selection.until(&backup);
+    let before = earlier.iter().rfind(|other| until.is_some() && selection.covered(other));
+    // Tables record the history of their definition only from format level 3.
+    let lacks_history = |table: &Table| {
         let changed = before.is_some_and(|before| before.level < HISTORY);
         until.is_some() && (backup.level < HISTORY || (changed && table.created == 0))
     };
     let (mut tables, mut lacks): (Vec<TableBackup>, _) = (Vec::new(), Vec::new());
     let mut first_error = None;
     for it in &backup.tables {
-        let Some(mut table) = wanted.finds(it, &backup) else { continue };
+        let Some(mut table) = selection.finds(it, &backup) else { continue };
         let pieces = it.partitions.iter().map(|partition| partition.needed(until));
         let Some(pieces) = pieces.collect::<Option<Vec<_>>>() else {
             let error = too_early(&backup, it);
@@ -243,12 +250,12 @@ fn state(backup: Backup, earlier: &[Backup], wanted: &Wanted) -> Result<Moment, 
             first_error.get_or_insert(error);
             continue;
         };
-        if is_vague(&it.table) {
+        if lacks_history(&it.table) {
             let old = earlier.iter().rev().find_map(|other| same(other, &it.table));
             match old {
                 Some(old) => guess(&mut table, &old.table),
                 None if pieces.iter().all(Vec::is_empty) => {
-                    if let Some(first) = first_row(it).filter(|_| wanted.table.is_some()) {
+                    if let Some(first) = first_row(it).filter(|_| selection.table.is_some()) {
                         return Err(RestoreError::BeforeFirstRow {
                             table: it.table.full_name(),
                             first,
@@ -258,7 +265,7 @@ fn state(backup: Backup, earlier: &[Backup], wanted: &Wanted) -> Result<Moment, 
                         (&old.table.db, &old.table.name) == (&table.db, &table.name)
                     };
                     if before.is_some_and(|before| before.tables.iter().any(named)) {
-                        // It was created in the place of that one, which is named below.
+                        // This table replaced a dropped one of the same name, which is reported below.
                         continue;
                     }
                 }
@@ -267,7 +274,7 @@ fn state(backup: Backup, earlier: &[Backup], wanted: &Wanted) -> Result<Moment, 
         }
         let name = |table: &Table| (table.db.clone(), table.name.clone());
         if tables.iter().any(|other| name(&other.table) == name(&table)) {
-            let text = "there were two tables of that name about then, and only one is restored";
+            let text = "two tables had this name around that time, and only one is restored";
             lacks.push(format!("{}: {text}", table.full_name()));
             continue;
         }
@@ -284,34 +291,34 @@ fn state(backup: Backup, earlier: &[Backup], wanted: &Wanted) -> Result<Moment, 
     let mut databases: BTreeSet<String> = backup.databases.iter().cloned().collect();
     if let Some(before) = before {
         databases.extend(before.databases.iter().cloned());
-        let then = before.shown().map(|it| &it.table).filter(|table| wanted.is_it(table));
+        let then = before.shown().map(|it| &it.table).filter(|table| selection.is_it(table));
         let gone = then.filter(|table| same(&backup, table).is_none());
         lacks.extend(gone.map(|table| {
             let (name, time, old) = (table.full_name(), time(before.time), &before.name);
             format!("table {name} was dropped after {time}, and its later rows are in no backup: --table {name} {old} restores it as it was then")
         }));
     }
-    if before.is_none() && wanted.table.is_none() && until.is_some_and(|at| at < backup.since) {
+    if before.is_none() && selection.table.is_none() && until.is_some_and(|at| at < backup.since) {
         let since = time(backup.since);
         lacks.push(format!(
             "tables that were dropped before {since} may be missing: an older backup had them"
         ));
     }
-    if wanted.db.is_some() {
+    if selection.db.is_some() {
         databases.clear();
     }
     Ok(Moment { backup, until, tables, databases, lacks })
 }
 
-/// When the first entry of a table was written that its backup has.
-fn first_row(it: &TableBackup) -> Option<u64> {
-    let pieces = it.partitions.iter().flat_map(|p| &p.pieces);
+/// Returns the write time of the table's earliest log entry in the backup.
+fn first_row(saved: &TableBackup) -> Option<u64> {
+    let pieces = saved.partitions.iter().flat_map(|p| &p.pieces);
     pieces.filter(|piece| !piece.rows).map(|piece| piece.since).min()
 }
 
-fn too_early(backup: &Backup, it: &TableBackup) -> RestoreError {
-    let (table, end, backup) = (it.table.full_name(), backup.time, backup.name.clone());
-    match it.partitions.iter().map(PartitionBackup::since).max().flatten() {
+fn too_early(backup: &Backup, saved: &TableBackup) -> RestoreError {
+    let (table, end, backup) = (saved.table.full_name(), backup.time, backup.name.clone());
+    match saved.partitions.iter().map(PartitionBackup::since).max().flatten() {
         Some(earliest) if earliest < end => {
             RestoreError::BeforeRetainedLog { table, backup, earliest }
         }
@@ -319,9 +326,9 @@ fn too_early(backup: &Backup, it: &TableBackup) -> RestoreError {
     }
 }
 
-/// Before level 3 a table does not say how it was defined at a moment between two backups. It gets the times to live of the
-/// earlier one, since rows that were expiring then must not vanish now, and indexes that were added since are filled
-/// again.
+/// Approximates a table's definition between two backups, which is not recorded below format level 3. The TTLs come
+/// from the earlier backup, so that rows that were live then do not expire on restore. Indexes that were added since
+/// are backfilled again.
 fn guess(table: &mut Table, before: &Table) {
     for (index, old) in table.indexes.iter_mut().zip(&before.indexes) {
         index.ttl = old.ttl;
@@ -331,7 +338,8 @@ fn guess(table: &mut Table, before: &Table) {
     }
 }
 
-/// Takes the indexes out of a definition that do not have all rows. They are added again later.
+/// Marks the indexes that were still backfilling as deleted, and returns them so that they can be added again after the
+/// restore.
 pub(crate) fn without_unfilled(table: &mut Table) -> Vec<Index> {
     let unfilled = table.indexes.iter_mut().filter(|i| i.added.filling && !i.deleted);
     let taken = unfilled.map(|index| {

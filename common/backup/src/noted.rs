@@ -1,28 +1,28 @@
-//! What a cluster notes of its last backups, for `stela doctor` and monitoring.
+//! Records the latest backup and test restore in the cluster's settings, for `stela doctor` and monitoring.
 
 use serde::{Deserialize, Serialize};
 use stela_client::Client;
 
-/// The setting with the last backup of the whole cluster.
+/// The setting that records the latest cluster-wide backup.
 const MADE: &str = "backup_made";
-/// The setting with the last one that was restored for a test.
+/// The setting that records the latest successful test restore.
 const PROVEN: &str = "backup_proven";
 
-/// The last backup of the whole cluster.
+/// The latest cluster-wide backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Made {
-    /// It has the state of that time, ms since 1970.
+    /// The backup time, in milliseconds since the Unix epoch.
     pub time: u64,
-    /// It is surely not on a disk of a server alone.
+    /// Whether the backup is known to be on remote storage rather than on a server's local disk.
     pub elsewhere: bool,
 }
 
-/// The last backup that was restored for a test, and had everything.
+/// The latest backup that passed a test restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Proven {
-    /// It has the state of that time, ms since 1970.
+    /// The backup time, in milliseconds since the Unix epoch.
     pub time: u64,
-    /// When it was tested.
+    /// The time of the test restore.
     pub at: u64,
 }
 
@@ -41,6 +41,10 @@ impl Proven {
 async fn note(client: &Client, key: &str, value: &impl Serialize) {
     let text = serde_json::to_string(value).unwrap_or_default();
     if let Err(refusal) = client.admin().conf_set(key, &text).await {
-        tracing::warn!(key, error = refusal.text, "the cluster does not note its backup");
+        tracing::warn!(
+            key,
+            error = refusal.text,
+            "cannot record the backup in the cluster's settings"
+        );
     }
 }

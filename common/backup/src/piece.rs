@@ -1,7 +1,8 @@
-//! The files with rows: blocks that are compressed by zstd one by one, with a checksum of all compressed bytes.
+//! Chunks, the data files of a backup. A chunk is a sequence of independently compressed zstd blocks, with a checksum
+//! over all compressed bytes.
 //!
-//! `zstd -d` unpacks one. A snapshot is then the file that a tablet has, and a log its records one after the other: both
-//! are formats of the storage, which every later version reads.
+//! `zstd -d` decompresses a chunk. The result is either a tablet's snapshot file or a sequence of log records. Both are
+//! storage formats that every later version can read.
 
 use std::io::{self, Read};
 
@@ -17,43 +18,43 @@ use crate::layout::is_name;
 use crate::place::{Error, Large, Place, Upload};
 use crate::steady_file::SteadyFile;
 
-/// Fast: a tablet serves requests meanwhile.
+/// A fast compression level, because the tablet keeps serving requests during a backup.
 const LEVEL: i32 = 1;
-/// For bytes that do not become smaller. It looks for repetitions at few places.
+/// The level for incompressible data, at which zstd barely searches for matches.
 const HARDLY: i32 = -1000;
-/// The bytes of a block by which that is decided.
+/// The size of the sample that determines whether a block is compressible.
 const SAMPLE: usize = 16 << 10;
-/// A thread with this niceness gets about a tenth of what one without it gets.
+/// A thread with this niceness gets about a tenth of the CPU share of a normal thread.
 const NICE: i32 = 10;
-/// The bytes that are asked for at a time. A request that fails is repeated.
+/// The size of each range request. A failed request is retried individually.
 const BLOCK: u64 = 8 << 20;
-/// The most received blocks that wait to be unpacked.
+/// The maximum number of downloaded blocks that wait for decompression.
 const WAITING: usize = 2;
 
-/// A file with rows of one partition.
+/// Describes a backup file that contains a snapshot or a log range of one partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Piece {
-    /// Its name in the place.
+    /// The path within the backup location.
     pub path: String,
-    /// It has all rows up to `last`. Otherwise it has the entries of the log from `first` to `last`.
+    /// Whether the chunk is a snapshot at offset `last`. Otherwise it contains the log entries from `first` to `last`.
     pub rows: bool,
-    /// Its length in bytes.
+    /// The compressed size in bytes.
     pub bytes: u64,
-    /// The checksum of these.
+    /// The checksum of the compressed bytes.
     pub crc32c: u32,
-    /// Its length when it is unpacked.
+    /// The uncompressed size in bytes.
     pub content: u64,
-    /// The first entry.
+    /// The offset of the first entry.
     pub first: u64,
-    /// The last entry.
+    /// The offset of the last entry.
     pub last: u64,
-    /// When the first entry was written, wall time in ms; 0: not known.
+    /// The wall-clock time of the first entry in milliseconds, or 0 if unknown.
     #[serde(default)]
     pub since: u64,
-    /// When the last entry was written; 0: not known.
+    /// The wall-clock time of the last entry in milliseconds, or 0 if unknown.
     #[serde(default)]
     pub until: u64,
-    /// Of a snapshot, the length of its body.
+    /// For a snapshot, the length of its body.
     #[serde(default)]
     pub body: u64,
 }
@@ -93,20 +94,20 @@ impl From<pb::BackupPiece> for Piece {
 }
 
 impl Piece {
-    /// Whether its path is that of a file of a backup. Descriptions of backups come from outside.
+    /// Returns whether the path names a file directly inside a backup folder. Manifests are untrusted input.
     pub(crate) fn is_in_a_backup(&self) -> bool {
         let file = |name: &str| !name.is_empty() && !name.starts_with('.') && !name.contains('/');
         self.path.split_once('/').is_some_and(|(folder, name)| is_name(folder) && file(name))
     }
 }
 
-/// Where a piece is written.
+/// The destination of a chunk.
 enum To {
     Store(Box<Upload>),
     File(SteadyFile),
 }
 
-/// A piece that is being written. If it is dropped, nothing appears in the place.
+/// Writes a chunk. If the writer is dropped unfinished, no file appears in the location.
 pub struct Writer {
     place: Place,
     path: String,
@@ -118,10 +119,10 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Begins a piece of about `expected` bytes.
+    /// Starts a chunk of about `expected` bytes.
     ///
     /// # Errors
-    /// The place refuses.
+    /// Fails if the location rejects the request.
     pub async fn create(place: &Place, path: String, expected: u64) -> Result<Self, Error> {
         let to = match place.large(&path, expected).await? {
             Large::File(file) => {
@@ -145,17 +146,17 @@ impl Writer {
         })
     }
 
-    /// Appends what `fill` writes: a megabyte at a time is best. It runs on a thread that may wait for the disk, and that
-    /// leaves the processors to others.
+    /// Compresses and appends the bytes that `fill` produces, ideally about one megabyte per call. `fill` runs on a
+    /// low-priority thread and may block on disk I/O.
     ///
     /// # Errors
-    /// `fill` failed, or the place refuses. Then the piece has ended.
+    /// Fails if `fill` fails or the location rejects the write. The writer is unusable afterwards.
     pub async fn write<T: Send + 'static>(
         &mut self,
         fill: impl FnOnce(&mut Vec<u8>) -> io::Result<T> + Send + 'static,
     ) -> Result<T, Error> {
         let mut compressor = self.compressor.take().ok_or_else(ended)?;
-        // An upload stays here, and is given up if this fails.
+        // Only a file moves to the worker thread. An upload stays in `self` and is aborted on drop.
         let mut file = match self.to.take() {
             Some(To::File(file)) => Some(file),
             upload => {
@@ -166,17 +167,17 @@ impl Writer {
         let (place, path, before) = (self.place.clone(), self.path.clone(), self.crc32c);
         let written = giving_way(move || {
             let mut content = Vec::new();
-            let told = fill(&mut content).map_err(|e| Error::Damaged(e.to_string()))?;
+            let output = fill(&mut content).map_err(|e| Error::Damaged(e.to_string()))?;
             let packed = pack(&mut compressor, &content);
             let packed = packed.map_err(|e| Error::Place(format!("cannot compress: {e}")))?;
             let crc32c = crc32c::crc32c_append(before, &packed);
             if let Some(file) = &mut file {
                 file.append(&packed).map_err(|e| place.io(&path, &e))?;
             }
-            Ok((told, compressor, file, content.len(), crc32c, packed))
+            Ok((output, compressor, file, content.len(), crc32c, packed))
         });
         let written = written.await.map_err(|e| Error::Place(e.to_string()))?;
-        let (told, compressor, file, content, crc32c, packed) = written?;
+        let (output, compressor, file, content, crc32c, packed) = written?;
         self.crc32c = crc32c;
         self.content += content as u64;
         self.bytes += packed.len() as u64;
@@ -187,19 +188,19 @@ impl Writer {
             upload.put(&packed).await?;
         }
         self.compressor = Some(compressor);
-        Ok(told)
+        Ok(output)
     }
 
-    /// The length of what was written, unpacked.
+    /// Returns the number of uncompressed bytes written so far.
     #[must_use]
     pub fn content(&self) -> u64 {
         self.content
     }
 
-    /// Completes the piece. It is in the place, on disk, when this returns.
+    /// Completes the chunk. It is durable in the location when this returns.
     ///
     /// # Errors
-    /// The place refuses, or a part was not written.
+    /// Fails if the location rejects the write or an earlier write failed.
     pub async fn finish(mut self) -> Result<Piece, Error> {
         if self.compressor.is_none() {
             return Err(ended());
@@ -227,10 +228,10 @@ impl Writer {
 }
 
 fn ended() -> Error {
-    Error::Place("a part of the piece was not written".into())
+    Error::Place("the chunk is incomplete because an earlier write failed".into())
 }
 
-/// Compresses a block. One that would not become smaller costs almost nothing.
+/// Compresses a block. Incompressible blocks are detected from a sample and cost almost no CPU time.
 fn pack(compressor: &mut Compressor<'_>, block: &[u8]) -> io::Result<Vec<u8>> {
     let middle = block.len() / 2;
     let sample = &block[middle..block.len().min(middle + SAMPLE)];
@@ -241,18 +242,19 @@ fn pack(compressor: &mut Compressor<'_>, block: &[u8]) -> io::Result<Vec<u8>> {
     compressor.compress(block)
 }
 
-/// Runs work on a thread of its own, which gets the processors when nobody else needs them.
+/// Runs `work` on a dedicated low-priority thread.
 async fn giving_way<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let (send, receive) = oneshot::channel();
     std::thread::Builder::new().name("backup".into()).spawn(move || {
-        // On Linux this is about the calling thread. If it is refused, the work still gets done.
+        // On Linux this affects only the calling thread. If it fails, the work runs at normal priority.
         let _ = rustix::process::setpriority_process(None, NICE);
         let _ = send.send(work());
     })?;
     receive.await.map_err(io::Error::other)
 }
 
-/// The packed bytes of a piece, as they arrive. The last read fails if they are not those that were written.
+/// Reads the compressed bytes of a chunk as they are downloaded. The final read fails if the length or checksum does
+/// not match.
 struct Received {
     blocks: mpsc::Receiver<Result<Bytes, Error>>,
     block: Bytes,
@@ -291,15 +293,15 @@ impl Read for Received {
     }
 }
 
-/// Unpacks a piece while it arrives. `take` runs on a thread that may wait for the disk. What it returns counts only if
-/// this returns it, since the checksum is known at the end.
+/// Downloads and decompresses a chunk, streaming it to `consume`, which runs on a blocking thread. The data is
+/// unverified until this function returns `Ok`, because the checksum is only known at the end.
 ///
 /// # Errors
-/// The piece is damaged or gone, the place does not answer, or `take` failed.
+/// Fails if the chunk is corrupt or missing, the location is unreachable, or `consume` fails.
 pub async fn read<T: Send + 'static>(
     place: &Place,
     piece: &Piece,
-    take: impl FnOnce(&mut dyn Read) -> io::Result<T> + Send + 'static,
+    consume: impl FnOnce(&mut dyn Read) -> io::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
     if !piece.is_in_a_backup() {
         let text = format!("'{}' is not a file of a backup: somebody has altered it", piece.path);
@@ -316,8 +318,8 @@ pub async fn read<T: Send + 'static>(
     let taken = tokio::task::spawn_blocking(move || {
         let received = Received { blocks, block: Bytes::new(), left, crc32c: 0, piece };
         let mut unpacked = zstd::stream::read::Decoder::new(received)?;
-        let taken = take(&mut unpacked)?;
-        // Whatever was not needed is verified, too.
+        let taken = consume(&mut unpacked)?;
+        // Read the remainder so that the checksum is verified.
         io::copy(&mut unpacked, &mut io::sink())?;
         Ok(taken)
     });
@@ -378,7 +380,8 @@ mod tests {
         assert_eq!(place.length(&piece.path).await.unwrap(), piece.bytes);
         assert_eq!(all(&place, &piece).await.unwrap(), content);
 
-        // zstd itself rejects the changes below. Only the checksum of the piece detects another valid file of its length.
+        // zstd itself rejects the changes below. Only the chunk checksum detects a different valid file of the same
+        // length.
         let other = Piece { crc32c: !piece.crc32c, ..piece.clone() };
         assert!(matches!(all(&place, &other).await, Err(Error::Damaged(_))));
 

@@ -7,11 +7,11 @@ use crate::manifest::Backup;
 use crate::place::{Error, Place};
 use crate::{piece, start};
 
-/// The most bytes that are read to check a new backup.
+/// The maximum number of bytes that are read to check a new backup.
 const READ_BACK_BYTES: u64 = 8 << 20;
 
-/// Begins a backup as [`start::begin`] does, and returns the location to use for it. If the store rejects the first upload,
-/// the upload is retried with a checksum, because a bucket with object lock requires one.
+/// Starts a backup as [`start::begin`] does, and returns the location to use for it. If the store rejects the first
+/// upload, the upload is retried with a checksum, because a bucket with object lock requires one.
 pub(crate) async fn begin(
     place: &Place,
     all: &[BackupFolder],
@@ -30,8 +30,8 @@ pub(crate) async fn begin(
 }
 
 /// Fails if the store does not serve range requests, which a restore depends on. This runs before any rows are uploaded.
-pub(crate) async fn check_ranges(place: &Place, begun: &Begun) -> Result<(), Error> {
-    let name = Backup::path(&begun.name, TOKEN);
+pub(crate) async fn check_ranges(place: &Place, lease: &Begun) -> Result<(), Error> {
+    let name = Backup::path(&lease.name, TOKEN);
     let content = place.read(&name).await?;
     let problem = match place.range(&name, 1..3).await {
         Ok(bytes) if content.get(1..3) == Some(&bytes[..]) => return Ok(()),
@@ -61,7 +61,7 @@ pub(crate) async fn read_back(place: &Place, backup: &Backup) -> Result<(), Erro
     };
     result.map_err(|e| {
         Error::Place(format!(
-            "the backup cannot be read back, so it is not complete; repeat it with --full: {e}"
+            "the backup cannot be read back, so it is not complete; retry with --full: {e}"
         ))
     })
 }

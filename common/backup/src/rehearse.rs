@@ -1,7 +1,7 @@
-//! Restores a backup for a test, one partition at a time, into copies that nobody sees.
+//! Test restores: verifies a backup by restoring it, one partition at a time, into hidden tables.
 //!
-//! A partition becomes a hidden table of its own with one replica. Its tablet refuses if it lacks memory or disk space, and
-//! reads every row back. The copy is removed before the next one begins.
+//! Each partition becomes a hidden table with one replica. The tablet checks that it has enough memory and disk space,
+//! restores the partition and reads every row back. The table is removed before the next partition starts.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -22,24 +22,24 @@ use crate::restore::{Coming, begin};
 use crate::source::{self, HISTORY};
 use crate::tablets::{Tablets, passes, waits};
 
-/// How long a tablet may be away.
+/// How long to retry while a tablet is unreachable.
 const AWAY_LIMIT: Duration = Duration::from_secs(30);
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// What a rehearsal has found.
+/// The result of a test restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rehearsed {
-    /// The partitions that were restored.
+    /// The number of partitions restored.
     pub partitions: usize,
-    /// Their rows.
+    /// The total number of rows in these partitions.
     pub rows: u64,
 }
 
-/// Restores all tables of a backup for a test. The cluster notes that, if it is one of
-/// itself as a whole.
+/// Test-restores all tables of a backup. If it is a cluster-wide backup of this cluster, the success is recorded in the
+/// cluster's settings.
 ///
 /// # Errors
-/// Something is missing or damaged, or a tablet lacks the room.
+/// Fails if a chunk is missing or corrupt, or a tablet lacks memory or disk space.
 pub fn rehearse<'a>(
     client: &'a Client,
     place: &'a Place,
@@ -57,7 +57,7 @@ async fn all(
 ) -> Result<Rehearsed, Error> {
     let tablets = Tablets::of(client);
     let partitions = backup.shown().map(|it| it.partitions.len()).sum();
-    let (bytes, mut found) = (AtomicU64::new(0), Rehearsed::default());
+    let (bytes, mut summary) = (AtomicU64::new(0), Rehearsed::default());
     for it in backup.shown() {
         for (pid, partition) in it.partitions.iter().enumerate() {
             let table = it.table.full_name();
@@ -70,7 +70,7 @@ async fn all(
             };
             let pieces =
                 partition.needed(None).ok_or_else(|| failed(&"a part of it is missing"))?;
-            let alone = Table {
+            let scratch = Table {
                 // A second attempt replaces the first one.
                 name: format!("rehearsal-{}-{pid}", it.table.tid),
                 db: String::new(),
@@ -79,44 +79,44 @@ async fn all(
                 options: Options::default(),
                 ..it.table.clone()
             };
-            let alone = TableBackup { table: alone, partitions: vec![partition.clone()] };
-            let coming = begin(client, alone).await?;
+            let scratch = TableBackup { table: scratch, partitions: vec![partition.clone()] };
+            let pending = begin(client, scratch).await?;
             let read = |more| {
                 let bytes = bytes.fetch_add(more, Ordering::Relaxed) + more;
-                progress(BackupProgress { done: found.partitions, partitions, bytes });
+                progress(BackupProgress { done: summary.partitions, partitions, bytes });
             };
-            let rows = one(&tablets, place, &coming, (&pieces, partition.memory), &read).await;
-            // If the cluster does not answer, it removes the copy later.
-            let _ = client.admin().give_up_restore(coming.tid).await;
+            let rows = one(&tablets, place, &pending, (&pieces, partition.memory), &read).await;
+            // If this request fails, the cluster removes the hidden table later.
+            let _ = client.admin().give_up_restore(pending.tid).await;
             let rows = rows.map_err(|refusal| failed(&refusal.text))?;
             if let Some(wanted) = partition.rows.filter(|wanted| *wanted != rows) {
                 return Err(failed(&format!("it has {rows} rows instead of {wanted}")));
             }
-            found.partitions += 1;
-            found.rows += rows;
+            summary.partitions += 1;
+            summary.rows += rows;
         }
     }
     let is_own = source::identity(client).await.as_ref() == Some(&backup.id);
     if is_own && backup.of.is_empty() && source::level(client).await? >= HISTORY {
         Proven { time: backup.time, at: wall_ms() }.note(client).await;
     }
-    Ok(found)
+    Ok(summary)
 }
 
-/// Restores a partition. Returns its rows.
+/// Restores one partition and returns its row count.
 async fn one(
     tablets: &Tablets,
     place: &Place,
-    coming: &Coming,
+    pending: &Coming,
     (pieces, memory): (&[Piece], u64),
     progress: &(dyn Fn(u64) + Sync),
 ) -> Result<u64, Refusal> {
-    let endpoint = coming.replicas.first().and_then(|replicas| replicas.first());
+    let endpoint = pending.replicas.first().and_then(|replicas| replicas.first());
     let endpoint = endpoint.ok_or_else(|| Refusal::new(Code::TooFewTablets, "it has no tablet"))?;
     let request = pb::RestoreRequest {
-        tid: coming.tid,
+        tid: pending.tid,
         pid: 0,
-        created_index: coming.created_index,
+        created_index: pending.created_index,
         pieces: pieces.iter().map(Into::into).collect(),
         rehearsal: true,
         memory,
@@ -124,11 +124,11 @@ async fn one(
     };
     let mut since = Instant::now();
     loop {
-        let begun = Instant::now();
+        let attempt_start = Instant::now();
         match tablets.restore(endpoint, place, request.clone(), progress).await {
             Ok(reply) => return Ok(reply.rows),
             // The tablet may not know the new table yet.
-            Err(refusal) if passes(&refusal) && waits(&mut since, begun, AWAY_LIMIT) => {
+            Err(refusal) if passes(&refusal) && waits(&mut since, attempt_start, AWAY_LIMIT) => {
                 tokio::time::sleep(AGAIN).await;
             }
             Err(refusal) => return Err(refusal),

@@ -1,5 +1,5 @@
-//! The files of released versions are read, and written, in the same way (`docs/compatibility.md`). Unpacked, a piece is
-//! a snapshot or a part of a log: `stela_tablet` has these.
+//! Checks that the backup files of released versions are still read and written identically (`docs/compatibility.md`).
+//! The content of a chunk is a snapshot or a log range, whose formats `stela_tablet` tests.
 
 use std::io::Write as _;
 
@@ -21,7 +21,7 @@ const FILE: &str = "backup.txt";
 const NAME: &str = "20231114T221320Z-0a1b";
 const NOW: u64 = 1_700_000_000_000;
 
-/// A place in a new directory, with the folder of the backup.
+/// A temporary backup location that contains the folder of one backup.
 struct Scene {
     dir: TempDir,
     place: Place,
@@ -46,7 +46,7 @@ impl Scene {
         fs::read(self.dir.path().join(NAME).join(name)).unwrap()
     }
 
-    /// The only backup there.
+    /// Returns the only backup in the location.
     fn found(&self) -> Result<BackupFolder, Error> {
         let mut found = self.runtime.block_on(keep::list(&self.place))?;
         found.pop().ok_or_else(|| Error::Missing("there is no backup".into()))
@@ -156,7 +156,7 @@ fn a_backup_that_was_begun() {
     );
 }
 
-/// The cluster stores these notes as JSON in its settings.
+/// The cluster stores these records as JSON in its settings.
 #[test]
 fn the_notes_about_the_last_backups() {
     let made = since(3, |_| vec![("setting".into(), Made { time: NOW, elsewhere: true })]);
@@ -171,7 +171,8 @@ fn the_notes_about_the_last_backups() {
     );
 }
 
-/// What a piece contains, and how it is packed. Another version of the library may pack it in another way.
+/// The content of a chunk and its compressed bytes. Only the content is compared, because another zstd version may
+/// compress differently.
 #[derive(Debug)]
 struct Packed {
     content: Vec<u8>,
@@ -184,7 +185,7 @@ impl PartialEq for Packed {
     }
 }
 
-/// Of a block that becomes smaller, and of one that does not.
+/// Writes a chunk with one compressible and one incompressible block.
 fn packed() -> Packed {
     let blocks = [b"stela ".repeat(50), (0..=255).collect()];
     let scene = Scene::new();

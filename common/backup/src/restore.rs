@@ -1,12 +1,11 @@
-//! Restores tables of a backup, as new tables of the same or another cluster.
+//! Restores the tables of a backup as new tables, in the same or another cluster.
 //!
-//! 1. The tables are created such that users do not see them. They can have other tablets than before, and other numbers
-//!    of replicas.
-//! 2. Every replica gets its rows from the place, many at a time. A replica whose tablet fails gets them from its leader
-//!    later.
-//! 3. When all partitions of all tables have their rows, the tables are shown. If it fails or is interrupted before,
-//!    nothing is there.
-//! 4. A whole cluster also gets its settings and its users.
+//! 1. Create the tables as hidden tables. Their tablets and replica counts may differ from the originals.
+//! 2. Every replica loads its rows from the backup location, concurrently. A replica whose tablet fails catches up from
+//!    its leader later.
+//! 3. Once every partition has its rows, make all tables visible at the same time. A restore that fails or is
+//!    interrupted earlier leaves no tables behind.
+//! 4. For a cluster-wide restore, also restore the settings and users.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -32,12 +31,12 @@ use crate::source::{self, HISTORY, SCHEDULE};
 use crate::tablets::{Tablets, passes, waits};
 use crate::users;
 
-/// How long a tablet may be away before the others go on without it.
+/// How long to retry an unreachable tablet before the restore continues without it.
 const AWAY_LIMIT: Duration = Duration::from_secs(30);
 const AGAIN: Duration = Duration::from_millis(200);
-/// The replicas that are worked on at a time, in the whole cluster.
+/// The number of replicas that are restored concurrently across the cluster.
 const AT_ONCE: usize = 64;
-/// How often the end is tried again, if tablets were restarted meanwhile.
+/// How often the final step is retried if tablets have restarted during the restore.
 const ENDS: usize = 5;
 
 /// The qualified name of a table.
@@ -49,18 +48,18 @@ pub struct TableName {
     pub name: String,
 }
 
-/// What was restored.
+/// The result of a restore.
 #[derive(Clone, Debug, Default)]
 pub struct Restored {
-    /// The moment, ms since 1970.
+    /// The restored point in time, in milliseconds since the Unix epoch.
     pub time: u64,
-    /// The backup.
+    /// The name of the backup that was used.
     pub backup: String,
-    /// Databases and names of the tables.
+    /// The restored tables.
     pub tables: Vec<TableName>,
-    /// What is not as it was, for operators.
+    /// Notes for the operator about differences from the original cluster.
     pub notes: Vec<String>,
-    /// What no backup has, or could not be restored.
+    /// Messages that describe what was in no backup or could not be restored.
     pub lacks: Vec<String>,
 }
 
@@ -74,6 +73,7 @@ pub(crate) struct Coming {
     pub(crate) replicas: Vec<Vec<String>>,
 }
 
+/// The state of a running restore.
 struct Run<'a> {
     client: &'a Client,
     place: &'a Place,
@@ -85,35 +85,35 @@ struct Run<'a> {
     progress: &'a (dyn Fn(BackupProgress) + Sync),
 }
 
-/// Restores tables. They appear together when all of them have their rows.
+/// Restores the selected tables. They become visible together, once all of them have their rows.
 ///
 /// # Errors
-/// A table of that name exists, no table is in the backups at that moment, a piece is damaged, or the cluster refuses.
-/// Nothing is changed then.
+/// Fails without changing anything if a table name is taken, no backup has the tables at the requested time, a chunk is
+/// corrupt, or the cluster rejects a request.
 pub fn restore<'a>(
     client: &'a Client,
     place: &'a Place,
-    wanted: &'a Wanted,
+    options: &'a Wanted,
     progress: &'a (dyn Fn(BackupProgress) + Sync),
 ) -> BoxFuture<'a, Result<Restored, Error>> {
-    Box::pin(bring_back(client, place, wanted, progress))
+    Box::pin(bring_back(client, place, options, progress))
 }
 
 async fn bring_back(
     client: &Client,
     place: &Place,
-    wanted: &Wanted,
+    options: &Wanted,
     progress: &(dyn Fn(BackupProgress) + Sync),
 ) -> Result<Restored, Error> {
     let found = keep::list(place).await?;
     if let Some(BackupFolder::Damaged(name, why)) =
-        found.iter().find(|it| it.name() == wanted.backup)
+        found.iter().find(|it| it.name() == options.backup)
     {
         return Err(Error::Refused(format!("backup {name} cannot be read: {why}")));
     }
     let own = source::identity(client).await.unwrap_or_default();
-    let unread = if wanted.backup.is_empty() { keep::unread(&found) } else { String::new() };
-    let found = moment::find(place.url(), keep::complete(found).collect(), wanted, &own);
+    let unread = if options.backup.is_empty() { keep::unread(&found) } else { String::new() };
+    let found = moment::find(place.url(), keep::complete(found).collect(), options, &own);
     let Moment { backup, until, mut tables, databases, lacks } =
         found.map_err(|why| Error::Refused(format!("{why}{unread}")))?;
     let mut restored = Restored {
@@ -124,7 +124,7 @@ async fn bring_back(
     };
     let mut unfilled = Vec::new();
     for it in &mut tables {
-        adapt(&mut it.table, wanted);
+        adapt(&mut it.table, options);
         let indexes = without_unfilled(&mut it.table);
         let (db, name) = (&it.table.db, &it.table.name);
         unfilled.extend(indexes.into_iter().map(|index| (db.clone(), name.clone(), index)));
@@ -134,19 +134,19 @@ async fn bring_back(
     let of_tables = || tables.iter().map(|it| &it.table.db).filter(|db| !db.is_empty());
     let mut created = Vec::new();
     if level < HISTORY {
-        // Later, databases appear together with their tables.
+        // From format level 3, databases are created together with their tables.
         for db in of_tables().cloned().collect::<BTreeSet<String>>() {
             if create_db(client, &db).await? {
                 created.push(db);
             }
         }
     }
-    let mut coming = Vec::new();
+    let mut restoring = Vec::new();
     let made = async {
         for it in tables {
-            coming.push(begin(client, it).await?);
+            restoring.push(begin(client, it).await?);
         }
-        let replicas = coming.iter().flat_map(|t| &t.replicas).map(Vec::len).sum();
+        let replicas = restoring.iter().flat_map(|t| &t.replicas).map(Vec::len).sum();
         let run = Run {
             client,
             place,
@@ -157,11 +157,11 @@ async fn bring_back(
             bytes: AtomicU64::new(0),
             progress,
         };
-        run.all(&coming).await
+        run.all(&restoring).await
     };
     if let Err(e) = made.await {
-        // If the cluster does not answer, it removes them later: nobody sees them.
-        for table in &coming {
+        // If this request fails, the cluster removes the hidden tables later.
+        for table in &restoring {
             let _ = client.admin().give_up_restore(table.tid).await;
         }
         for db in created {
@@ -169,7 +169,7 @@ async fn bring_back(
         }
         return Err(e);
     }
-    restored.tables = coming
+    restored.tables = restoring
         .iter()
         .map(|t| TableName { db: t.table.db.clone(), name: t.table.name.clone() })
         .collect();
@@ -184,8 +184,8 @@ async fn bring_back(
             restored.lacks.push(text);
         }
     }
-    if wanted.db.is_none() {
-        settings(client, &backup, wanted, &mut restored.notes).await;
+    if options.db.is_none() {
+        settings(client, &backup, options, &mut restored.notes).await;
         if level >= HISTORY {
             restored.notes.extend(users::bring_back(client, place, &backup, is_new).await);
         } else {
@@ -195,7 +195,7 @@ async fn bring_back(
     Ok(restored)
 }
 
-/// Creates a database; `false`: it exists.
+/// Creates a database. Returns `false` if it already exists.
 async fn create_db(client: &Client, db: &str) -> Result<bool, Error> {
     match client.admin().create_db(db).await {
         Ok(_) => Ok(true),
@@ -204,13 +204,13 @@ async fn create_db(client: &Client, db: &str) -> Result<bool, Error> {
     }
 }
 
-/// Adds an index that did not have all rows at the moment. The cluster fills it.
+/// Adds an index that was still backfilling at the restored time. The cluster backfills it.
 async fn add_index(client: &Client, db: &str, table: &str, index: &Index) -> Result<(), Refusal> {
     let since = Instant::now();
     loop {
         let table = ns::TableName { db: db.into(), name: table.into(), tid: 0 };
         match client.admin().alter_table(table, Change::AddIndex(index.into())).await {
-            // Another one is being filled.
+            // Another index is being backfilled.
             Err(e) if e.code == Code::OpExists && since.elapsed() < AWAY_LIMIT => {
                 tokio::time::sleep(AGAIN).await;
             }
@@ -219,10 +219,11 @@ async fn add_index(client: &Client, db: &str, table: &str, index: &Index) -> Res
     }
 }
 
-/// Restores the settings of the cluster. Its schedule may belong to another cluster, which goes on with it.
-async fn settings(client: &Client, backup: &Backup, wanted: &Wanted, notes: &mut Vec<String>) {
+/// Restores the cluster settings. The backup schedule is skipped unless requested, because the source cluster may still
+/// be running it.
+async fn settings(client: &Client, backup: &Backup, options: &Wanted, notes: &mut Vec<String>) {
     for (key, value) in &backup.settings {
-        if key == SCHEDULE && !wanted.schedule {
+        if key == SCHEDULE && !options.schedule {
             if !value.is_empty() {
                 let text = "the schedule of backups is not restored: stela backup schedule sets a new one, or restore with --schedule";
                 notes.push(text.into());
@@ -235,26 +236,26 @@ async fn settings(client: &Client, backup: &Backup, wanted: &Wanted, notes: &mut
     }
 }
 
-fn adapt(table: &mut Table, wanted: &Wanted) {
-    if wanted.keep_expired {
+fn adapt(table: &mut Table, options: &Wanted) {
+    if options.keep_expired {
         table.indexes.iter_mut().for_each(|index| index.ttl = Ttl::default());
     }
-    table.db = wanted.new_db.clone().unwrap_or_else(|| std::mem::take(&mut table.db));
-    table.name = wanted.new_name.clone().unwrap_or_else(|| std::mem::take(&mut table.name));
-    table.replica_num = wanted.replicas.unwrap_or(table.replica_num);
+    table.db = options.new_db.clone().unwrap_or_else(|| std::mem::take(&mut table.db));
+    table.name = options.new_name.clone().unwrap_or_else(|| std::mem::take(&mut table.name));
+    table.replica_num = options.replicas.unwrap_or(table.replica_num);
     table.options.min_insync = table.options.min_insync.min(table.replica_num);
 }
 
-/// Refuses tables that exist. Returns whether there are none at all.
+/// Fails if any of the tables already exists. Otherwise returns whether the cluster has no tables at all.
 async fn free(client: &Client, tables: &[TableBackup]) -> Result<bool, Error> {
-    let refused = |e: Refusal| Error::Refused(format!("the tables are not known: {}", e.text));
-    let there = client.admin().show_table("", "", true).await.map_err(refused)?.tables;
-    let there: BTreeSet<(String, String)> =
-        there.into_iter().filter_map(|row| row.table).map(|t| (t.db, t.name)).collect();
-    let key = |t: &&TableBackup| there.contains(&(t.table.db.clone(), t.table.name.clone()));
+    let refused = |e: Refusal| Error::Refused(format!("cannot list the tables: {}", e.text));
+    let existing = client.admin().show_table("", "", true).await.map_err(refused)?.tables;
+    let existing: BTreeSet<(String, String)> =
+        existing.into_iter().filter_map(|row| row.table).map(|t| (t.db, t.name)).collect();
+    let key = |t: &&TableBackup| existing.contains(&(t.table.db.clone(), t.table.name.clone()));
     let taken: Vec<String> = tables.iter().filter(key).map(|t| t.table.full_name()).collect();
     if taken.is_empty() {
-        return Ok(there.is_empty());
+        return Ok(existing.is_empty());
     }
     let some = taken[..taken.len().min(5)].join(", ");
     let more =
@@ -268,21 +269,21 @@ fn is_early(refusal: &Refusal) -> bool {
     matches!(refusal.code, Code::TabletNotHealthy | Code::TooFewTablets | Code::LevelTooLow)
 }
 
-/// Creates a table that users do not see.
-pub(crate) async fn begin(client: &Client, it: TableBackup) -> Result<Coming, Error> {
-    let TableBackup { table, partitions } = it;
+/// Creates the hidden table into which `saved` is restored.
+pub(crate) async fn begin(client: &Client, saved: TableBackup) -> Result<Coming, Error> {
+    let TableBackup { table, partitions } = saved;
     let refused = |e: Refusal| {
-        let cure = match e.code {
+        let remedy = match e.code {
             Code::TooFewTablets => ": start more of them, or give --replicas",
             _ => "",
         };
-        Error::Refused(format!("table {} cannot be created: {}{cure}", table.full_name(), e.text))
+        Error::Refused(format!("table {} cannot be created: {}{remedy}", table.full_name(), e.text))
     };
     let since = Instant::now();
     let tid = loop {
         match client.admin().begin_restore(&table).await {
             Ok(reply) => break reply.tid,
-            // A tablet has just failed: the next attempt goes without it. Or the cluster has just been started.
+            // Either a tablet has just failed, and the next attempt avoids it, or the cluster has just started.
             Err(e) if is_early(&e) && since.elapsed() < AWAY_LIMIT / 6 => {
                 tokio::time::sleep(AGAIN).await;
             }
@@ -301,23 +302,24 @@ pub(crate) async fn begin(client: &Client, it: TableBackup) -> Result<Coming, Er
     })
 }
 
-/// A replica: its table, its partition, and its tablet.
+/// Identifies a replica by its table's position in the restore, its partition, and its tablet's address.
 type Replica = (usize, usize, String);
 
 impl Run<'_> {
-    /// Fills all replicas, and shows the tables together.
+    /// Loads all replicas, and then makes the tables visible together.
     async fn all(&self, tables: &[Coming]) -> Result<(), Error> {
-        let mut has: BTreeMap<Replica, Member> = BTreeMap::new();
+        let mut loaded: BTreeMap<Replica, Member> = BTreeMap::new();
         let mut tries = 0;
         loop {
-            self.fill(tables, &mut has).await?;
-            let restored = (0..).zip(tables).map(|(at, table)| table.restored(at, &has)).collect();
+            self.fill(tables, &mut loaded).await?;
+            let restored =
+                (0..).zip(tables).map(|(at, table)| table.restored(at, &loaded)).collect();
             match self.client.admin().end_restore(restored).await {
                 Ok(_) => return Ok(()),
                 Err(refusal) if refusal.code == Code::TabletNotHealthy && tries < ENDS => {
-                    // Tablets were restarted since: they are asked again, and still have the rows.
+                    // Tablets have restarted, so query them again for their new incarnations. They still have the rows.
                     tries += 1;
-                    has.clear();
+                    loaded.clear();
                     tokio::time::sleep(AGAIN).await;
                 }
                 Err(refusal) => return Err(Error::Refused(refusal.text)),
@@ -325,20 +327,20 @@ impl Run<'_> {
         }
     }
 
-    /// Fills the replicas that are not known to have their rows.
+    /// Loads the replicas that are not yet in `loaded`.
     async fn fill(
         &self,
         tables: &[Coming],
-        has: &mut BTreeMap<Replica, Member>,
+        loaded: &mut BTreeMap<Replica, Member>,
     ) -> Result<(), Error> {
-        let mut left: Vec<Replica> = Vec::new();
+        let mut remaining: Vec<Replica> = Vec::new();
         for (at, table) in tables.iter().enumerate() {
             for (pid, endpoints) in table.replicas.iter().enumerate() {
-                left.extend(endpoints.iter().map(|endpoint| (at, pid, endpoint.clone())));
+                remaining.extend(endpoints.iter().map(|endpoint| (at, pid, endpoint.clone())));
             }
         }
-        left.retain(|replica| !has.contains_key(replica));
-        let filled = futures::stream::iter(left).map(|replica| async move {
+        remaining.retain(|replica| !loaded.contains_key(replica));
+        let filled = futures::stream::iter(remaining).map(|replica| async move {
             let filled = self.replica(&tables[replica.0], replica.1, &replica.2).await;
             self.done.fetch_add(1, Ordering::Relaxed);
             self.report();
@@ -348,8 +350,9 @@ impl Run<'_> {
         let mut failed: BTreeMap<(usize, usize), Refusal> = BTreeMap::new();
         while let Some((replica, outcome)) = filled.next().await {
             match outcome {
-                Ok(member) => _ = has.insert(replica, member),
-                // Another tablet may have the rows. A damaged piece, or a place that refuses, is the same for all.
+                Ok(member) => _ = loaded.insert(replica, member),
+                // Another replica may succeed. In contrast, a corrupt chunk or a rejection by the location affects all
+                // of them.
                 Err(refusal) if passes(&refusal) => {
                     failed.insert((replica.0, replica.1), refusal);
                 }
@@ -357,7 +360,7 @@ impl Run<'_> {
             }
         }
         for ((at, pid), refusal) in failed {
-            if has.keys().all(|(table, partition, _)| (*table, *partition) != (at, pid)) {
+            if loaded.keys().all(|(table, partition, _)| (*table, *partition) != (at, pid)) {
                 let text = format!(
                     "no tablet could restore partition {pid} of table {}: {}",
                     tables[at].table.full_name(),
@@ -380,9 +383,11 @@ impl Run<'_> {
     async fn replica(&self, table: &Coming, pid: usize, endpoint: &str) -> Result<Member, Refusal> {
         let mut since = Instant::now();
         loop {
-            let begun = Instant::now();
+            let attempt_start = Instant::now();
             match self.attempt(table, pid, endpoint).await {
-                Err(refusal) if passes(&refusal) && waits(&mut since, begun, AWAY_LIMIT) => {
+                Err(refusal)
+                    if passes(&refusal) && waits(&mut since, attempt_start, AWAY_LIMIT) =>
+                {
                     tokio::time::sleep(AGAIN).await;
                 }
                 outcome => return outcome,
@@ -410,11 +415,16 @@ impl Run<'_> {
 }
 
 impl Coming {
-    /// The replicas that have its rows.
-    fn restored(&self, at: usize, has: &BTreeMap<Replica, Member>) -> ns::RestoredTable {
+    /// Lists the loaded replicas of each partition of this table.
+    fn restored(
+        &self,
+        table_index: usize,
+        loaded: &BTreeMap<Replica, Member>,
+    ) -> ns::RestoredTable {
         let members = |pid: usize| {
-            let of =
-                has.iter().filter(|((table, partition, _), _)| (*table, *partition) == (at, pid));
+            let of = loaded
+                .iter()
+                .filter(|((table, partition, _), _)| (*table, *partition) == (table_index, pid));
             ns::RestoredPartition { replicas: of.map(|(_, member)| *member).collect() }
         };
         let partitions = (0..self.replicas.len()).map(members).collect();

@@ -1,24 +1,24 @@
 //! The tables and the point in time that a restore selects.
 
-/// What to restore, and to which moment.
+/// What to restore, and to which point in time.
 #[derive(Clone, Debug, Default)]
 pub struct Wanted {
-    /// The backup; empty: the newest one, or the first that has the moment.
+    /// The name of the backup. If empty, the newest backup is used, or the first one that covers `at`.
     pub backup: String,
-    /// The moment, ms since 1970; `None`: the time of the backup.
+    /// The point in time, in milliseconds since the Unix epoch. `None` selects the backup time.
     pub at: Option<u64>,
-    /// Only this database; `None`: all.
+    /// Limits the restore to this database. `None` selects all databases.
     pub db: Option<String>,
-    /// Only this table of the database.
+    /// Limits the restore to this table of the database.
     pub table: Option<String>,
-    /// The new database of the tables.
+    /// The database to restore into, if it differs from the original.
     pub new_db: Option<String>,
-    /// The new name of the one table.
+    /// The new name of the table, if a single table is restored.
     pub new_name: Option<String>,
-    /// The number of replicas; `None`: as many as there were.
+    /// The replica count. `None` keeps the original count.
     pub replicas: Option<u32>,
-    /// No row expires, also if it is older than the table's time to live.
+    /// Removes the TTLs, so that rows that have expired by now are kept.
     pub keep_expired: bool,
-    /// The cluster goes on with the schedule of backups.
+    /// Also restores the backup schedule.
     pub schedule: bool,
 }

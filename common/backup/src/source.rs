@@ -1,4 +1,4 @@
-//! What a backup needs to know of the cluster: its level, its tables and its identity.
+//! Queries the cluster for its format level, its tables and its unique ID.
 
 use std::time::{Duration, Instant};
 
@@ -11,19 +11,19 @@ use stela_types::schema::{Hidden, Table};
 
 use crate::place::Error;
 
-/// The setting with the schedule of backups.
+/// The setting that holds the backup schedule.
 pub(crate) const SCHEDULE: &str = "backup_schedule";
 
-/// From this level on, tables say how they were defined before, and dropped ones are saved.
+/// The format level from which tables record the history of their definition and dropped tables are backed up.
 pub(crate) const HISTORY: Level = Level(3);
 
-/// The setting with the identity of a cluster.
+/// The setting that holds the cluster's unique ID.
 const IDENTITY: &str = "backup_id";
-/// How long a cluster may be without a leading nameserver.
+/// How long to wait for the nameservers to elect a leader.
 const NO_LEADER_LIMIT: Duration = Duration::from_secs(6);
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// The format level of the cluster. Backups need level 2.
+/// Returns the format level of the cluster. Fails below level 2, which backups require.
 pub(crate) async fn level(client: &Client) -> Result<Level, Error> {
     let since = Instant::now();
     loop {
@@ -31,7 +31,7 @@ pub(crate) async fn level(client: &Client) -> Result<Level, Error> {
         let known = answers.iter().filter_map(|(_, answer)| Some(answer.as_ref().ok()?.level));
         match known.max() {
             Some(level) if level >= 2 => return Ok(Level(level)),
-            // The one that answers may know no leader at the moment.
+            // The responding nameservers may not know a leader yet.
             level if since.elapsed() > NO_LEADER_LIMIT => {
                 let text = match level {
                     Some(1..) => {
@@ -46,7 +46,8 @@ pub(crate) async fn level(client: &Client) -> Result<Level, Error> {
     }
 }
 
-/// The tables of a database, or one of them, as they are defined now. `None`: all. It may have none.
+/// Returns the current definitions of the tables that match `db` and `name`, where `None` matches everything. The
+/// result may be empty.
 pub(crate) async fn tables(
     client: &Client,
     db: Option<&str>,
@@ -56,7 +57,7 @@ pub(crate) async fn tables(
     defined(shown, db, name)
 }
 
-/// Refuses a database or a table that is not there.
+/// Reports an empty selection as an error if a database or table was named explicitly.
 pub(crate) fn refuse_nothing(db: Option<&str>, name: Option<&str>) -> Result<(), Error> {
     let Some(db) = db else { return Ok(()) };
     let of = name.map_or(String::new(), |name| format!(" {name}"));
@@ -64,7 +65,7 @@ pub(crate) fn refuse_nothing(db: Option<&str>, name: Option<&str>) -> Result<(),
     Err(Error::Refused(format!("there is no table{of}{db}")))
 }
 
-/// The tables of a database, or one of them, that were dropped and can be brought back. `None`: all.
+/// Returns the dropped tables that match `db` and `name` and can still be undropped.
 pub(crate) async fn dropped(
     client: &Client,
     db: Option<&str>,
@@ -76,31 +77,31 @@ pub(crate) async fn dropped(
 }
 
 fn defined(
-    shown: Result<ShowTableReply, Refusal>,
+    reply: Result<ShowTableReply, Refusal>,
     db: Option<&str>,
     name: Option<&str>,
 ) -> Result<Vec<Table>, Error> {
-    let refused = |e: Refusal| Error::Refused(format!("the tables are not known: {}", e.text));
-    let rows = shown.map_err(refused)?.tables.into_iter().filter_map(|row| row.table);
-    let asked = rows.filter(|table| {
+    let refused = |e: Refusal| Error::Refused(format!("cannot list the tables: {}", e.text));
+    let rows = reply.map_err(refused)?.tables.into_iter().filter_map(|row| row.table);
+    let matching = rows.filter(|table| {
         db.is_none_or(|db| table.db == db) && name.is_none_or(|name| table.name == name)
     });
     let table =
         |table: pb::Table| Table::try_from(&table).map_err(|e| Error::Refused(e.to_string()));
-    asked.map(table).collect()
+    matching.map(table).collect()
 }
 
-/// The identity of a cluster, if it has backups.
+/// Returns the unique ID of the cluster, which exists once it has been backed up.
 pub(crate) async fn identity(client: &Client) -> Option<String> {
     Some(client.admin().conf_get(IDENTITY).await.ok()?.rows.pop()?.value)
 }
 
-/// The identity of a cluster, which it gets with its first backup.
+/// Returns the unique ID of the cluster, assigning one if this is its first backup.
 pub(crate) async fn new_identity(client: &Client) -> Result<String, Refusal> {
     if let Some(id) = identity(client).await {
         return Ok(id);
     }
-    // It keeps the first one.
+    // If several backups race, the cluster keeps the first ID, so read it back.
     let admin = client.admin();
     admin.conf_set(IDENTITY, &format!("{:016x}", rand::random::<u64>())).await?;
     let id = admin.conf_get(IDENTITY).await?.rows.pop();

@@ -7,7 +7,7 @@ use crate::keep::BackupFolder;
 use crate::layout::new_name;
 use crate::place::{Error, Place};
 
-/// Begins a backup, or continues one of the same tables that was interrupted.
+/// Starts a backup, or resumes an interrupted one of the same cluster and scope.
 pub(crate) async fn begin(
     place: &Place,
     all: &[BackupFolder],
@@ -27,8 +27,8 @@ pub(crate) async fn begin(
         return Ok((begun, Vec::new()));
     };
     refuse_running(place, begun).await?;
-    tracing::info!(name = begun.name, "continues a backup that was interrupted");
-    // Tablets that still work for the interrupted one are refused from now on.
+    tracing::info!(name = begun.name, "resuming an interrupted backup");
+    // The new secret fences off tablets that still work for the interrupted process.
     let begun = Begun { secret, by: this_process(), ..begun.clone() };
     begun.write(place).await?;
     let parts = begun.parts(place).await?;

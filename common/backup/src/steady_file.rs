@@ -1,13 +1,13 @@
-//! A large file in a directory that may be on the disk of a tablet.
+//! Writes a large file to a directory that may share a disk with a tablet.
 //!
-//! Invariant: it appears when it is complete and on disk.
+//! Invariant: the file appears under its final name only when it is complete and synced.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use stela_common::fs::{self, Disk, File, Why};
 
-/// A file that is being written. If it is dropped before its end, it is removed.
+/// A file that is written under a temporary name. It is removed if it is dropped unfinished.
 pub(crate) struct SteadyFile {
     disk: Disk,
     path: PathBuf,
@@ -18,7 +18,7 @@ pub(crate) struct SteadyFile {
 }
 
 impl SteadyFile {
-    /// Begins a file. Its directory is created.
+    /// Creates the temporary file and its parent directory.
     pub(crate) fn create(path: PathBuf) -> io::Result<Self> {
         let disk = Disk::real();
         fs::create_dir_all(&disk, path.parent().unwrap_or(Path::new("/")))?;
@@ -30,7 +30,7 @@ impl SteadyFile {
     pub(crate) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_steadily(bytes, self.length)?;
         self.length += bytes.len() as u64;
-        // The pages are used again for the next bytes, and the data of a tablet stays in the cache.
+        // Release the written pages, so that the backup does not evict the tablet's data from the page cache.
         self.file.drop_from_cache_before(self.length)
     }
 
@@ -45,7 +45,7 @@ impl SteadyFile {
 impl Drop for SteadyFile {
     fn drop(&mut self) {
         if !self.ended {
-            // What stays is removed with the next deletion in the place.
+            // A leftover file is removed when the backup is deleted.
             let _ = fs::remove(&self.disk, &self.unfinished);
         }
     }

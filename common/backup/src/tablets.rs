@@ -1,4 +1,4 @@
-//! Calls to tablets that take long, and go to another one if a leader changes.
+//! Connections to tablets for long-running backup and restore calls, and the retry policy for these calls.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,15 +17,15 @@ use tonic::transport::Endpoint;
 
 use crate::place::Place;
 
-/// The partitions that a tablet works on at a time.
+/// The number of partitions that one tablet processes concurrently.
 const AT_ONCE: usize = 2;
 
-/// A tablet, and its places for work.
+/// A connection to a tablet, with the semaphore that limits its concurrent calls.
 #[derive(Clone)]
 pub(crate) struct Known {
     pub(crate) tablet: TabletClient<Channel>,
     pub(crate) places: Arc<Semaphore>,
-    /// The place for backups has answered it.
+    /// Whether this tablet has reached the backup location.
     pub(crate) answered: Arc<AtomicBool>,
 }
 
@@ -36,20 +36,21 @@ pub(crate) struct Tablets {
 }
 
 impl Tablets {
-    /// No connections yet. Tablets of another cluster than the client's reject every call.
+    /// Creates an empty pool. Tablets that do not belong to the client's cluster reject every call.
     pub(crate) fn of(client: &Client) -> Self {
         Self { cluster_id: client.cluster_id(), connections: Mutex::default() }
     }
 
-    /// What is known of a tablet.
+    /// Returns the connection to a tablet, creating it on first use.
     pub(crate) fn at(&self, endpoint: &str) -> Result<Known, Refusal> {
         let mut all = self.connections.lock();
         if let Some(known) = all.get(endpoint) {
             return Ok(known.clone());
         }
-        let wrong = |e: tonic::transport::Error| Refusal::new(Code::RpcFailed, e.to_string());
+        let invalid_endpoint =
+            |e: tonic::transport::Error| Refusal::new(Code::RpcFailed, e.to_string());
         let address = Endpoint::from_shared(format!("http://{endpoint}"))
-            .map_err(wrong)?
+            .map_err(invalid_endpoint)?
             .connect_timeout(Duration::from_secs(2))
             .http2_keep_alive_interval(Duration::from_secs(2))
             .keep_alive_timeout(Duration::from_secs(4))
@@ -65,7 +66,7 @@ impl Tablets {
 }
 
 impl Tablets {
-    /// Fills a replica from the place. `progress` is told how many bytes more were read.
+    /// Restores one replica from the backup location. Calls `progress` with the number of newly read bytes.
     pub(crate) async fn restore(
         &self,
         endpoint: &str,
@@ -74,7 +75,7 @@ impl Tablets {
         progress: impl Fn(u64),
     ) -> Result<pb::RestoreReply, Refusal> {
         let Known { mut tablet, places, answered } = self.at(endpoint)?;
-        let _place = places.acquire().await;
+        let _slot = places.acquire().await;
         let request = pb::RestoreRequest { place: Some(for_tablets(place, &answered)), ..request };
         let failed = |status: &tonic::Status| {
             outcome(Err(status)).err().unwrap_or_else(|| Code::RpcFailed.into())
@@ -92,21 +93,21 @@ impl Tablets {
                 return Ok(reply);
             }
         }
-        Err(Refusal::new(Code::RpcFailed, "it ended in the middle"))
+        Err(Refusal::new(Code::RpcFailed, "the reply stream ended early"))
     }
 }
 
-/// A place as a tablet gets it.
-pub(crate) fn for_tablets(place: &Place, answered: &AtomicBool) -> pb::BackupPlace {
+/// Converts a backup location to the message that tablets receive.
+pub(crate) fn for_tablets(place: &Place, storage_reached: &AtomicBool) -> pb::BackupPlace {
     pb::BackupPlace {
         url: place.url().to_owned(),
         settings: place.settings().for_servers().0.into_iter().collect(),
-        answered: answered.load(Ordering::Relaxed),
+        answered: storage_reached.load(Ordering::Relaxed),
         ..Default::default()
     }
 }
 
-/// The refusal in a reply, or the end of the connection.
+/// Converts the status of a reply, or a transport error, to a result.
 pub(crate) fn outcome(
     status: Result<Option<&stela_proto::common::Status>, &tonic::Status>,
 ) -> Result<(), Refusal> {
@@ -120,7 +121,7 @@ pub(crate) fn outcome(
     }
 }
 
-/// Whether another attempt, maybe at another tablet, may succeed.
+/// Returns whether a retry, possibly on another tablet, may succeed.
 pub(crate) fn passes(refusal: &Refusal) -> bool {
     matches!(
         refusal.code,
@@ -136,11 +137,15 @@ pub(crate) fn passes(refusal: &Refusal) -> bool {
     )
 }
 
-/// Whether something that failed is tried again. `since` is when it began to fail. An attempt that went well for long
-/// before it failed counts anew.
-pub(crate) fn waits(since: &mut Instant, begun: Instant, patience: Duration) -> bool {
-    if begun.elapsed() > patience {
-        *since = Instant::now();
+/// Returns whether a failed attempt should be retried. `failing_since` is the start of the current series of failures.
+/// An attempt that ran for longer than `timeout` before it failed starts a new series.
+pub(crate) fn waits(
+    failing_since: &mut Instant,
+    attempt_start: Instant,
+    timeout: Duration,
+) -> bool {
+    if attempt_start.elapsed() > timeout {
+        *failing_since = Instant::now();
     }
-    since.elapsed() < patience
+    failing_since.elapsed() < timeout
 }

@@ -1,6 +1,6 @@
-//! Who may do what, as a backup has it.
+//! Restores the users and the access policy of a backup.
 //!
-//! Invariant: nobody who can write to the place gets into a cluster that has users or tables of its own.
+//! Invariant: write access to the backup location never grants access to a cluster that already has users or tables.
 
 use stela_client::Client;
 use stela_common::guard::Access;
@@ -12,8 +12,8 @@ use crate::place::{Error, Place};
 
 const OPEN: &str = "this cluster is open: anyone who can reach it can read and change everything (docs/security.md)";
 
-/// Gives the users of a backup to a new cluster, and lets everybody log in again if that was so. Returns what an operator
-/// must know.
+/// Restores the users into a new cluster, and enables authentication if the source cluster required it. Returns a note
+/// for the operator, if any.
 pub(crate) async fn bring_back(
     client: &Client,
     place: &Place,
@@ -21,7 +21,7 @@ pub(crate) async fn bring_back(
     is_new: bool,
 ) -> Option<String> {
     let admin = client.admin();
-    // In a closed cluster only an admin sees this.
+    // With authentication enabled, only an admin can read the policy.
     let is_open = || async { admin.show_access().await.is_ok_and(|shown| !shown.on) };
     let text = match place.read(&Backup::path(&backup.name, ACCESS)).await {
         Ok(text) => text,

@@ -1,4 +1,4 @@
-//! What a store refuses, in its own words.
+//! Extracts the object store's own message from an error, and decides whether the request can be retried.
 
 use std::error::Error;
 
@@ -6,19 +6,19 @@ use object_store::client::{HttpError, HttpErrorKind};
 
 use super::Settings;
 
-/// The longest text of an error.
+/// The maximum length of an error message.
 const LONGEST: usize = 300;
 
 /// Error codes that are transient, although their HTTP status is 400 or 409.
 const TRANSIENT_CODES: [&str; 4] =
     ["RequestTimeout", "RequestTimeoutException", "IncompleteBody", "OperationAborted"];
 
-/// Why a request has failed.
+/// The cause of a failed request.
 pub(super) struct Cause {
     pub(super) text: String,
-    /// The store is away or busy: the same request may succeed later.
+    /// Whether the store is unreachable or busy, so that a retry may succeed.
     pub(super) passes: bool,
-    /// It is there, and says so itself.
+    /// Whether the store itself sent the error, which proves that it exists.
     pub(super) answers: bool,
 }
 
@@ -26,34 +26,34 @@ fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn 
     std::iter::successors(Some(error), |error| Error::source(*error))
 }
 
-/// Finds it in an error of the library, which has requests and attempts around it.
+/// Finds the root cause in an `object_store` error, which wraps it in details about the request and its retries.
 pub(super) fn of(error: &(dyn Error + 'static), settings: &Settings) -> Cause {
     let text = error.to_string();
     let http = chain(error).find_map(|error| error.downcast_ref::<HttpError>());
-    let is_away = http.is_some_and(|error| {
+    let is_unreachable = http.is_some_and(|error| {
         use HttpErrorKind::{Connect, Interrupted, Request, Timeout};
         matches!(error.kind(), Connect | Interrupted | Request | Timeout)
     });
-    // The type with the answer has no name outside of the library.
+    // The error type that holds the response is private to `object_store`, so parse its message.
     let answer = text.split_once("status code: ").map(|(_, answer)| answer);
     let status: Option<u16> = answer.and_then(|answer| answer.get(..3)?.parse().ok());
     let is_busy = |status| matches!(status, 408 | 429 | 500 | 502..=506);
     let body = answer.or_else(|| text.split_once("error response: ").map(|(_, answer)| answer));
-    let said = body.and_then(|body| of_xml(body).or_else(|| of_json(body)));
-    let said = said.or_else(|| {
+    let message = body.and_then(|body| of_xml(body).or_else(|| of_json(body)));
+    let message = message.or_else(|| {
         let line = answer?.split(": ").next()?.trim();
         Some(match status {
             Some(401 | 403) => format!("{line}: these credentials have no permission for it"),
             _ => line.to_owned(),
         })
     });
-    let code = said.as_deref().and_then(|said| said.split_once(':')).map(|(code, _)| code);
+    let code = message.as_deref().and_then(|message| message.split_once(':')).map(|(code, _)| code);
     let is_transient = code.is_some_and(|code| TRANSIENT_CODES.contains(&code));
     let innermost = || chain(error).last().map_or_else(String::new, ToString::to_string);
     Cause {
-        text: clean(&said.unwrap_or_else(innermost), settings),
+        text: clean(&message.unwrap_or_else(innermost), settings),
         answers: body.is_some(),
-        passes: is_away
+        passes: is_unreachable
             || is_transient
             || status.is_some_and(is_busy)
             || (answer.is_none() && body.is_some()),
@@ -75,11 +75,11 @@ fn of_json(body: &str) -> Option<String> {
     text(error.get("message").or_else(|| json.get("error_description")).unwrap_or(error))
 }
 
-/// A text on one line that is not too long, and has no credentials.
+/// Reduces a message to a single line of bounded length, with credentials redacted.
 pub(super) fn clean(text: &str, settings: &Settings) -> String {
     let mut text: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
     for secret in settings.0.values().filter(|value| value.len() >= 6) {
-        // Addresses are no secrets, and say what is wrong.
+        // URLs are not secret, and they help to diagnose the error.
         if !secret.contains("://") {
             text = text.replace(secret, "...");
         }

@@ -1,8 +1,7 @@
-//! Requests over lines of any speed.
+//! An HTTP connector whose timeouts tolerate slow networks.
 //!
-//! The time for an answer begins when the request has been sent, and a large one may take long. The system ends a
-//! connection on which nothing arrives any more (`TCP_USER_TIMEOUT`, which `reqwest` sets). So a slow upload goes on as
-//! long as it makes progress.
+//! A fixed response timeout would abort large uploads, so their timeout grows with their size. The kernel closes a
+//! connection that stops making progress (`TCP_USER_TIMEOUT`, which `reqwest` sets).
 
 use std::io;
 use std::sync::Arc;
@@ -17,14 +16,14 @@ use object_store::client::{
 };
 use tonic::codegen::http::StatusCode;
 
-/// How long a store may take to answer, or to send more of its answer.
+/// How long a store may take to respond, or to send more of its response.
 const ANSWER: Duration = Duration::from_secs(60);
-/// The most bytes that are surely sent within that time.
+/// The largest request body that is assumed to be sent within the response timeout.
 const SMALL: usize = 4 << 10;
-/// A store that takes less than that many bytes in a second does not answer.
+/// An upload that is slower than this times out.
 const SLOWEST: u64 = 8 << 10;
 
-/// Connects to stores.
+/// Creates HTTP clients for object stores.
 #[derive(Debug)]
 pub(super) struct Line {
     /// Set when a response shows that the store keeps deleted objects.
@@ -55,9 +54,9 @@ impl Sender {
         if bytes <= SMALL {
             return self.requests.execute(request).await;
         }
-        let longest = ANSWER + Duration::from_secs(bytes as u64 / SLOWEST);
-        let sent = tokio::time::timeout(longest, self.uploads.execute(request)).await;
-        let silent = io::Error::new(io::ErrorKind::TimedOut, "it does not answer");
+        let timeout = ANSWER + Duration::from_secs(bytes as u64 / SLOWEST);
+        let sent = tokio::time::timeout(timeout, self.uploads.execute(request)).await;
+        let silent = io::Error::new(io::ErrorKind::TimedOut, "the upload timed out");
         sent.unwrap_or_else(|_| Err(HttpError::new(HttpErrorKind::Timeout, silent)))
     }
 }

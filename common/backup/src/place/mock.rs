@@ -1,4 +1,4 @@
-//! A small S3 with the rules of several stores, for tests.
+//! A minimal S3 server for tests, which can imitate the quirks of several stores.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,9 +11,9 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::{Place, Settings};
 
-/// The most names in an answer.
+/// The maximum number of keys in one list response.
 const PAGE: usize = 1000;
-/// The fewest bytes of a part that is not the last one.
+/// The minimum size of every upload part except the last.
 const LEAST: usize = 5 << 20;
 
 /// How the store behaves.
@@ -21,7 +21,7 @@ const LEAST: usize = 5 << 20;
 pub(super) struct Rules {
     /// Every request gets this status and code.
     pub(super) refuses: Option<(u16, &'static str)>,
-    /// Until then it is too busy.
+    /// The store responds with 503 until this time.
     pub(super) busy_until: Option<Instant>,
     /// The credentials may not delete anything.
     pub(super) keeps: bool,
@@ -42,7 +42,7 @@ struct Store {
     parts: Vec<usize>,
 }
 
-/// The store, which ends with the runtime.
+/// A handle to the mock store, which stops with the runtime.
 #[derive(Clone)]
 pub(super) struct Mock {
     address: String,
@@ -69,14 +69,14 @@ impl Mock {
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let store = store.clone();
-                // A client may end in the middle.
+                // A client may disconnect mid-request.
                 tokio::spawn(async move { _ = serve(stream, &store).await });
             }
         });
         mock
     }
 
-    /// A store that may not run.
+    /// Returns a handle for `address` without starting a server.
     pub(super) fn at(address: &str) -> Self {
         Self { address: address.to_owned(), store: Arc::default() }
     }
@@ -190,7 +190,7 @@ impl Store {
                 );
                 (200, text.into())
             }
-            // Several deletions at a time.
+            // Bulk deletion is not supported.
             ("POST", None) => refused(501, "NotImplemented"),
             ("PUT", Some(id)) => {
                 let number = asked("partNumber").unwrap().parse().unwrap();

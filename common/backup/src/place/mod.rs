@@ -1,9 +1,9 @@
-//! A place for backups: a directory, or a part of a bucket.
+//! A backup location: a directory, or a prefix in an object store bucket.
 //!
-//! * `settings`: what the environment says of a store. `line`: requests, also over slow lines. `upload`: large files.
-//!   `cause`: why a store refuses.
+//! * `settings` reads the store's configuration from the environment, `connector` applies timeouts that suit slow
+//!   networks, `upload` implements multipart uploads, and `cause` classifies the store's errors.
 //!
-//! **Invariant**: a place that is away for some minutes delays what is being done there, and nothing else.
+//! **Invariant**: an outage of a few minutes delays operations on the location, but has no other effect.
 
 mod azure;
 mod cause;
@@ -41,17 +41,17 @@ pub use self::settings::Settings;
 pub(crate) use self::upload::Upload;
 use crate::layout::PRIVATE;
 
-/// How long a place may be away that has not answered yet: its address may be wrong.
+/// How long to retry if the location has never responded. This is short because its address may be wrong.
 const AT_FIRST: Duration = Duration::from_secs(10);
-/// And one that has.
+/// How long to retry if the location has responded before.
 const LATER: Duration = Duration::from_secs(900);
-/// The pause before a request is repeated, and the longest one.
+/// The initial and the maximum delay between retries.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
-/// How often a person is told that it is away.
+/// The interval between reports of a continuing outage.
 const AGAIN: Duration = Duration::from_secs(60);
-/// What is wrong if the file system refuses the user.
+/// The message suffix for a file system permission error.
 const DENIED: &str = ": permission denied. The user of the servers and the one of this command must both be able to write there: run it as the user of the servers, or give the directory to a group of both";
-/// Other file systems are on a disk of this machine: the types of those that are not (`statfs`).
+/// The `statfs` types of network file systems. All other types are assumed to be on a local disk.
 const REMOTE: [u64; 10] = [
     0x6969,      // NFS
     0x517b,      // SMB
@@ -65,34 +65,34 @@ const REMOTE: [u64; 10] = [
     0x0116_1970, // GFS2
 ];
 
-/// What went wrong with a place or with a file in it. Texts contain no credentials.
+/// An error of a backup or restore operation. Messages never contain credentials.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
-    /// There is no such file.
+    /// The file does not exist.
     #[error("{0}")]
     Missing(String),
-    /// The place does not exist, refuses, or is full.
+    /// The location does not exist, rejects the request, or is full.
     #[error("{0}")]
     Place(String),
-    /// The place does not answer, or is too busy.
+    /// The location is unreachable or overloaded.
     #[error("{0}")]
     Away(String),
-    /// A file is not what was written.
+    /// A file differs from what was written.
     #[error("{0}")]
     Damaged(String),
-    /// The cluster or the request is the cause.
+    /// The request is invalid, or the cluster cannot carry it out.
     #[error("{0}")]
     Refused(String),
 }
 
-/// Where the files are.
+/// The kind of storage behind a location.
 #[derive(Clone)]
 enum At {
     Directory(PathBuf),
     Bucket(Arc<dyn MultipartStore>),
 }
 
-/// An open place.
+/// An open backup location.
 #[derive(Clone)]
 pub struct Place {
     store: Arc<dyn ObjectStore>,
@@ -100,41 +100,41 @@ pub struct Place {
     prefix: Path,
     url: String,
     settings: Settings,
-    /// It has answered before. So if it is away, that passes.
+    /// Whether the location has ever responded. If so, an outage is assumed to be temporary.
     answered: Arc<AtomicBool>,
     /// Whether the store may keep deleted objects, as far as its responses have shown.
     keeps_versions: Arc<AtomicBool>,
-    /// Is told that it is away.
+    /// The callback that reports an outage.
     tell: fn(&str),
 }
 
 impl fmt::Debug for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Place({})", self.url)
+        write!(f, "BackupLocation({})", self.url)
     }
 }
 
-/// A file that is being written piece by piece.
+/// The destination of a large file that is written incrementally.
 pub(crate) enum Large {
-    /// Its path. The place is a directory.
+    /// The path of the file, if the location is a directory.
     File(PathBuf),
-    /// The place is a bucket.
+    /// A multipart upload, if the location is a bucket.
     Upload(Box<Upload>),
 }
 
 impl Place {
-    /// Opens a place: an absolute path of a directory, or a URL such as `s3://bucket/folder`. Nothing is read or written
-    /// yet.
+    /// Opens a location given as an absolute directory path or as a URL such as `s3://bucket/folder`. Nothing is read
+    /// or written yet.
     ///
     /// # Errors
-    /// It is no place, or a setting is wrong.
+    /// Fails if the URL or a setting is invalid.
     pub fn open(url: &str, settings: Settings) -> Result<Self, Error> {
-        let wrong = |why: &dyn fmt::Display| {
+        let invalid = |why: &dyn fmt::Display| {
             Error::Place(cause::clean(&format!("{url} cannot be used: {why}"), &settings))
         };
         let parsed = parse(url)?;
         let (scheme, prefix) = scheme(&parsed)?;
-        // Requests are repeated here, with a new signature each time.
+        // Keep the retries of `object_store` short. Our own retry loop signs each attempt afresh.
         let retry = RetryConfig {
             max_retries: 2,
             retry_timeout: Duration::from_secs(5),
@@ -143,8 +143,8 @@ impl Place {
         let client = ClientOptions::new()
             .with_connect_timeout(Duration::from_secs(5))
             .with_timeout_disabled();
-        settings.validate().map_err(|e| wrong(&e))?;
-        let roots = settings.root_certificates().map_err(|e| wrong(&e))?;
+        settings.validate().map_err(|e| invalid(&e))?;
+        let roots = settings.root_certificates().map_err(|e| invalid(&e))?;
         let client = roots.into_iter().fold(client, ClientOptions::with_root_certificate);
         // Google's responses do not show whether a bucket keeps deleted objects, and it does so by default.
         let keeps_versions =
@@ -164,7 +164,7 @@ impl Place {
                     }
                 };
                 let builder = settings.0.iter().fold(builder, with);
-                let store = Arc::new(builder.build().map_err(|e| wrong(&e))?);
+                let store = Arc::new(builder.build().map_err(|e| invalid(&e))?);
                 (store.clone() as Arc<dyn ObjectStore>, At::Bucket(store))
             }};
         }
@@ -178,40 +178,43 @@ impl Place {
             }
             ObjectStoreScheme::MicrosoftAzure => bucket!(MicrosoftAzureBuilder, AzureConfigKey,),
             ObjectStoreScheme::Local => {
-                let dir = parsed.to_file_path().map_err(|()| wrong(&"it is not a path"))?;
+                let dir = parsed.to_file_path().map_err(|()| invalid(&"it is not a path"))?;
                 if !dir.is_dir() {
                     let text = format!(
-                        "{} is not a directory here: check its name; a place must exist, and be mounted at every server",
+                        "{} is not a directory here: check its name; a backup location must exist, and be mounted at every server",
                         dir.display()
                     );
                     return Err(Error::Place(text));
                 }
-                // A file is private until it is shared with the group of the place.
+                // A new file is private until it is shared with the directory's group.
                 rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-                let files = LocalFileSystem::new_with_prefix(&dir).map_err(|e| wrong(&e))?;
+                let files = LocalFileSystem::new_with_prefix(&dir).map_err(|e| invalid(&e))?;
                 let store = Arc::new(files.with_fsync(true)) as Arc<dyn ObjectStore>;
                 (store, At::Directory(dir))
             }
             _ => {
-                let text = "it takes a directory, or a URL of s3://, gs:// or az://";
-                return Err(wrong(&text));
+                let text =
+                    "it must be a directory, or a URL that starts with s3://, gs:// or az://";
+                return Err(invalid(&text));
             }
         };
         let prefix = if matches!(at, At::Directory(_)) { Path::default() } else { prefix };
-        let tell = |why: &str| tracing::warn!(why, "the place for backups is away: trying again");
+        let tell = |why: &str| tracing::warn!(why, "the backup location is unavailable; retrying");
         let answered = Arc::default();
         Ok(Self { store, at, prefix, url: url.into(), settings, answered, keeps_versions, tell })
     }
 
-    /// The same place. If it has answered another server, it is known to exist.
+    /// Records whether the location has responded to another server. If so, it is known to exist and gets the longer
+    /// outage timeout.
     #[must_use]
     pub fn that_answered(self, answered: bool) -> Self {
         self.answered.fetch_or(answered, Ordering::Relaxed);
         self
     }
 
-    /// The same S3 bucket with a checksum on every upload, which object lock requires. The setting reaches the tablets with
-    /// the others. It is not the default because some compatible stores reject it. `None`: it would change nothing.
+    /// Reopens an S3 location with a checksum on every upload, which object lock requires. The setting is sent to the
+    /// tablets with the others. It is not the default because some compatible stores reject it. Returns `None` if it
+    /// would change nothing.
     pub(crate) fn with_checksums(&self) -> Option<Self> {
         const SETTING: &str = "aws_checksum_algorithm";
         let (scheme, _) = scheme(&parse(&self.url).ok()?).ok()?;
@@ -224,13 +227,13 @@ impl Place {
         Some(place.that_answered(self.answered.load(Ordering::Relaxed)).telling(self.tell))
     }
 
-    /// The same place, which tells a person that it is away.
+    /// Sets the callback that reports outages to the user.
     #[must_use]
-    pub fn telling(self, tell: fn(&str)) -> Self {
-        Self { tell, ..self }
+    pub fn telling(self, report_outage: fn(&str)) -> Self {
+        Self { tell: report_outage, ..self }
     }
 
-    /// Whether the files are surely not on a disk of this machine alone.
+    /// Returns whether the location is known to be remote: a bucket or a network file system.
     #[must_use]
     pub fn is_elsewhere(&self) -> bool {
         match &self.at {
@@ -253,13 +256,13 @@ impl Place {
         &self.url
     }
 
-    /// The settings with which it was opened.
+    /// Returns the settings with which the location was opened.
     #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// Begins a large file, of about `expected` bytes.
+    /// Starts a large file of about `expected` bytes.
     pub(crate) async fn large(&self, name: &str, expected: u64) -> Result<Large, Error> {
         Ok(match &self.at {
             At::Directory(dir) => Large::File(dir.join(name)),
@@ -269,27 +272,28 @@ impl Place {
         })
     }
 
-    /// Asks until the place answers, as long as it may be away.
-    async fn again<T, F>(&self, name: &str, ask: impl Fn() -> F) -> Result<T, Error>
+    /// Runs `request`, retrying with exponential backoff while the location is unavailable and the outage timeout has
+    /// not expired.
+    async fn again<T, F>(&self, name: &str, request: impl Fn() -> F) -> Result<T, Error>
     where
         F: Future<Output = object_store::Result<T>>,
     {
-        let (mut away, mut pause, mut told) = (None, PAUSE.0, None);
+        let (mut outage_start, mut pause, mut last_report) = (None, PAUSE.0, None);
         loop {
-            let error = match ask().await {
+            let error = match request().await {
                 Ok(answer) => {
                     self.answered.store(true, Ordering::Relaxed);
                     return Ok(answer);
                 }
                 Err(error) => self.error(name, &error),
             };
-            let since = *away.get_or_insert_with(Instant::now);
-            let patience = if self.answered.load(Ordering::Relaxed) { LATER } else { AT_FIRST };
-            if !matches!(error, Error::Away(_)) || since.elapsed() + pause > patience {
+            let since = *outage_start.get_or_insert_with(Instant::now);
+            let timeout = if self.answered.load(Ordering::Relaxed) { LATER } else { AT_FIRST };
+            if !matches!(error, Error::Away(_)) || since.elapsed() + pause > timeout {
                 return Err(error);
             }
-            if told.is_none_or(|told: Instant| told.elapsed() > AGAIN) {
-                told = Some(Instant::now());
+            if last_report.is_none_or(|last_report: Instant| last_report.elapsed() > AGAIN) {
+                last_report = Some(Instant::now());
                 (self.tell)(&error.to_string());
             }
             tokio::time::sleep(pause).await;
@@ -315,7 +319,7 @@ impl Place {
         }
     }
 
-    /// An error of the file system at a file of the place.
+    /// Converts a file system error on the file `name`.
     pub(crate) fn io(&self, name: &str, error: &std::io::Error) -> Error {
         match error.kind() {
             std::io::ErrorKind::PermissionDenied => {
@@ -328,16 +332,16 @@ impl Place {
     /// Reads a small file.
     ///
     /// # Errors
-    /// It is not there, or the place does not answer.
+    /// Fails if the file does not exist or the location is unreachable.
     pub async fn read(&self, name: &str) -> Result<Bytes, Error> {
         let path = self.path(name);
         self.again(name, || async { self.store.get(&path).await?.bytes().await }).await
     }
 
-    /// Writes a small file, which replaces one of that name at once.
+    /// Writes a small file, atomically replacing any existing one.
     ///
     /// # Errors
-    /// The place refuses or is full.
+    /// Fails if the location rejects the write or is full.
     pub async fn write(&self, name: &str, bytes: impl Into<Bytes>) -> Result<(), Error> {
         let (path, bytes) = (self.path(name), bytes.into());
         self.again(name, || self.store.put(&path, bytes.clone().into())).await?;
@@ -345,8 +349,8 @@ impl Place {
         Ok(())
     }
 
-    /// Lets the owner and the group of the place read and write a file, if it is a directory: servers and operators may be
-    /// different users. Everybody else has no access, and only the owner reads what has the hashes of passwords.
+    /// In a directory, grants the directory's owner and group access to a file, because servers and operators may be
+    /// different users. Other users get no access, and only the owner can read files with password hashes.
     pub(crate) fn share(&self, name: &str) {
         let At::Directory(place) = &self.at else { return };
         let group = fs::mode(place).unwrap_or(0) & 0o070;
@@ -363,17 +367,17 @@ impl Place {
         }
     }
 
-    /// Gives a file the present time, if the place is a directory.
+    /// Sets a file's modification time to now. Returns `false` if that fails or the location is a bucket.
     pub(crate) fn touch(&self, name: &str) -> bool {
         let At::Directory(dir) = &self.at else { return false };
         let file = fs::open_read(dir.join(name));
         file.is_ok_and(|file| file.set_modified(SystemTime::now()).is_ok())
     }
 
-    /// Deletes a file. If it is gone already, that is no error.
+    /// Deletes a file. A missing file is not an error.
     ///
     /// # Errors
-    /// The place refuses.
+    /// Fails if the location rejects the request.
     pub async fn delete(&self, name: &str) -> Result<(), Error> {
         let path = self.path(name);
         match self.again(name, || self.store.delete(&path)).await {
@@ -382,10 +386,10 @@ impl Place {
         }
     }
 
-    /// The names of the folders.
+    /// Lists the names of the top-level folders.
     ///
     /// # Errors
-    /// The place refuses or does not answer.
+    /// Fails if the location rejects the request or is unreachable.
     pub async fn folders(&self) -> Result<Vec<String>, Error> {
         let prefix = Some(&self.prefix).filter(|p| !p.as_ref().is_empty());
         let listed = self.again("", || self.store.list_with_delimiter(prefix)).await?;
@@ -393,10 +397,10 @@ impl Place {
         Ok(listed.common_prefixes.iter().filter_map(name).collect())
     }
 
-    /// The files of a folder, each with its name and what the store knows of it.
+    /// Lists the files in a folder, with their paths and metadata.
     ///
     /// # Errors
-    /// The place refuses or does not answer.
+    /// Fails if the location rejects the request or is unreachable.
     pub async fn files(&self, folder: &str) -> Result<Vec<(String, ObjectMeta)>, Error> {
         let path = self.path(folder);
         let files =
@@ -408,23 +412,23 @@ impl Place {
         Ok(named.collect())
     }
 
-    /// The length of a file.
+    /// Returns the length of a file.
     ///
     /// # Errors
-    /// It is not there, or the place does not answer.
+    /// Fails if the file does not exist or the location is unreachable.
     pub async fn length(&self, name: &str) -> Result<u64, Error> {
         let path = self.path(name);
         Ok(self.again(name, || self.store.head(&path)).await?.size)
     }
 
-    /// A part of a file.
+    /// Reads a byte range of a file.
     pub(crate) async fn range(&self, name: &str, range: Range<u64>) -> Result<Bytes, Error> {
         let path = self.path(name);
         self.again(name, || self.store.get_range(&path, range.clone())).await
     }
 }
 
-/// Whether the file system refuses the user of this process.
+/// Returns whether the error was caused by a file system permission error.
 fn denied(error: &object_store::Error) -> bool {
     let mut cause: Option<&dyn std::error::Error> = Some(error);
     while let Some(error) = cause {
@@ -437,7 +441,7 @@ fn denied(error: &object_store::Error) -> bool {
     false
 }
 
-/// The URL of a place. A path must be absolute, as it is opened by several servers.
+/// Parses the URL of a location. A path must be absolute, because several servers open it.
 fn parse(url: &str) -> Result<Url, Error> {
     if url.starts_with('/') {
         let parsed = Url::from_directory_path(FilePath::new(url));
@@ -449,15 +453,15 @@ fn parse(url: &str) -> Result<Url, Error> {
         ))
     })?;
     if parsed.password().is_some() || parsed.query().is_some() {
-        // The text must not be repeated.
-        let text = "the URL of a place must contain no credentials: set them in the environment, such as AWS_SECRET_ACCESS_KEY";
+        // Do not quote the URL, because it contains a secret.
+        let text = "the URL of a backup location must not contain credentials: set them in the environment, such as AWS_SECRET_ACCESS_KEY";
         return Err(Error::Place(text.into()));
     }
     Ok(parsed)
 }
 
 fn scheme(url: &Url) -> Result<(ObjectStoreScheme, Path), Error> {
-    let wrong = |e: &dyn fmt::Display| Error::Place(format!("{url} cannot be used: {e}"));
-    let (scheme, path) = ObjectStoreScheme::parse(url).map_err(|e| wrong(&e))?;
-    Ok((scheme, Path::parse(path).map_err(|e| wrong(&e))?))
+    let invalid = |e: &dyn fmt::Display| Error::Place(format!("{url} cannot be used: {e}"));
+    let (scheme, path) = ObjectStoreScheme::parse(url).map_err(|e| invalid(&e))?;
+    Ok((scheme, Path::parse(path).map_err(|e| invalid(&e))?))
 }

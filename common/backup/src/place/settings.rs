@@ -1,7 +1,7 @@
 //! The settings of an object store, which come from the environment of a process.
 //!
-//! **Invariant**: a server gets the credentials of a command as a whole, or uses its own as a whole. Paths and addresses
-//! that only one machine has are never sent.
+//! **Invariant**: a server uses either the command's credentials or its own, never a mixture. Machine-local paths and
+//! addresses are never sent.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,7 +15,7 @@ use stela_common::fs;
 
 use super::{azure, parse, scheme};
 
-/// Parts of the names of settings that are about one machine: files, and services that give credentials to its programs.
+/// Substrings of the names of machine-local settings: file paths and credential services.
 const HERE: [&str; 13] = [
     "token_file",
     "container_credentials",
@@ -31,7 +31,7 @@ const HERE: [&str; 13] = [
     "use_azure_cli",
     "fabric",
 ];
-/// Parts of the names of credentials.
+/// Substrings of the names of credentials.
 const CREDENTIALS: [&str; 12] = [
     "connection_string",
     "service_account_key",
@@ -46,7 +46,7 @@ const CREDENTIALS: [&str; 12] = [
     "client_secret",
     "skip_signature",
 ];
-/// Parts of the names of what belongs to credentials, and is of no use without them.
+/// Substrings of the names of settings that are only useful together with credentials.
 const BESIDE: [&str; 5] =
     ["client_id", "tenant_id", "authority_id", "object_id", "credential_type"];
 /// The settings that name an endpoint.
@@ -121,7 +121,7 @@ fn is_credential(name: &str) -> bool {
     is_one_of(&CREDENTIALS, name)
 }
 
-/// Whether it is of use on one machine only.
+/// Returns whether a setting is only meaningful on this machine.
 fn is_here(name: &str) -> bool {
     (is_one_of(&HERE, name) || PROFILE_VARIABLES.contains(&name)) && !is_credential(name)
 }
@@ -131,7 +131,7 @@ fn is_beside(name: &str) -> bool {
 }
 
 impl Settings {
-    /// Those that the environment has for the kind of store at `url`, such as `AWS_ACCESS_KEY_ID`.
+    /// Reads the environment variables for the kind of store at `url`, such as `AWS_ACCESS_KEY_ID`.
     #[must_use]
     pub fn from_environment(url: &str) -> Self {
         let Ok((scheme, _)) = parse(url).and_then(|url| scheme(&url)) else {
@@ -192,15 +192,16 @@ impl Settings {
         pem.map(Some).map_err(SettingsError::UnreadableCaBundle)
     }
 
-    /// What servers are told: no paths, but the contents of key files.
+    /// Returns the settings to send to servers. Machine-local settings are omitted, and paths of key files are replaced
+    /// with their contents.
     #[must_use]
     pub fn for_servers(&self) -> Self {
-        let mut told = self.clone();
+        let mut sent = self.clone();
         let has_credentials = self.has_credentials();
-        told.0.retain(|name, _| !is_here(name) && (has_credentials || !is_beside(name)));
-        told.0.remove(CA_BUNDLE_FILE);
+        sent.0.retain(|name, _| !is_here(name) && (has_credentials || !is_beside(name)));
+        sent.0.remove(CA_BUNDLE_FILE);
         if let Ok(Some(pem)) = self.ca_bundle() {
-            told.0.insert(CA_BUNDLE_PEM.to_owned(), pem);
+            sent.0.insert(CA_BUNDLE_PEM.to_owned(), pem);
         }
         let files = GOOGLE_FILES.iter().filter_map(|name| self.0.get(*name));
         let key = |file: &String| {
@@ -209,12 +210,12 @@ impl Settings {
             json.get("private_key").is_some().then_some(text)
         };
         if let Some(key) = files.filter_map(key).next() {
-            told.0.entry(GOOGLE_KEY.to_owned()).or_insert(key);
+            sent.0.entry(GOOGLE_KEY.to_owned()).or_insert(key);
         }
-        told
+        sent
     }
 
-    /// These settings, and those of the environment that are missing here.
+    /// Fills in missing settings from the environment.
     #[must_use]
     pub fn or_environment(self, url: &str) -> Self {
         self.or(Self::from_environment(url))

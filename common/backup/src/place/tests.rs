@@ -1,4 +1,4 @@
-//! Directories, and buckets with the rules that stores have.
+//! Tests of directory locations, and of buckets with the quirks of real stores.
 
 use std::io::Write as _;
 use std::time::Instant;
@@ -27,7 +27,7 @@ async fn the_group_of_a_place_shares_everything_but_metadata() {
     }
 }
 
-/// What both kinds of places do.
+/// Checks the file operations that directories and buckets have in common.
 async fn keeps_files(place: &Place) {
     assert!(matches!(place.read("a/x").await, Err(Error::Missing(_))));
     place.write("a/x", "one").await.unwrap();
@@ -110,7 +110,8 @@ async fn a_store_that_keeps_everything_takes_backups_and_refuses_only_to_delete_
     store.behaves(Rules { keeps: true, ..Rules::default() });
     let place = store.place();
     let (first, _) = start::begin(&place, &[], "c", "").await.unwrap();
-    // The one that made it was on another machine, and ended long ago: the store has old dates.
+    // The lease belongs to a process on another machine. Its age is measured by the store's clock, which is fixed in
+    // the past.
     let elsewhere = begun::Begun {
         by: begun::ProcessId { machine: "elsewhere".into(), pid: 1 },
         ..first.clone()
@@ -126,7 +127,7 @@ async fn a_store_that_keeps_everything_takes_backups_and_refuses_only_to_delete_
 
 #[tokio::test]
 async fn a_wrong_address_is_told_soon() {
-    // Nobody listens there.
+    // Nothing listens on this port once the listener is dropped.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     drop(listener);

@@ -1,9 +1,9 @@
-//! Uploads a large file to a store, in parts.
+//! Multipart uploads of large files to an object store.
 //!
 //! **Invariants**
-//! * A store takes at most 10,000 parts of at least 5 MiB, and some want all of them equal but the last. So their size
-//!   follows the length of the file.
-//! * A part that fails is sent again as long as the store is away, without those that have arrived.
+//! * A store accepts at most 10,000 parts of at least 5 MiB, and some require all but the last to be equal in size. The
+//!   part size is therefore chosen from the expected file length.
+//! * A failed part is retried while the store is unavailable. Completed parts are not sent again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,20 +15,20 @@ use tokio::task::JoinSet;
 
 use super::{Error, Place};
 
-/// The bytes of a part, as long as the file is not too long for that.
+/// The part size, unless the file is so large that it needs larger parts.
 const PART: u64 = 16 << 20;
-/// The most parts that are used. Packing may make the last ones more than expected.
+/// The number of parts to plan for. This leaves a margin because compression can enlarge a file.
 const PARTS: u64 = 9_000;
-/// The bytes that are sent at a time; at least one part.
+/// The maximum number of bytes in flight. One part is always allowed.
 const AT_ONCE: u64 = 64 << 20;
 
-/// The bytes of each part of a file with about that length.
+/// Returns the part size for a file of about `length` bytes.
 fn part_bytes(length: u64) -> u64 {
     const MIB: u64 = 1 << 20;
     PART.max(length.div_ceil(PARTS).next_multiple_of(MIB))
 }
 
-/// A file that is being uploaded. If it is dropped, nothing appears.
+/// A multipart upload. Dropping it unfinished aborts the upload.
 pub(crate) struct Upload {
     place: Place,
     store: Arc<dyn MultipartStore>,
@@ -45,7 +45,7 @@ pub(crate) struct Upload {
 }
 
 impl Upload {
-    /// Begins a file of about that length.
+    /// Starts the upload of a file of about `expected` bytes.
     pub(super) async fn begin(
         place: &Place,
         store: &Arc<dyn MultipartStore>,
@@ -70,7 +70,7 @@ impl Upload {
         })
     }
 
-    /// Appends bytes, and waits if much is on its way.
+    /// Appends bytes, waiting if too many are in flight.
     pub(crate) async fn put(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.length += bytes.len() as u64;
         self.rest.extend_from_slice(bytes);
@@ -82,8 +82,8 @@ impl Upload {
     }
 
     async fn send(&mut self, part: Bytes) -> Result<(), Error> {
-        let at_once = usize::try_from(AT_ONCE).unwrap_or(usize::MAX) / self.part;
-        while self.sent.len() >= at_once.max(1) {
+        let max_in_flight = usize::try_from(AT_ONCE).unwrap_or(usize::MAX) / self.part;
+        while self.sent.len() >= max_in_flight.max(1) {
             self.arrived().await?;
         }
         let (place, store, name) = (self.place.clone(), self.store.clone(), self.name.clone());
@@ -96,7 +96,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Waits for one of the parts that are on their way.
+    /// Waits for one in-flight part to complete.
     async fn arrived(&mut self) -> Result<(), Error> {
         if let Some(sent) = self.sent.join_next().await {
             let (number, part) = sent.unwrap_or_else(|e| Err(Error::Place(e.to_string())))?;
@@ -118,7 +118,7 @@ impl Upload {
         let complete = || self.store.complete_multipart(&self.path, &self.id, parts.clone());
         match self.place.again(&self.name, complete).await {
             Ok(_) => {}
-            // The answer to an earlier attempt was lost.
+            // An earlier attempt succeeded, but its response was lost.
             Err(Error::Missing(_))
                 if self.place.length(&self.name).await.is_ok_and(|there| there == self.length) => {}
             Err(e) => return Err(e),
@@ -133,7 +133,7 @@ impl Drop for Upload {
         if self.ended {
             return;
         }
-        // The parts that have arrived are removed, as far as the store allows it.
+        // Remove the uploaded parts, if the store allows it.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             let (store, path, id) = (self.store.clone(), self.path.clone(), self.id.clone());
             runtime.spawn(async move { store.abort_multipart(&path, &id).await });
