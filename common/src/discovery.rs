@@ -1,15 +1,14 @@
-//! The standard gRPC services by which tools find out what a server offers (`grpcurl`) and whether it serves
-//! (`grpc_health_probe`, Kubernetes).
+//! The standard gRPC services for reflection (`grpcurl`) and health checks (`grpc_health_probe`, Kubernetes).
 
 use stela_proto::DESCRIPTOR;
 use tonic::service::RoutesBuilder;
 use tonic_health::ServingStatus;
 use tonic_reflection::server::Builder;
 
-/// Adds the services for health and reflection. `name` is the service of this server that clients use.
+/// Adds the health and reflection services. `name` is this server's client-facing service.
 pub fn attach(routes: &mut RoutesBuilder, name: &'static str) {
     let (reporter, health) = tonic_health::server::health_reporter();
-    // The empty name, which stands for the whole server, serves from the beginning.
+    // The empty service name, which stands for the whole server, is `Serving` by default.
     tokio::spawn(async move { reporter.set_service_status(name, ServingStatus::Serving).await });
     routes.add_service(health);
     let described = || {
@@ -19,7 +18,7 @@ pub fn attach(routes: &mut RoutesBuilder, name: &'static str) {
             .with_service_name("grpc.health.v1.Health")
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    // The descriptions are compiled into the program: a test asks for them.
+    // The descriptors are compiled in, so building cannot fail at run time. A test checks this.
     if let (Ok(v1), Ok(v1alpha)) = (described().build_v1(), described().build_v1alpha()) {
         routes.add_service(v1).add_service(v1alpha);
     }

@@ -1,5 +1,5 @@
-//! Named places in the code at which a test may end the process. For tests only: released code installs no handler, and
-//! passing a place then costs one load.
+//! Failpoints: named points in the code at which a test can terminate the process. Production code installs no handler,
+//! so a failpoint costs a single load.
 
 use std::sync::OnceLock;
 
@@ -7,16 +7,17 @@ type Visit = Box<dyn Fn(&str) + Send + Sync>;
 
 static VISIT: OnceLock<Visit> = OnceLock::new();
 
-/// Calls `visit` with the name of every place that is passed from now on. Only the first call has an effect.
-pub fn install(visit: impl Fn(&str) + Send + Sync + 'static) {
-    let _ = VISIT.set(Box::new(visit));
+/// Installs a handler that is called with the name of every failpoint reached from now on. Only the first call has an
+/// effect.
+pub fn install(handler: impl Fn(&str) + Send + Sync + 'static) {
+    let _ = VISIT.set(Box::new(handler));
 }
 
-/// Passes a place. The name is only computed if a handler is installed.
+/// Marks a failpoint. The name is computed only if a handler is installed.
 pub fn pass(name: impl FnOnce() -> Option<String>) {
-    if let Some(visit) = VISIT.get()
+    if let Some(handler) = VISIT.get()
         && let Some(name) = name()
     {
-        visit(&name);
+        handler(&name);
     }
 }

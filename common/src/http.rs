@@ -1,14 +1,14 @@
-//! HTTP and JSON beside gRPC on one port: the part that both servers share.
+//! The HTTP and JSON support shared by nameservers and tablets, served on the gRPC port.
 //!
-//! OpenMLDB's tools post JSON to the same ports that its servers advertise for everything else. The first bytes of a
-//! connection tell its protocol, and the path tells the service, so both are in one router.
+//! OpenMLDB's tools post JSON to the same port that its servers advertise for everything else. The first bytes of a
+//! connection determine the protocol, and the path determines the service, so HTTP and gRPC share one router.
 //!
 //! **Invariants**
-//! * Input from outside can neither cause a panic nor cost much: a body is limited in size and time, and parsed as JSON
-//!   of limited depth.
-//! * A request that is understood has status 200, whatever its outcome: the code in the body tells it. With any other
-//!   status nothing was done, and a body of the same form has the cause.
-//! * A gRPC call of an unknown method gets gRPC's own error.
+//! * Untrusted input can neither cause a panic nor use many resources: a body is limited in size and transfer time, and
+//!   JSON is limited in depth.
+//! * A well-formed request gets status 200 whatever its outcome, which is given by the code in the body. Any other
+//!   status means that nothing was done, and a body of the same form gives the cause.
+//! * A call to an unknown gRPC method gets a gRPC error.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,10 +33,10 @@ use crate::code::{Code, Refusal};
 use crate::guard::{self, Guard, Route};
 use crate::logging;
 
-/// The longest body, in bytes.
+/// The maximum size of a request body.
 pub(crate) const LONGEST: usize = 1 << 20;
 
-/// An HTTP error: its status, and the refusal in its body.
+/// An HTTP error: its status, and the error for its body.
 pub type Rejected = (StatusCode, Refusal);
 
 /// A router that accepts handlers only for a [`Route`], so that every handler has a declared permission.
@@ -53,7 +53,7 @@ impl<S: Clone + Send + Sync + 'static> ApiRouter<S> {
     /// Registers the handler of a route.
     ///
     /// # Panics
-    /// The route already has a handler, or its method is not a standard one.
+    /// Panics if the route already has a handler or a non-standard method.
     pub fn route<T: 'static>(self, route: Route, handler: impl Handler<T, S>) -> Self {
         let method = MethodFilter::try_from(route.method()).expect("routes have standard methods");
         Self(
@@ -102,7 +102,7 @@ fn log_routes() -> ApiRouter {
         .route(Route::PostLogFilter, set)
 }
 
-/// Adds the routes of `own` to those of gRPC. Requests for any other path are answered here. All of them pass `guard`.
+/// Merges `own` with the gRPC routes, adds a fallback for all other paths, and puts every request behind `guard`.
 pub fn attach(routes: &mut RoutesBuilder, own: ApiRouter, guard: Arc<Guard>) {
     let grpc = std::mem::take(routes).routes().into_axum_router();
     // A router has only one fallback, so `own` must have the default one.
@@ -118,11 +118,11 @@ pub fn attach(routes: &mut RoutesBuilder, own: ApiRouter, guard: Arc<Guard>) {
     *routes = RoutesBuilder::from(Routes::from(all));
 }
 
-/// Tells browsers that these pages may ask this server, and read its answers.
-fn pages_of_others(pages: &[HeaderValue]) -> CorsLayer {
+/// Returns the CORS layer that lets these origins send requests and read the responses.
+fn pages_of_others(origins: &[HeaderValue]) -> CorsLayer {
     let headers = ["last-event-id", "idempotency-key"].map(HeaderName::from_static);
     CorsLayer::new()
-        .allow_origin(AllowOrigin::list(pages.iter().cloned()))
+        .allow_origin(AllowOrigin::list(origins.iter().cloned()))
         .allow_methods([Method::GET, Method::POST, Method::PUT, Method::PATCH, Method::DELETE])
         .allow_headers([AUTHORIZATION, CONTENT_TYPE].into_iter().chain(headers).collect::<Vec<_>>())
         .max_age(Duration::from_secs(600))
@@ -131,7 +131,7 @@ fn pages_of_others(pages: &[HeaderValue]) -> CorsLayer {
 /// Reads the body of a request as JSON.
 ///
 /// # Errors
-/// The body is too long, does not arrive in time, or is not the expected JSON.
+/// Fails if the body is too long, times out, or is not the expected JSON.
 pub async fn read<T: DeserializeOwned>(request: Request) -> Result<T, Rejected> {
     let account = request.extensions().get::<Account>().cloned().unwrap_or_default();
     match budget::collect(request.into_body(), LONGEST, &account, 1, |_| 0).await {
@@ -144,7 +144,7 @@ pub async fn read<T: DeserializeOwned>(request: Request) -> Result<T, Rejected> 
     }
 }
 
-/// The error for a body that timed out, or for which the budget had no room.
+/// Returns the error for a body that timed out, or for which the budget had no capacity.
 pub(crate) fn unread_body(refusal: Refusal) -> Rejected {
     let is_busy = refusal.code == Code::Busy;
     (if is_busy { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::REQUEST_TIMEOUT }, refusal)
@@ -153,43 +153,43 @@ pub(crate) fn unread_body(refusal: Refusal) -> Rejected {
 /// Parses a JSON object as a value. Unknown keys are ignored.
 ///
 /// # Errors
-/// The cause and its place in the text.
+/// The error gives the cause and its position in the input.
 pub fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
-    // From a list, serde would fill the fields by position, and none from an empty one.
+    // Require an object. From an array, serde would fill the fields by position, and none from an empty one.
     let object: serde_json::Result<Map<String, Value>> = serde_json::from_slice(bytes);
     object
         .and_then(|object| serde_json::from_value(Value::Object(object)))
         .map_err(|e| Refusal::new(Code::Malformed, format!("the body is not as expected: {e}")))
 }
 
-/// The beginning of an answer: `{"code":0,"msg":"ok"}`, or the code and the text of a refusal.
+/// Returns the status fields of a response: `{"code":0,"msg":"ok"}`, or an error's code and message.
 #[must_use]
 pub fn outcome(outcome: Result<(), Refusal>) -> Map<String, Value> {
     let Refusal { code, text } = outcome.err().unwrap_or_else(|| Code::Ok.into());
     Map::from_iter([("code".into(), json!(code as i32)), ("msg".into(), json!(text))])
 }
 
-/// Converts a gRPC error to a refusal.
+/// Converts a gRPC status to a [`Refusal`].
 #[must_use]
 pub fn of(status: &tonic::Status) -> Refusal {
     Refusal::new(Code::RpcFailed, status.message())
 }
 
-/// The answer to a request that was understood.
+/// Builds the JSON response to a well-formed request.
 pub fn answer(value: Map<String, Value>) -> Response {
     response(StatusCode::OK, &Value::Object(value))
 }
 
-/// The answer to a request that was not understood.
+/// Builds the JSON response to a malformed or rejected request.
 pub fn rejected((status, refusal): Rejected) -> Response {
     response(status, &Value::Object(outcome(Err(refusal))))
 }
 
-/// The answer to a supervisor: `ok`, or status 503 with the reason.
+/// Builds the response to a readiness probe: `ok`, or status 503 with the reason.
 pub fn readiness(ready: Result<(), &str>) -> Response {
     match ready {
         Ok(()) => (StatusCode::OK, "ok\n").into_response(),
-        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
+        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
     }
 }
 
@@ -212,7 +212,7 @@ async fn not_found(request: Request) -> Response {
 }
 
 fn wrong_method(request: &Request) -> Response {
-    let text = format!("{} is not for {}", request.method(), request.uri().path());
+    let text = format!("method {} is not allowed for {}", request.method(), request.uri().path());
     rejected((StatusCode::METHOD_NOT_ALLOWED, Refusal::new(Code::InvalidParameter, text)))
 }
 

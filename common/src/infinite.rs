@@ -1,12 +1,11 @@
-//! Quotes `NaN`, `Infinity` and `-Infinity` in JSON. Python, OpenMLDB and others write them bare, sometimes as `Inf`, and
-//! the standard has no such numbers.
+//! Quotes `NaN`, `Infinity` and `-Infinity` in JSON. Python, OpenMLDB and others write them unquoted, sometimes as
+//! `Inf`, which standard JSON does not allow.
 
 use std::io::{self, Read};
 
-/// The bytes that are read at a time.
 const PART: usize = 64 << 10;
 
-/// A text in JSON, in which these numbers are texts.
+/// A reader that turns bare non-finite numbers in JSON into strings.
 pub struct Infinite<R> {
     from: R,
     part: Vec<u8>,
@@ -15,24 +14,24 @@ pub struct Infinite<R> {
     within: Within,
 }
 
-/// Where the last byte was.
+/// The lexer state after the last byte.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Within {
     Outside,
     Text,
-    /// Behind a backslash in a text.
+    /// After a backslash in a string.
     Escape,
-    /// Behind a minus, which is not written yet.
+    /// After a minus sign that has not been output yet.
     Minus,
-    /// In one of these numbers, which begins there in what is ready.
+    /// Inside a non-finite number that starts at this offset in the output.
     Number(usize),
 }
 
 impl<R: Read> Infinite<R> {
-    /// Reads the text from there.
-    pub fn new(from: R) -> Self {
-        let part = vec![0; PART];
-        Self { from, part, ready: Vec::new(), taken: 0, within: Within::Outside }
+    /// Wraps a reader of JSON.
+    pub fn new(inner: R) -> Self {
+        let chunk = vec![0; PART];
+        Self { from: inner, part: chunk, ready: Vec::new(), taken: 0, within: Within::Outside }
     }
 
     fn add(&mut self, byte: u8) {
@@ -48,7 +47,7 @@ impl<R: Read> Infinite<R> {
             _ => {}
         }
         self.within = match (self.within, byte) {
-            // No text has a line end, so that a broken line does not change what the next one is.
+            // A line break ends any string, so that a malformed line does not affect the next one.
             (_, b'\n' | b'\r') => Outside,
             (Text, b'\\') => Escape,
             (Text, b'"') => Outside,
@@ -64,7 +63,7 @@ impl<R: Read> Infinite<R> {
         self.ready.push(byte);
     }
 
-    /// A number, or a minus, has ended.
+    /// Outputs the pending non-finite number or minus sign.
     fn end(&mut self) {
         match std::mem::replace(&mut self.within, Within::Outside) {
             Within::Number(begin) => {
@@ -87,7 +86,7 @@ impl<R: Read> Infinite<R> {
 
 impl<R: Read> Read for Infinite<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        // A number is passed on when it has ended.
+        // A non-finite number is held back until it is complete.
         let ready = |this: &Self| match this.within {
             Within::Number(begin) => begin,
             _ => this.ready.len(),

@@ -1,5 +1,5 @@
-//! What all servers of Stela share: the segment log and the disk underneath it, clocks, and listening; and the types
-//! that clients have as well.
+//! Infrastructure shared by Stela's servers: listeners, authentication, memory budgets, logging and metrics. The crate
+//! also re-exports the storage layer and the types shared with clients.
 //!
 //! Dependencies point one way: `proto <- types <- client <- common <- rest <- {meta, tablet} <- cli`.
 
@@ -19,7 +19,7 @@ pub use stela_client::secure;
 pub use stela_storage::{fs, log};
 pub use stela_types::{code, endpoint, history, ids, level, route, row, schema, table, wire};
 
-/// The former place of the client.
+/// The former location of the client.
 #[deprecated(note = "use the crate `stela-client`")]
 pub mod client {
     pub use stela_client::*;

@@ -1,4 +1,4 @@
-//! The level of the log, which is changed while a server runs: `GET /log` shows it, and `PUT /log` sets it.
+//! The log filter, which can be changed at run time: `GET /log` returns it, and `PUT /log` sets it.
 
 use std::sync::OnceLock;
 
@@ -6,21 +6,20 @@ use axum::body::{Body, to_bytes};
 
 use crate::code::{Code, Refusal};
 
-/// The longest filter, in bytes.
 const LONGEST: usize = 4096;
 
-/// Sets a filter, or says what is wrong with it.
+/// Sets the filter, or returns why it is invalid.
 type Set = Box<dyn Fn(&str) -> Result<(), Box<dyn std::error::Error>> + Send + Sync>;
 
-/// What shows and sets the filter of the log.
+/// Callbacks that read and set the log filter.
 pub struct Control {
-    /// Returns the filter in force.
+    /// Returns the active filter.
     pub show: Box<dyn Fn() -> String + Send + Sync>,
-    /// Sets another one, such as `debug` or `info,stela_meta=debug`.
+    /// Sets a new filter, such as `debug` or `info,stela_meta=debug`.
     pub set: Set,
 }
 
-/// The one of this process, if it has a log.
+/// The log filter control of this process, if it has a log.
 pub static CONTROL: OnceLock<Control> = OnceLock::new();
 
 /// Returns the active filter as a line of text.
@@ -34,18 +33,18 @@ pub(crate) async fn set_filter(body: Body) -> Result<(), Refusal> {
     let invalid = |text: String| Refusal::new(Code::InvalidParameter, text);
     let control = CONTROL.get().ok_or_else(|| invalid("this process has no log".into()))?;
     let body = to_bytes(body, LONGEST).await;
-    let body = body.map_err(|_| invalid(format!("a filter has at most {LONGEST} bytes")))?;
+    let body = body.map_err(|_| invalid(format!("a filter must have at most {LONGEST} bytes")))?;
     (control.set)(String::from_utf8_lossy(&body).trim()).map_err(|error| invalid(error.to_string()))
 }
 
-/// Limits a message that others can cause to one in ten seconds.
+/// Limits a log message that remote clients can trigger to one every ten seconds.
 #[derive(Debug, Default)]
 pub struct RateLimit(parking_lot::Mutex<(Option<tokio::time::Instant>, u64)>);
 
 impl RateLimit {
     const INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 
-    /// No message has been logged yet.
+    /// Creates a limiter that allows the first message immediately.
     #[must_use]
     pub const fn new() -> Self {
         Self(parking_lot::Mutex::new((None, 0)))

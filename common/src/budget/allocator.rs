@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use crate::clock::Millis;
 
-/// After this time without a wait for the budget, the allocator keeps buffers again.
+/// After this long without a wait for the budget, the allocator may cache large buffers again.
 const CALM_MS: u64 = 60_000;
 const SMALL_THRESHOLD_BYTES: i32 = 128 << 10;
-/// The value that glibc's own adjustment ends at.
+/// The upper limit of glibc's own dynamic threshold.
 const LARGE_THRESHOLD_BYTES: i32 = 32 << 20;
 
 /// When work last waited for the budget, or 0 while the allocator keeps buffers.
@@ -33,7 +33,7 @@ pub(super) fn relax_if_calm() {
     }
 }
 
-/// Buffers of at least this size get a mapping of their own, which ends when they are freed.
+/// Sets the size from which a buffer gets its own memory mapping, which is unmapped when the buffer is freed.
 #[cfg(target_env = "gnu")]
 fn set_threshold(bytes: i32) {
     for (parameter, value) in [(libc::M_MMAP_THRESHOLD, bytes), (libc::M_TRIM_THRESHOLD, 2 * bytes)]

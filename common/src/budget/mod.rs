@@ -1,13 +1,15 @@
-//! One byte budget per server, from which every buffered request and response of a client draws.
+//! A per-server memory budget that covers all buffered client requests and responses.
 //!
-//! Each user has an [`Account`]. Work waits until its account has room, and then [charges](Charge) what it really buffers.
+//! Each user has an [`Account`]. Work waits until its account has capacity, and then [charges](Charge) the bytes that
+//! it actually buffers.
 //!
 //! **Invariants**
-//! * A user has room only while it holds less than what is left for the others. One user therefore gets about half of the
-//!   budget, and a second greedy user a quarter. A single request that needs more runs alone, and counts as half.
+//! * A user has capacity only while it holds less than what remains for the others. One user therefore gets about half
+//!   of the budget, and a second greedy user a quarter. A single request that needs more runs alone, and counts as
+//!   half.
 //! * Large reservations leave an eighth of the budget to small requests, and the two kinds wait in separate queues.
-//! * A connection that holds bytes and transfers nothing is closed if a request of another connection waits. Work that only
-//!   waits is never cut off: after 20 s it gets an error response.
+//! * A connection that holds bytes without transferring any is closed if a request on another connection is waiting. A
+//!   request that is merely waiting is never disconnected, but gets an error response after 20 s.
 
 mod allocator;
 mod request;
@@ -33,22 +35,22 @@ use crate::listen::Activity;
 
 /// The default of `--max_buffer_mb`, in bytes.
 pub const DEFAULT_BYTES: usize = 256 << 20;
-/// A reservation up to this size is small.
+/// The maximum size of a small reservation.
 pub const SMALL_BYTES: usize = 256 << 10;
-/// How long work waits for room.
+/// How long a reservation waits for capacity.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// While work waits, a connection is closed that has held bytes for this long without progress.
+/// While requests are waiting, a connection that has held bytes this long without progress is closed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The budget of a server.
+/// The memory budget of a server.
 #[derive(Debug)]
 pub struct Budget {
     limit: AtomicUsize,
     used: AtomicUsize,
     /// The sum of what users hold beyond half of the limit.
     excess: AtomicUsize,
-    /// The number of requests that wait for room.
+    /// The number of requests waiting for capacity.
     waiting: AtomicUsize,
     released: Notify,
     rejected: AtomicU64,
@@ -76,36 +78,36 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// Sets the limit, before the server accepts connections.
+    /// Sets the limit. Call this before the server accepts connections.
     pub fn set_limit(&self, bytes: usize) {
         self.limit.store(bytes, Relaxed);
     }
 
-    /// The limit in bytes.
+    /// Returns the limit in bytes.
     #[must_use]
     pub fn limit(&self) -> usize {
         self.limit.load(Relaxed)
     }
 
-    /// The bytes that all users hold.
+    /// Returns the bytes held by all users.
     #[must_use]
     pub fn used(&self) -> usize {
         self.used.load(SeqCst)
     }
 
-    /// The number of requests that were rejected after waiting for room.
+    /// Returns the number of requests that were rejected after waiting for capacity.
     #[must_use]
     pub fn rejected(&self) -> u64 {
         self.rejected.load(Relaxed)
     }
 
-    /// The number of stalled connections that were closed.
+    /// Returns the number of stalled connections that were closed.
     #[must_use]
     pub fn closed(&self) -> u64 {
         self.closed.load(Relaxed)
     }
 
-    /// The account of a user, for the requests on one connection.
+    /// Returns a user's account for the requests on one connection.
     #[must_use]
     pub fn account(self: &Arc<Self>, user: &str, connection: Option<Arc<Activity>>) -> Account {
         allocator::relax_if_calm();
@@ -185,29 +187,31 @@ impl Default for Account {
 }
 
 impl Account {
-    /// Whether the user may buffer this many more bytes. Anything larger than a quarter of the budget counts as a quarter,
-    /// so that it can run when the user holds little else.
+    /// Returns whether the user may buffer this many more bytes. A request larger than a quarter of the budget counts
+    /// as a quarter, so that it can run when the user holds little else.
     #[must_use]
     pub fn has_room(&self, bytes: usize) -> bool {
         let (budget, limit) = (&self.user.budget, self.user.budget.limit());
         let available = if bytes <= SMALL_BYTES { limit } else { limit - limit / 8 };
         let (own, all) =
             (self.user.used.load(SeqCst), budget.used().saturating_sub(budget.excess.load(SeqCst)));
-        // A large request of one user may depend on that of another, such as the session of the HTTP API.
+        // Favor a user that holds almost nothing, because another user's large request may depend on it, as with the
+        // session of the HTTP API.
         let is_first = own <= SMALL_BYTES && all < limit / 8 * 5;
         is_first || own + all + 2 * bytes.min(limit / 4) < available
     }
 
-    /// Whether a reservation of this size excludes a second one by the same user, so that waiting for more is pointless.
+    /// Returns whether a reservation of this size excludes a second one by the same user, so that waiting for more is
+    /// pointless.
     #[must_use]
     pub fn is_largest(&self, bytes: usize) -> bool {
         bytes >= self.user.budget.limit() / 4
     }
 
-    /// Waits for room, and charges the bytes.
+    /// Waits for capacity and charges the bytes.
     ///
     /// # Errors
-    /// [`Code::Busy`] if there is no room within 20 s.
+    /// Returns [`Code::Busy`] if there is no capacity within 20 s.
     pub async fn reserve(&self, bytes: usize) -> Result<Charge, Refusal> {
         let queue = &self.user.queues[usize::from(bytes > SMALL_BYTES)];
         if self.has_room(bytes) && (bytes <= SMALL_BYTES || queue.try_lock().is_ok()) {
@@ -236,15 +240,15 @@ impl Account {
         })
     }
 
-    /// Waits until the user has any room. The caller must charge what it buffers before it waits for anything else.
+    /// Waits until the user has any capacity. The caller must charge what it buffers before waiting for anything else.
     ///
     /// # Errors
-    /// The same as [`reserve`](Self::reserve).
+    /// See [`reserve`](Self::reserve).
     pub async fn admit(&self) -> Result<(), Refusal> {
         if self.has_room(0) { Ok(()) } else { self.reserve(0).await.map(drop) }
     }
 
-    /// Charges bytes that are buffered already, even if the user has no room.
+    /// Charges bytes that are already buffered, even if the user has no capacity.
     #[must_use]
     pub fn charge(&self, bytes: usize) -> Charge {
         let mut charge = Charge { account: self.clone(), bytes: 0, is_in_transfer: false };
@@ -252,14 +256,14 @@ impl Account {
         charge
     }
 
-    /// The number of bytes that the connection has received.
+    /// Returns the number of bytes that the connection has received.
     #[must_use]
     pub fn received_bytes(&self) -> u64 {
         self.connection.as_ref().map_or(0, |connection| connection.received_bytes())
     }
 }
 
-/// Counts a request as waiting for as long as it exists.
+/// Counts a request as waiting until this guard is dropped.
 struct Waiting<'a>(&'a Account);
 
 impl<'a> Waiting<'a> {
@@ -282,7 +286,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Bytes that an account holds until this is dropped.
+/// Bytes charged to an account, which are released on drop.
 #[derive(Debug)]
 pub struct Charge {
     account: Account,
@@ -291,19 +295,19 @@ pub struct Charge {
 }
 
 impl Charge {
-    /// The charged bytes.
+    /// Returns the number of charged bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The account that holds them.
+    /// Returns the charged account.
     #[must_use]
     pub fn account(&self) -> &Account {
         &self.account
     }
 
-    /// Changes the charged bytes, even if the user has no room.
+    /// Changes the number of charged bytes, even if the user has no capacity.
     pub fn resize(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
         if before == bytes {
@@ -326,7 +330,8 @@ impl Charge {
         }
     }
 
-    /// Marks whether the bytes wait for the client to read or to send them. Only such bytes make a connection stalled.
+    /// Marks whether the bytes are waiting for the client to read or send them. Only such bytes can make a connection
+    /// count as stalled.
     #[must_use]
     pub fn in_transfer(mut self, is_in_transfer: bool) -> Self {
         if let Some(connection) = &self.account.connection

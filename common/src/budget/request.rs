@@ -24,17 +24,17 @@ const GRPC_PREFIX_BYTES: usize = 5;
 /// The services reject a longer message by its prefix, so nothing is reserved for it.
 const MAX_MESSAGE_BYTES: usize = 32 << 20;
 
-/// Why a body was not read.
+/// An error while reading a request body.
 #[derive(Debug)]
 pub enum BodyError {
-    /// It is longer than the limit.
+    /// The body exceeds the size limit.
     TooLong,
-    /// It timed out, its connection ended, or the budget had no room.
+    /// The body timed out, its connection closed, or the budget had no capacity.
     Failed(Refusal),
 }
 
-/// Reads a body of at most `limit` bytes. Until the result is dropped, the account holds `copies` times its length, for the
-/// body and what the caller makes of it, and the bytes that `extra` computes for the complete body.
+/// Reads a body of at most `limit` bytes. Until the result is dropped, the account is charged `copies` times its
+/// length, to cover the body and the data derived from it, plus the bytes that `extra` computes for the complete body.
 ///
 /// # Errors
 /// See [`BodyError`]. A body whose declared length is over the limit is rejected without reading it.
@@ -70,7 +70,8 @@ pub async fn collect(
         if length > limit {
             return Err(BodyError::TooLong);
         }
-        // The length was not declared. The reservation doubles while there is room, and otherwise waits for the limit.
+        // The length was not declared. Double the reservation while there is capacity, and otherwise wait for a
+        // reservation of the full limit.
         let doubled = (2 * length).min(limit) * copies;
         if length * copies > charge.bytes() && account.has_room(doubled) {
             charge.resize(doubled);
@@ -120,8 +121,8 @@ impl Framing {
     }
 }
 
-/// Delays each message of a gRPC request until the account has room for it. The charge of a complete message moves to
-/// `holder` if there is one. Otherwise it is released when the service asks for the next message.
+/// Delays each message of a gRPC request until the account has capacity for it. The charge of a complete message moves
+/// to `holder` if there is one. Otherwise it is released when the service polls for the next message.
 pub(crate) fn charge_messages(
     body: Body,
     account: Account,

@@ -9,12 +9,13 @@ use http_body::{Body as _, Frame, SizeHint};
 
 use super::Account;
 
-/// A response that is complete has at most two frames, data and trailers, before its end.
+/// Enough polls for a complete response, which has at most a data frame and a trailers frame before its end.
 const EAGER_POLLS: usize = 3;
 
 type Next = Option<Result<Frame<Bytes>, axum::Error>>;
 
-/// The frames that are ready are charged immediately, because HTTP/2 does not poll a body that the client has no window for.
+/// Wraps a response body so that its frames are charged. Ready frames are charged immediately, because HTTP/2 does not
+/// poll a body while the client's flow-control window is closed.
 pub(crate) fn charge_frames(body: Body, account: Account) -> Body {
     let mut charged = Charged { ready: VecDeque::new(), rest: Some(body), account };
     for _ in 0..EAGER_POLLS {

@@ -1,7 +1,7 @@
-//! One line in the log for each administrative request: who, from where, what, and with which result. Failed logins have
-//! one, too, but not more than a few in a second.
+//! The audit log. Each administrative request gets one line with the user, the client address, the action and the
+//! result. Failed logins are logged too, at a limited rate.
 //!
-//! **Invariant**: passwords, tokens and the credentials of stores are left out.
+//! **Invariant**: passwords, tokens and object store credentials are never logged.
 
 use std::sync::OnceLock;
 
@@ -24,25 +24,26 @@ use super::{Caller, Origin};
 use crate::clock::Millis;
 use crate::code::{Code, Refusal};
 
-/// Fields whose content is never written down.
+/// The fields that are redacted from the log.
 const SECRET: [&str; 4] = ["password", "token", "secret", "settings"];
-/// The longest text of a request, in characters.
+/// The length at which the logged text of a request is truncated.
 const LONGEST: usize = 500;
-/// The length of the header of a message in gRPC.
+/// The length of the prefix of a gRPC message.
 const FRAME: usize = 5;
 
-/// A request that is longer is recorded without its content, in bytes.
+/// A larger request is logged without its content.
 const SHOWN: usize = 64 << 10;
 
-/// A token has 49 characters. Most of one is hidden too.
+/// The length from which a string is masked as a token. A token has 49 characters, so a slightly truncated one is
+/// masked too.
 const MIN_TOKEN_CHARS: usize = 32;
-/// The failed logins of a second that are recorded one by one.
+/// The number of failed logins per second that are logged individually.
 const FAILED: u32 = 5;
 
-/// The message of a request.
+/// The body of a gRPC or JSON request.
 pub(super) struct Message {
     content: Bytes,
-    /// `None`: it is JSON.
+    /// The gRPC method, or `None` for a JSON body.
     method: Option<MethodDescriptor>,
 }
 
@@ -54,7 +55,8 @@ fn method(path: &str) -> Option<MethodDescriptor> {
     pool.get_service_by_name(service)?.methods().find(|method| method.name() == name)
 }
 
-/// The contents of a field, without decoding the others. `None`: the message cannot be read.
+/// Returns all values of a length-delimited field without decoding the other fields, or `None` if the message is
+/// malformed.
 fn fields(mut message: Bytes, number: u32) -> Option<Vec<Bytes>> {
     let mut found = Vec::new();
     while !message.is_empty() {
@@ -73,12 +75,12 @@ fn fields(mut message: Bytes, number: u32) -> Option<Vec<Bytes>> {
 }
 
 impl Message {
-    /// The message of a request; `None`: it has none that can be read.
+    /// Extracts the message from a request body. Returns `None` if there is no readable message.
     pub(super) fn of(path: &str, body: &Bytes, grpc: bool) -> Option<Self> {
         if !grpc {
             return (!body.is_empty()).then(|| Self { content: body.clone(), method: None });
         }
-        // A compressed one is never sent by Stela.
+        // Stela never sends compressed messages.
         let plain = body.len() >= FRAME && body[0] == 0;
         plain.then(|| Some(Self { content: body.slice(FRAME..), method: Some(method(path)?) }))?
     }
@@ -87,14 +89,15 @@ impl Message {
         self.method.as_ref().is_none_or(MethodDescriptor::is_server_streaming)
     }
 
-    /// The database in a field, such as `table.db`. `None`: it cannot be read, or the table is named by its number.
+    /// Returns the database named by a field such as `table.db`. Returns `None` if the message is malformed or
+    /// identifies the table by id.
     pub(super) fn database(&self, path: &str) -> Option<String> {
         let (mut message, mut kind) = (self.content.clone(), self.method.as_ref()?.input());
         let (outer, name) = path.rsplit_once('.').unwrap_or(("", path));
         for part in outer.split('.').filter(|part| !part.is_empty()) {
             let inner = kind.get_field_by_name(part)?;
             let mut all = fields(message, inner.number())?;
-            // Several are merged when they are decoded: the database may be in any of them.
+            // Protobuf merges repeated occurrences of a message, so the database could come from any of them.
             message = if all.len() > 1 { return None } else { all.pop().unwrap_or_default() };
             kind = inner.kind().as_message()?.clone();
         }
@@ -104,7 +107,7 @@ impl Message {
                 return None;
             }
         }
-        // Of several, the last one counts, as when they are decoded.
+        // The last occurrence wins, as in protobuf decoding.
         let db = fields(message, kind.get_field_by_name(name)?.number())?.pop();
         String::from_utf8(db.unwrap_or_default().to_vec()).ok()
     }
@@ -116,16 +119,16 @@ impl Message {
         let unknown = || "a message that cannot be read".to_owned();
         let text = match &self.method {
             None => match serde_json::from_slice(&self.content) {
-                Ok(mut shown) => {
-                    hide_json(&mut shown);
-                    shown.to_string()
+                Ok(mut decoded) => {
+                    hide_json(&mut decoded);
+                    decoded.to_string()
                 }
                 Err(_) => return unknown(),
             },
             Some(method) => match DynamicMessage::decode(method.input(), self.content.clone()) {
-                Ok(mut shown) => {
-                    hide(&mut shown);
-                    shown.to_text_format()
+                Ok(mut decoded) => {
+                    hide(&mut decoded);
+                    decoded.to_text_format()
                 }
                 Err(_) => return unknown(),
             },
@@ -137,7 +140,7 @@ impl Message {
     }
 }
 
-/// Removes what must not be written down.
+/// Recursively removes the secret fields and the request id.
 fn hide(message: &mut DynamicMessage) {
     let names: Vec<String> = message.fields().map(|(field, _)| field.name().to_owned()).collect();
     for name in names {
@@ -161,7 +164,7 @@ fn hide_json(value: &mut serde_json::Value) {
     }
 }
 
-/// Who says to send a request, without anything secret.
+/// Returns the identity that a request claims, without any secret.
 fn claimed(head: &Parts) -> String {
     let text = head.headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let Some((kind, value)) = text.and_then(|text| text.split_once(' ')) else {
@@ -176,7 +179,8 @@ fn claimed(head: &Parts) -> String {
     masked(name.unwrap_or_default()).chars().take(64).collect()
 }
 
-/// Hides tokens in a text from a client. Many services take a token as the user name, so clients send one there by mistake.
+/// Masks tokens in a string from a client. Many services accept a token as the user name, so clients send one there by
+/// mistake.
 fn masked(text: &str) -> String {
     let is_token_char = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let mask = |word: &str| {
@@ -191,7 +195,7 @@ fn masked(text: &str) -> String {
     text.split_inclusive(|c| !is_token_char(c)).map(mask).collect()
 }
 
-/// Records that somebody is not who it says.
+/// Logs a failed authentication attempt.
 pub(super) fn failed_login(origin: Option<&Origin>, head: &Parts, refusal: &Refusal) {
     static LAST: Mutex<(u64, u32)> = Mutex::new((0, 0));
     let second = Millis::now().0 / 1000;
@@ -220,7 +224,7 @@ struct Outcome {
     status: Option<stela_proto::common::Status>,
 }
 
-/// Records a request and its result.
+/// Logs a request and its result.
 pub(super) fn record(
     caller: &Caller,
     origin: Option<&Origin>,
@@ -237,7 +241,7 @@ pub(super) fn record(
     tracing::info!(target: "audit", user = caller.name(), %from, action, request, result);
 }
 
-/// Records a request whose answer is ready, and returns the answer.
+/// Logs a request with the result taken from its response, and returns the response.
 pub(super) async fn answered(
     caller: &Caller,
     origin: Option<&Origin>,
@@ -252,16 +256,16 @@ pub(super) async fn answered(
         record(caller, origin, head, message, outcome);
         return Response::from_parts(parts, body);
     }
-    // Neither side of a call within the process fails: the answer is made.
-    let Ok(whole) = body.collect().await else {
+    // Collecting the body is not expected to fail, because the unary response is already complete in memory.
+    let Ok(collected) = body.collect().await else {
         return Response::from_parts(parts, Body::empty());
     };
-    let (trailers, bytes) = (whole.trailers().cloned(), whole.to_bytes());
-    let told = bytes.get(FRAME..).and_then(|content| Outcome::decode(content).ok());
+    let (trailers, bytes) = (collected.trailers().cloned(), collected.to_bytes());
+    let reply = bytes.get(FRAME..).and_then(|content| Outcome::decode(content).ok());
     let status = parts.headers.get("grpc-message").and_then(|text| text.to_str().ok());
-    let outcome = match (told, status) {
+    let outcome = match (reply, status) {
         (None, Some(text)) => Err(Refusal::new(Code::RpcFailed, text)),
-        (told, _) => crate::wire::outcome(told.and_then(|told| told.status).as_ref()),
+        (reply, _) => crate::wire::outcome(reply.and_then(|reply| reply.status).as_ref()),
     };
     record(caller, origin, head, message, outcome.as_ref().copied());
     let body = Full::new(bytes).with_trailers(async move { trailers.map(Ok) });

@@ -1,12 +1,12 @@
-//! Which web pages may ask a server.
+//! Protection against cross-site request forgery and DNS rebinding.
 //!
-//! A browser sends requests for any page that somebody opens, and adds the password that it keeps. So a page may change
-//! something only if it comes from the server itself, or if it is named by `--cors`.
+//! A browser sends requests on behalf of any page that the user opens, and attaches stored credentials. A page may
+//! therefore make changes only if it is served by this server or its origin is listed in `--cors`.
 //!
 //! **Invariants**
-//! * Requests of other programs are not concerned: they say nothing of pages.
-//! * The name by which a browser reaches the server is its own, or cannot be anybody's on the Internet. Otherwise whoever
-//!   owns that name could let it point to this server, and his page would seem to come from it.
+//! * Requests from clients other than browsers are not affected, because they carry no browser headers.
+//! * The host name that a browser uses must be one of the server's own, or one that cannot be registered on the
+//!   Internet. Otherwise the name's owner could point it at this server, and their pages would count as same-origin.
 
 use std::net::IpAddr;
 use std::sync::OnceLock;
@@ -14,22 +14,22 @@ use std::sync::OnceLock;
 use axum::http::header::{HOST, ORIGIN, USER_AGENT};
 use axum::http::{HeaderMap, HeaderValue, Method, Uri, request};
 
-/// Names that end like this are never those of a machine on the Internet.
+/// Domain suffixes that never belong to a public Internet host.
 const PRIVATE: [&str; 4] = [".localhost", ".local", ".internal", ".home.arpa"];
 
 /// A value of `--cors` that is not a web origin.
 #[derive(Debug, thiserror::Error)]
-#[error("'{0}' is not the origin of a page, as https://app.example.com is")]
+#[error("'{0}' is not the origin of a page, such as https://app.example.com")]
 pub struct InvalidOrigin(pub String);
 
-/// The pages and names that are known.
+/// The origins and host names that browser requests may use.
 #[derive(Default)]
 pub struct Browsers {
     names: OnceLock<Vec<String>>,
     pages: OnceLock<Vec<HeaderValue>>,
 }
 
-/// The host of `host:port`, in small letters.
+/// Returns the lowercase host of `host:port`.
 fn host_of(authority: &str) -> String {
     let authority = authority.rsplit_once('@').map_or(authority, |(_, rest)| rest);
     let host = match authority.strip_prefix('[') {
@@ -39,30 +39,30 @@ fn host_of(authority: &str) -> String {
     host.trim_end_matches('.').to_ascii_lowercase()
 }
 
-/// Whether a page at this origin comes from the server that the request names.
+/// Returns whether `origin` is the same as the host that the request is addressed to.
 fn is_own(origin: &HeaderValue, host: &str) -> bool {
     let Some((scheme, from)) = origin.to_str().ok().and_then(|o| o.split_once("://")) else {
         return false;
     };
-    let usual = if scheme == "https" { ":443" } else { ":80" };
-    let bare = |at: &str| at.strip_suffix(usual).unwrap_or(at).to_ascii_lowercase();
+    let default_port = if scheme == "https" { ":443" } else { ":80" };
+    let bare = |at: &str| at.strip_suffix(default_port).unwrap_or(at).to_ascii_lowercase();
     bare(from) == bare(host)
 }
 
 impl Browsers {
-    /// Says by which addresses this server is known.
+    /// Sets the addresses by which this server is known. The machine's host name is added automatically.
     pub fn are_told(&self, addresses: &[String]) {
         let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let names = addresses.iter().chain([&machine]).map(|address| host_of(address)).collect();
-        // It is said once, before anybody is served.
+        // The addresses are set once, before any request is served.
         let _ = self.names.set(names);
     }
 
-    /// Adds the pages of `--cors`.
+    /// Allows the origins given with `--cors`.
     ///
     /// # Errors
-    /// One of them is no origin.
-    pub fn allow(&self, pages: &[String]) -> Result<(), InvalidOrigin> {
+    /// Fails if a value is not a valid origin.
+    pub fn allow(&self, origins: &[String]) -> Result<(), InvalidOrigin> {
         let origin = |page: &String| {
             let parsed: Option<Uri> = page.parse().ok();
             let is_origin = parsed.is_some_and(|uri| {
@@ -74,11 +74,11 @@ impl Browsers {
                 _ => Err(InvalidOrigin(page.clone())),
             }
         };
-        let _ = self.pages.set(pages.iter().map(origin).collect::<Result<_, _>>()?);
+        let _ = self.pages.set(origins.iter().map(origin).collect::<Result<_, _>>()?);
         Ok(())
     }
 
-    /// The pages of `--cors`.
+    /// Returns the origins given with `--cors`.
     #[must_use]
     pub fn pages(&self) -> &[HeaderValue] {
         self.pages.get().map_or(&[], Vec::as_slice)
@@ -97,7 +97,7 @@ impl Browsers {
             || self.pages().iter().any(is_page)
     }
 
-    /// Why the page that sends a request may not do that.
+    /// Returns the reason for rejecting a browser request, or `None` if it is allowed.
     pub(super) fn refuse(&self, head: &request::Parts) -> Option<String> {
         let text =
             |name| head.headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
@@ -117,9 +117,10 @@ impl Browsers {
                 "this server is not known as {name}: open it by its address, or start it with --cors=http://{host}"
             ));
         }
-        let changes = !matches!(head.method, Method::GET | Method::HEAD | Method::OPTIONS);
-        let is_other = site == Some("cross-site") || origin.is_some_and(|o| !is_own(o, host));
-        (changes && is_other).then(|| {
+        let is_mutating = !matches!(head.method, Method::GET | Method::HEAD | Method::OPTIONS);
+        let is_cross_origin =
+            site == Some("cross-site") || origin.is_some_and(|o| !is_own(o, host));
+        (is_mutating && is_cross_origin).then(|| {
             "a page of another site may not change anything, unless the server is started with --cors and its address"
                 .to_owned()
         })
@@ -167,7 +168,7 @@ mod tests {
             ("10.0.0.1:6527", "http://10.0.0.1:6528"),
             ("10.0.0.1:6527", "null"),
             ("10.0.0.1:6527", "https://app.example.com.evil.example"),
-            // The name points to this server, and is somebody else's.
+            // DNS rebinding: a third party's name resolves to this server.
             ("evil.example:6527", "http://evil.example:6527"),
         ] {
             assert!(page(host, origin), "{host} {origin}");
@@ -176,7 +177,7 @@ mod tests {
         assert!(with("GET", &[("host", "evil.example:6527"), agent]));
         assert!(!with("GET", &[("host", "10.0.0.1:6527"), agent]));
         assert!(with("DELETE", &[("host", "10.0.0.1:1"), ("sec-fetch-site", "cross-site")]));
-        // Other programs may use any name.
+        // Clients other than browsers may use any host name.
         assert!(!with("POST", &[("host", "stela.example.com"), ("user-agent", "curl/8.0")]));
     }
 

@@ -1,4 +1,4 @@
-//! The one who sends a request, and what that one may do now.
+//! Authenticates the sender of a request and checks its current permissions.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::clock::wall_ms;
 use crate::code::{Code, Refusal};
 use stela_types::access::{Access, Role, User};
 
-/// What proved who the caller is.
+/// The credential with which a user authenticated.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum By {
     /// A password with this hash.
@@ -29,10 +29,10 @@ enum By {
     Certificate(Shown),
 }
 
-/// What proved that a server belongs to the cluster.
+/// The credential with which a server proved that it belongs to the cluster.
 #[derive(Clone, PartialEq, Eq)]
 enum Pass {
-    /// This secret.
+    /// A peer secret.
     Secret(Arc<str>),
     /// A certificate.
     Certificate(Shown),
@@ -44,14 +44,14 @@ impl fmt::Debug for Pass {
     }
 }
 
-/// What a server of the cluster is called.
+/// The caller name of a server of the cluster.
 pub const PEER: &str = "(a server)";
-/// What somebody is called who is let in without a name.
+/// The caller name of an unauthenticated client.
 pub(super) const ANYBODY: &str = "(anybody)";
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Who {
-    /// Nobody had to log in when the request came.
+    /// An unauthenticated caller.
     Anybody,
     /// A server of the cluster.
     Peer(Pass),
@@ -59,7 +59,7 @@ enum Who {
     User(String, By),
 }
 
-/// The one who sends a request.
+/// The sender of a request.
 #[derive(Clone, Debug)]
 pub struct Caller {
     guard: Arc<Guard>,
@@ -68,7 +68,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// The name for logs. No user can have one in parentheses.
+    /// Returns the caller's name for logs. The built-in names are in parentheses, which user names cannot contain.
     #[must_use]
     pub fn name(&self) -> &str {
         match &self.who {
@@ -78,16 +78,16 @@ impl Caller {
         }
     }
 
-    /// Whether it is a server of the cluster.
+    /// Returns whether the caller is a server of the cluster.
     #[must_use]
     pub fn is_peer(&self) -> bool {
         matches!(self.who, Who::Peer(_))
     }
 
-    /// Refuses what the caller may not do now. Without a database it is about the whole cluster.
+    /// Checks that the caller currently has `role` in `db`, or in the whole cluster if `db` is `None`.
     ///
     /// # Errors
-    /// What it lacks, and who can give it.
+    /// The error names the missing role and how to grant it.
     pub fn may(&self, role: Role, db: Option<&str>) -> Result<(), Refusal> {
         let Some(access) = self.guard.access() else { return Ok(()) };
         let Some(user) = self.user(&access)? else { return Ok(()) };
@@ -95,18 +95,18 @@ impl Caller {
             return Ok(());
         }
         let (name, role) = (self.name(), role.name());
-        let place = match db {
+        let scope = match db {
             None => "all databases".to_owned(),
             Some("") => "tables without a database".to_owned(),
             Some(db) => format!("database {db}"),
         };
         let text = format!(
-            "user {name} needs the role {role} for {place}: an admin gives it with stela user"
+            "user {name} needs the role {role} for {scope}: an admin gives it with stela user"
         );
         Err(Refusal::new(Code::NotAllowed, text))
     }
 
-    /// Refuses a caller who may not do that in any database.
+    /// Checks that the caller has `role` in at least one database.
     pub(super) fn may_somewhere(&self, role: Role) -> Result<(), Refusal> {
         let Some(access) = self.guard.access() else { return Ok(()) };
         match self.user(&access)? {
@@ -115,10 +115,10 @@ impl Caller {
         }
     }
 
-    /// The user as the metadata has it now; `None`: the caller may do everything.
+    /// Returns the caller's user record from the current policy, or `None` if the caller is unrestricted.
     ///
     /// # Errors
-    /// The caller has to log in.
+    /// Fails if the caller is not, or is no longer, authenticated.
     pub(super) fn user<'a>(&self, access: &'a Access) -> Result<Option<&'a User>, Refusal> {
         if access.tls && !self.encrypted {
             let text = "this cluster takes only encrypted connections: give --tls_ca";
@@ -128,11 +128,11 @@ impl Caller {
             _ if !access.on => Ok(None),
             Who::Peer(pass) => self.guard.still_takes(pass).map(|()| None),
             Who::Anybody => Err(log_in()),
-            Who::User(name, by) => {
-                if let Some(why) = self.guard.rules.too_old() {
-                    return Err(Refusal::new(Code::NotServing, why));
+            Who::User(name, credential) => {
+                if let Some(reason) = self.guard.rules.too_old() {
+                    return Err(Refusal::new(Code::NotServing, reason));
                 }
-                let user = access.users.get(name).filter(|user| match by {
+                let user = access.users.get(name).filter(|user| match credential {
                     By::Password(hash) => user.password == *hash,
                     By::Token(hash) => is_valid(user, hash),
                     By::Certificate(shown) => self.guard.accepts(shown).is_ok(),
@@ -142,12 +142,13 @@ impl Caller {
         }
     }
 
-    /// Waits until the caller is not let in any more.
+    /// Waits until the caller's credentials are no longer accepted.
     pub async fn is_out(&self) {
         self.until_refused(|access| self.user(access).map(drop)).await;
     }
 
-    /// Waits until `check` refuses something: the rules change, and tokens and certificates end.
+    /// Waits until `check` fails. It is re-evaluated when the policy changes, and periodically because tokens and
+    /// certificates expire.
     pub(super) async fn until_refused(&self, check: impl Fn(&Known) -> Result<(), Refusal>) {
         let mut access = self.guard.access.subscribe();
         loop {
@@ -162,29 +163,29 @@ impl Caller {
     }
 }
 
-/// Whether a caller may know of what is in a database.
+/// Returns whether a caller may see the contents of a database.
 #[must_use]
 pub fn may_read(caller: Option<&Caller>, db: &str) -> bool {
     caller.is_none_or(|caller| caller.may(Role::Reader, Some(db)).is_ok())
 }
 
-/// The rights of the caller of a session, in which many calls are alike.
+/// Authorizes the calls of a session, caching the last decision because consecutive calls are usually alike.
 pub struct Rights {
     caller: Caller,
     access: watch::Receiver<Option<Arc<Known>>>,
-    /// Whether something may be refused.
+    /// Whether the policy can reject any call.
     closed: bool,
-    /// The last call that was allowed: for which table and what, and until when that holds.
+    /// The table and role of the last allowed call, and when that decision expires.
     last: Option<(u32, Role, Instant)>,
 }
 
-/// How long somebody who is not known waits for new rules: a user or a token may have been added just now.
+/// How long a failed authentication waits for a policy update, in case the user or token has only just been added.
 const NEWS: Duration = Duration::from_millis(500);
-/// How long a call is allowed like the last one: a token may end.
+/// How long an authorization decision is trusted before it is checked again, because a token may expire.
 const HOLDS: Duration = Duration::from_secs(1);
 
 impl Rights {
-    /// Nothing was allowed yet.
+    /// Creates an authorizer with no cached decision.
     #[must_use]
     pub fn new(caller: Caller) -> Self {
         let mut access = caller.guard.access.subscribe();
@@ -192,11 +193,11 @@ impl Rights {
         Self { caller, access, closed: true, last: None }
     }
 
-    /// Refuses what the caller may not do at that time with a table, whose database is looked up. A table that is not
-    /// known is refused elsewhere.
+    /// Checks that the caller has `role` for a table at time `now`. `db` looks up the table's database. An unknown
+    /// table passes here and is rejected elsewhere.
     ///
     /// # Errors
-    /// As for [`Caller::may`].
+    /// See [`Caller::may`].
     pub fn may(
         &mut self,
         role: Role,
@@ -204,7 +205,7 @@ impl Rights {
         now: Instant,
         db: impl FnOnce() -> Option<String>,
     ) -> Result<(), Refusal> {
-        // Calls come often, and the rules change seldom.
+        // Calls are frequent and policy changes are rare, so the policy is read only after a change.
         if self.access.has_changed().unwrap_or(true) {
             let access = self.access.borrow_and_update();
             self.closed = access.as_ref().is_some_and(|access| access.on || access.tls);
@@ -220,7 +221,7 @@ impl Rights {
         Ok(())
     }
 
-    /// See [`Caller::is_out`].
+    /// Returns the caller, for use with [`Caller::is_out`].
     #[must_use]
     pub fn caller(&self) -> Caller {
         self.caller.clone()
@@ -238,16 +239,16 @@ fn is_valid(user: &User, hash: &str) -> bool {
 }
 
 impl Guard {
-    /// The caller of a request for which nobody has to log in.
+    /// Returns the caller for a request that needs no authentication.
     pub(super) fn nobody(self: &Arc<Self>, origin: Option<&Origin>) -> Caller {
         let encrypted = origin.is_some_and(Origin::is_encrypted);
         Caller { guard: self.clone(), who: Who::Anybody, encrypted }
     }
 
-    /// Finds out who sends a request.
+    /// Authenticates the sender of a request.
     ///
     /// # Errors
-    /// What it says of itself is wrong.
+    /// Fails if the credentials are invalid.
     pub(super) async fn caller(
         self: &Arc<Self>,
         origin: Option<&Origin>,
@@ -257,15 +258,15 @@ impl Guard {
         let found = self.find(access.as_deref(), origin, authorization).await;
         let is_server =
             || authorization.is_some_and(|text| text.to_ascii_lowercase().starts_with(b"peer "));
-        let refused = found.as_ref().is_err_and(|refusal| refusal.code == Code::NotAllowed);
-        if !refused || is_server() {
+        let is_denied = found.as_ref().is_err_and(|refusal| refusal.code == Code::NotAllowed);
+        if !is_denied || is_server() {
             return found;
         }
-        let mut rules = self.access.subscribe();
+        let mut policy_updates = self.access.subscribe();
         let is_new = |now: &Option<Arc<Known>>| {
             now.as_ref().map(Arc::as_ptr) != access.as_ref().map(Arc::as_ptr)
         };
-        let new = match timeout(NEWS, rules.wait_for(is_new)).await {
+        let new = match timeout(NEWS, policy_updates.wait_for(is_new)).await {
             Ok(Ok(now)) => now.clone(),
             _ => return found,
         };
@@ -281,31 +282,36 @@ impl Guard {
         let nothing = Known::default();
         let access = access.unwrap_or(&nothing);
         let encrypted = origin.is_some_and(Origin::is_encrypted);
-        let known = |who| Ok(Caller { guard: self.clone(), who, encrypted });
-        let wrong = |text: &str| Err(Refusal::new(Code::NotAllowed, text));
+        let authenticated = |who| Ok(Caller { guard: self.clone(), who, encrypted });
+        let deny = |text: &str| Err(Refusal::new(Code::NotAllowed, text));
         let proven = origin.and_then(|origin| origin.proven.get());
-        if let Some(shown) = proven.and_then(|proven| proven.certificate.as_ref()) {
-            match &shown.whom {
+        if let Some(certificate_of_peer) = proven.and_then(|proven| proven.certificate.as_ref()) {
+            match &certificate_of_peer.whom {
                 Some(Named::Server) => {
-                    self.accepts(shown)?;
-                    return known(Who::Peer(Pass::Certificate(shown.clone())));
+                    self.accepts(certificate_of_peer)?;
+                    return authenticated(Who::Peer(Pass::Certificate(
+                        certificate_of_peer.clone(),
+                    )));
                 }
                 Some(Named::User(name)) if authorization.is_none() => {
-                    self.accepts(shown)?;
-                    return known(Who::User(name.clone(), By::Certificate(shown.clone())));
+                    self.accepts(certificate_of_peer)?;
+                    return authenticated(Who::User(
+                        name.clone(),
+                        By::Certificate(certificate_of_peer.clone()),
+                    ));
                 }
                 _ => {}
             }
         }
         let Some(authorization) = authorization else {
             let Some(secret) = proven.and_then(|proven| proven.secret.as_ref()) else {
-                return known(Who::Anybody);
+                return authenticated(Who::Anybody);
             };
-            let pass = Pass::Secret(secret.clone());
-            return match self.still_takes(&pass) {
-                Ok(()) => known(Who::Peer(pass)),
+            let credential = Pass::Secret(secret.clone());
+            return match self.still_takes(&credential) {
+                Ok(()) => authenticated(Who::Peer(credential)),
                 Err(refusal) => {
-                    // It proves another one when it connects again.
+                    // Close the connection, so that the peer reconnects and authenticates with another secret.
                     origin.into_iter().for_each(|origin| origin.activity.close());
                     Err(refusal)
                 }
@@ -314,28 +320,28 @@ impl Guard {
         let text = std::str::from_utf8(authorization).unwrap_or_default();
         let (kind, value) = text.split_once(' ').unwrap_or_default();
         match kind.to_ascii_lowercase().as_str() {
-            // Programs may have their credentials before they need them.
-            "bearer" | "basic" if !access.on => known(Who::Anybody),
+            // Clients may send credentials before authentication is enabled.
+            "bearer" | "basic" if !access.on => authenticated(Who::Anybody),
             "peer" => {
                 let Some(secrets) = &self.secrets else {
-                    return wrong("this server has no --peer_secrets to compare with");
+                    return deny("this server has no --peer_secrets to compare with");
                 };
-                let is_it = |secret: &String| {
+                let matches_value = |secret: &String| {
                     verify_slices_are_equal(secret.as_bytes(), value.as_bytes()).is_ok()
                 };
-                // All are compared, so that the time does not tell which one is alike.
-                if secrets.get().iter().filter(|secret| is_it(secret)).count() == 0 {
-                    return wrong("the secret of that server is not in --peer_secrets here");
+                // Compare against every secret, so that timing does not reveal which one matched.
+                if secrets.get().iter().filter(|secret| matches_value(secret)).count() == 0 {
+                    return deny("the peer's secret is not in this server's --peer_secrets");
                 }
-                known(Who::Peer(Pass::Secret(value.into())))
+                authenticated(Who::Peer(Pass::Secret(value.into())))
             }
             "bearer" => {
                 let hash = token_hash(value.trim());
                 let user =
                     |name: &String| access.users.get(name).is_some_and(|u| is_valid(u, &hash));
                 match access.tokens.get(&hash).filter(|name| user(name)) {
-                    Some(name) => known(Who::User(name.clone(), By::Token(hash))),
-                    None => wrong("the token is wrong, or has ended"),
+                    Some(name) => authenticated(Who::User(name.clone(), By::Token(hash))),
+                    None => deny("the token is invalid or has expired"),
                 }
             }
             "basic" => {
@@ -344,7 +350,7 @@ impl Guard {
                 let Some((name, password)) =
                     decoded.as_deref().and_then(|both| both.split_once(':'))
                 else {
-                    return wrong("the name and the password cannot be read");
+                    return deny("malformed Basic credentials");
                 };
                 let (user, hash) = match access.users.get(name) {
                     Some(user) => (name, user.password.as_str()),
@@ -353,35 +359,35 @@ impl Guard {
                 let address = origin.and_then(|o| o.tcp.remote_addr()).map(|from| from.ip());
                 match self.passwords.fits(Asker::new(address, user), password, hash).await {
                     Some(true) => {}
-                    Some(false) => return wrong("the name or the password is wrong"),
+                    Some(false) => return deny("the name or the password is wrong"),
                     None => {
-                        let text = "too many are logging in; try again";
+                        let text = "too many concurrent logins; try again";
                         return Err(Refusal::new(Code::Busy, text));
                     }
                 }
-                known(Who::User(name.to_owned(), By::Password(hash.to_owned())))
+                authenticated(Who::User(name.to_owned(), By::Password(hash.to_owned())))
             }
-            _ => wrong("the authorization is none that this server knows: Basic or Bearer"),
+            _ => deny("unsupported authorization scheme: use Basic or Bearer"),
         }
     }
-    /// Refuses a certificate that has ended or was revoked, also on a connection that is open.
-    fn accepts(&self, shown: &Shown) -> Result<(), Refusal> {
-        let wrong = |text: &str| Err(Refusal::new(Code::NotAllowed, text));
-        if matches!(shown.whom, Some(Named::User(_))) && !shown.is_valid() {
-            return wrong("the certificate has ended: give a new one");
+    /// Rejects a revoked certificate or an expired user certificate, even on a connection that is already open.
+    fn accepts(&self, certificate: &Shown) -> Result<(), Refusal> {
+        let deny = |text: &str| Err(Refusal::new(Code::NotAllowed, text));
+        if matches!(certificate.whom, Some(Named::User(_))) && !certificate.is_valid() {
+            return deny("the certificate has expired: use a new one");
         }
         match &self.revoked {
-            Some(revoked) if revoked.get().has(shown) => wrong("the certificate was revoked"),
+            Some(revoked) if revoked.get().has(certificate) => deny("the certificate was revoked"),
             _ => Ok(()),
         }
     }
 
-    /// Refuses a server whose secret was removed, or whose certificate was revoked.
-    fn still_takes(&self, pass: &Pass) -> Result<(), Refusal> {
+    /// Rejects a peer whose secret has been removed or whose certificate has been revoked.
+    fn still_takes(&self, credential: &Pass) -> Result<(), Refusal> {
         let known = |secret: &str| {
             self.secrets.as_ref().is_some_and(|known| known.get().iter().any(|own| own == secret))
         };
-        match pass {
+        match credential {
             Pass::Certificate(shown) => self.accepts(shown),
             Pass::Secret(secret) if known(secret) => Ok(()),
             Pass::Secret(_) => {

@@ -1,7 +1,7 @@
 //! The certificates of servers and users.
 //!
-//! Their names are URIs among the alternative names, `stela://CLUSTER/server` and `stela://CLUSTER/user/NAME`. So a
-//! certificate of another cluster, or of another service with the same authority, opens nothing.
+//! The identity is a URI in the subject alternative names: `stela://CLUSTER/server` or `stela://CLUSTER/user/NAME`. A
+//! certificate of another cluster, or of another service with the same CA, therefore grants no access.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certific
 
 use crate::clock::wall_ms;
 
-/// Whom a certificate belongs to.
+/// The identity that a certificate asserts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Named {
     /// A server of the cluster.
@@ -22,19 +22,19 @@ pub enum Named {
     User(String),
 }
 
-/// The name of a server of a cluster.
+/// Returns the URI that identifies a server of a cluster.
 #[must_use]
 pub fn server_uri(cluster: &str) -> String {
     format!("stela://{cluster}/server")
 }
 
-/// The name of a user of a cluster.
+/// Returns the URI that identifies a user of a cluster.
 #[must_use]
 pub fn user_uri(cluster: &str, user: &str) -> String {
     format!("stela://{cluster}/user/{user}")
 }
 
-/// When the first one of some certificates ends, since 1970.
+/// Returns the earliest expiry time in a chain, as a duration since 1970.
 pub(super) fn ends(chain: &[CertificateDer<'_>]) -> Option<Duration> {
     let end = |der: &CertificateDer<'_>| {
         let (_, parsed) = X509Certificate::from_der(der).ok()?;
@@ -43,22 +43,22 @@ pub(super) fn ends(chain: &[CertificateDer<'_>]) -> Option<Duration> {
     chain.iter().filter_map(end).min()
 }
 
-/// What tells a certificate from all others: who has signed it, and its number there.
+/// Uniquely identifies a certificate by its issuer and serial number.
 type Id = (Vec<u8>, Vec<u8>);
 
-/// The certificate that the other side of a connection has shown. Its signature was verified.
+/// The certificate that the other end of a connection presented. Its signature has been verified.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Shown {
-    /// Whom it belongs to in this cluster; `None`: to nobody.
+    /// The certificate's identity in this cluster, if it has one.
     pub(super) whom: Option<Named>,
     until_ms: u64,
-    /// Its own id, and those of the CAs above it.
+    /// The ids of the certificate and of the CAs above it.
     chain: Vec<Id>,
 }
 
 impl Shown {
-    /// Reads a certificate. `authorities` are those that the peer has sent and those that this server trusts. `None`: it cannot
-    /// be read.
+    /// Parses a certificate, or returns `None` if it is malformed. `authorities` are the CA certificates that the peer
+    /// sent and those that this server trusts.
     pub(super) fn read<'a>(
         certificate: &[u8],
         authorities: impl IntoIterator<Item = &'a CertificateDer<'a>>,
@@ -67,7 +67,7 @@ impl Shown {
         let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
         let names = parsed.subject_alternative_name().ok().flatten();
         let user = user_uri(cluster, "");
-        let whom = names.and_then(|names| {
+        let identity = names.and_then(|names| {
             names.value.general_names.iter().find_map(|name| match name {
                 GeneralName::URI(uri) if *uri == server_uri(cluster) => Some(Named::Server),
                 GeneralName::URI(uri) => {
@@ -81,19 +81,19 @@ impl Shown {
         let authorities =
             authorities.into_iter().filter_map(|der| Some(X509Certificate::from_der(der).ok()?.1));
         Some(Self {
-            whom,
+            whom: identity,
             until_ms: until.saturating_mul(1000),
             chain: chain(parsed, authorities.collect()),
         })
     }
 
-    /// Whether its time has not ended. A connection can be open for longer.
+    /// Returns whether the certificate has not expired. A connection can outlive its certificate.
     pub(super) fn is_valid(&self) -> bool {
         wall_ms() < self.until_ms
     }
 }
 
-/// The ids of a certificate and of every candidate that is above it on some path.
+/// Returns the ids of a certificate and of every candidate that is above it on some path.
 fn chain<'a>(
     certificate: X509Certificate<'a>,
     mut candidates: Vec<X509Certificate<'a>>,
@@ -106,7 +106,7 @@ fn chain<'a>(
     ids
 }
 
-/// Compares names, as path validation does. The key ids, which are optional, do not count: a revoked CA could forge them.
+/// Compares names, as path validation does. The optional key ids are ignored, because a revoked CA could forge them.
 fn has_issued(authority: &X509Certificate<'_>, certificate: &X509Certificate<'_>) -> bool {
     authority.subject().as_raw() == certificate.issuer().as_raw()
 }
@@ -122,12 +122,12 @@ pub(super) enum CrlError {
     Der(x509_parser::nom::Err<x509_parser::error::X509Error>),
 }
 
-/// Certificates that their authority has revoked.
+/// The set of revoked certificates.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Revoked(HashSet<Id>);
 
 impl Revoked {
-    /// Reads the lists in a file, in PEM.
+    /// Parses the certificate revocation lists in a PEM file.
     pub(super) fn read(file: &[u8]) -> Result<Self, CrlError> {
         let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(file).collect();
         let lists = lists.map_err(CrlError::Pem)?;
@@ -144,10 +144,10 @@ impl Revoked {
         Ok(Self(all))
     }
 
-    /// Whether the certificate or a CA above it is revoked (RFC 5280, 6.1.3). rustls would check this only at the handshake,
-    /// but a new list must also end the connections that are open.
-    pub(super) fn has(&self, shown: &Shown) -> bool {
-        shown.chain.iter().any(|id| self.0.contains(id))
+    /// Returns whether the certificate or a CA above it is revoked (RFC 5280, 6.1.3). rustls would check this only
+    /// during the handshake, but a new list must also close connections that are already open.
+    pub(super) fn has(&self, certificate: &Shown) -> bool {
+        certificate.chain.iter().any(|id| self.0.contains(id))
     }
 }
 

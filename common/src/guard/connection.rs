@@ -1,4 +1,5 @@
-//! The beginning of an accepted connection: TLS if its first byte says so, and the proof of a server if it asks for one.
+//! The handshake of an accepted connection: TLS if the first byte indicates it, then peer authentication if the client
+//! requests it.
 
 use std::fmt;
 use std::io;
@@ -13,23 +14,23 @@ use tokio_rustls::TlsAcceptor;
 use super::Guard;
 use super::certificate::Shown;
 
-/// The first byte of a TLS connection: a handshake follows.
+/// The first byte of a TLS connection, which is the record type of a handshake.
 const HANDSHAKE: u8 = 0x16;
 
-/// What the other side has proven when the connection began.
+/// The credentials that the other end presented during the handshake.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Proven {
-    /// The connection is encrypted.
+    /// Whether the connection uses TLS.
     pub(super) encrypted: bool,
     pub(super) certificate: Option<Shown>,
-    /// The secret of the cluster's servers that it knows.
+    /// The peer secret that the other end proved to know.
     pub(super) secret: Option<Arc<str>>,
 }
 
 impl fmt::Debug for Proven {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let secret = self.secret.as_ref().map(|_| "..");
-        f.debug_struct("Proven")
+        f.debug_struct("ConnectionAuth")
             .field("encrypted", &self.encrypted)
             .field("certificate", &self.certificate)
             .field("secret", &secret)
@@ -38,7 +39,7 @@ impl fmt::Debug for Proven {
 }
 
 impl Guard {
-    /// Begins an accepted connection. Returns it with what was read and belongs to the requests.
+    /// Runs the handshake of an accepted connection. Returns the connection and the request bytes that were read ahead.
     pub(crate) async fn begin(
         &self,
         tcp: TcpStream,
@@ -48,22 +49,23 @@ impl Guard {
         let mut first = [0];
         let tls = self.tls();
         let speaks_tls = tls.is_some() && tcp.peek(&mut first).await? == 1 && first[0] == HANDSHAKE;
-        let mut now = Proven::default();
+        let mut auth = Proven::default();
         let mut wire = match tls.filter(|_| speaks_tls) {
             None => Wire::from(tcp),
             Some(tls) => {
-                let shaken = TlsAcceptor::from(tls).accept(tcp).await.inspect_err(
-                    |error| tracing::debug!(%error, "a connection failed to begin TLS"),
-                )?;
-                let state = shaken.get_ref().1;
-                let served = self.tls.as_ref().map(|tls| tls.get());
-                let trusted = served.iter().flat_map(|served| &served.authorities);
-                let shown = state.peer_certificates().and_then(<[_]>::split_first);
-                now.encrypted = true;
-                now.certificate = shown.and_then(|(own, sent)| {
+                let tls_stream = TlsAcceptor::from(tls)
+                    .accept(tcp)
+                    .await
+                    .inspect_err(|error| tracing::debug!(%error, "TLS handshake failed"))?;
+                let state = tls_stream.get_ref().1;
+                let server_tls = self.tls.as_ref().map(|tls| tls.get());
+                let trusted = server_tls.iter().flat_map(|server_tls| &server_tls.authorities);
+                let presented = state.peer_certificates().and_then(<[_]>::split_first);
+                auth.encrypted = true;
+                auth.certificate = presented.and_then(|(own, sent)| {
                     Shown::read(own, sent.iter().chain(trusted), &self.cluster)
                 });
-                Wire::from(shaken)
+                Wire::from(tls_stream)
             }
         };
         let keys = match &wire {
@@ -78,21 +80,21 @@ impl Guard {
                 self.endpoint()
             )),
         };
-        let greeted = peer::greet(&mut wire, || self.secrets(), bind).await.inspect_err(
+        let accepted = peer::greet(&mut wire, || self.secrets(), bind).await.inspect_err(
             |error| tracing::debug!(%error, "a connection ended before its first request"),
         )?;
-        now.secret = greeted.secret.map(Into::into);
-        // Nobody else sets it.
-        let _ = proven.set(now);
-        Ok((wire, greeted.rest))
+        auth.secret = accepted.secret.map(Into::into);
+        // This is the only place that sets it.
+        let _ = proven.set(auth);
+        Ok((wire, accepted.rest))
     }
 
-    /// The secrets of the cluster's servers.
+    /// Returns the current peer secrets.
     pub(super) fn secrets(&self) -> Vec<String> {
         self.secrets.as_ref().map(|secrets| secrets.get().as_ref().clone()).unwrap_or_default()
     }
 
-    /// Whether this is the address at which others reach this server.
+    /// Returns whether this server's advertised endpoint resolves to `to`.
     async fn is_at(&self, to: SocketAddr) -> bool {
         let found = tokio::net::lookup_host(self.endpoint().to_owned()).await;
         found.is_ok_and(|mut found| found.any(|own| canonical(own) == to))

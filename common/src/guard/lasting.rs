@@ -1,4 +1,4 @@
-//! Answers that go on, such as a watch over HTTP. They end with the right to them.
+//! Streaming responses, such as an HTTP watch, that end when the caller loses permission.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -7,17 +7,17 @@ use axum::body::{Body, Bytes};
 use axum::response::Response;
 use futures::future::BoxFuture;
 
-/// Ends an answer when `over` completes.
+/// Ends the response body when `revoked` completes.
 pub(super) fn until(
     response: Response,
-    over: impl Future<Output = ()> + Send + 'static,
+    revoked: impl Future<Output = ()> + Send + 'static,
 ) -> Response {
-    response.map(|body| Body::new(Lasting { body, over: Some(Box::pin(over)) }))
+    response.map(|body| Body::new(Lasting { body, over: Some(Box::pin(revoked)) }))
 }
 
 struct Lasting {
     body: Body,
-    /// `None`: it is over.
+    /// `None` once the permission has been revoked.
     over: Option<BoxFuture<'static, ()>>,
 }
 

@@ -1,4 +1,4 @@
-//! Who may open a link: the servers of the cluster, as for the calls that only they may send.
+//! Authorization of links. Like peer-only RPCs, links are restricted to the servers of the cluster.
 
 use std::sync::Arc;
 
@@ -6,10 +6,11 @@ use super::{Caller, Guard, Origin};
 use crate::code::{Code, Refusal};
 
 impl Guard {
-    /// Lets a server open a link. The link must end with its right to that ([`Caller::is_out`]).
+    /// Authorizes a server to open a link. The link must be closed when that permission is revoked
+    /// ([`Caller::is_out`]).
     ///
     /// # Errors
-    /// It is none of this cluster, or nobody knows yet.
+    /// Fails if the caller is not a server of this cluster, or if the access policy is not known yet.
     pub async fn admit_link(self: &Arc<Self>, origin: &Origin) -> Result<Caller, Refusal> {
         let found = self.caller(Some(origin), None).await;
         let open = self.access().is_some_and(|access| !access.on && !access.tls);
@@ -30,7 +31,7 @@ impl Guard {
                 return Err(Refusal::new(Code::NotAllowed, text));
             }
             None if !caller.is_peer() => {
-                let text = "this server does not know yet who may do what; try again";
+                let text = "this server has not received the access policy yet; try again";
                 return Err(Refusal::new(Code::NotServing, text));
             }
             _ => {}

@@ -1,13 +1,13 @@
 //! The permission that each gRPC method needs. [`Route`](super::Route) lists those of the HTTP routes.
 //!
-//! **Invariant**: what is not listed is refused. A test asks for every method of the protobuf files.
+//! **Invariant**: unlisted methods are rejected. A test checks that every method in the protobuf files is listed.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 use stela_types::access::Role::{self, Admin, Operator, Reader, Writer};
 
-/// Calls that go on: how long they take says nothing.
+/// Streaming methods, whose duration is not a meaningful latency.
 const STREAMS: [&str; 9] = [
     "Session",
     "Heartbeat",
@@ -20,7 +20,7 @@ const STREAMS: [&str; 9] = [
     "ServerReflectionInfo",
 ];
 
-/// The name of a request among the figures; `None`: it is not counted.
+/// Returns the metric label of a request, or `None` if its latency is not recorded.
 #[must_use]
 pub fn label(path: &str) -> Option<&'static str> {
     static NAMES: OnceLock<BTreeMap<String, &'static str>> = OnceLock::new();
@@ -47,16 +47,16 @@ pub fn label(path: &str) -> Option<&'static str> {
     (!STREAMS.contains(&name)).then_some(name)
 }
 
-/// What a caller needs.
+/// The permission that a method or route requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Need {
-    /// Nothing, not even a login.
+    /// No authentication is required.
     Nothing,
-    /// A login.
+    /// Any authenticated caller is allowed.
     Login,
-    /// To be a server of the cluster.
+    /// The caller must be a server of the cluster.
     Peer,
-    /// A role for the database of the table that the request names by its number. The tablet verifies that.
+    /// A role in the database of the table that the request names by id. The tablet checks it.
     Table(Role),
     /// A role for the database in this field of the message.
     Database(Role, &'static str),
@@ -65,14 +65,14 @@ pub enum Need {
 }
 
 impl Need {
-    /// Whether a call changes the cluster or its tables: such calls are recorded.
+    /// Returns whether a call changes the cluster or its tables. Such calls are audited.
     #[must_use]
     pub fn is_administrative(self) -> bool {
         matches!(self, Self::Database(role, _) | Self::Cluster(role) if role >= Operator)
     }
 }
 
-/// What a gRPC method needs; `None`: it is not known.
+/// Returns the permission that a gRPC method requires, or `None` if the method is unknown.
 #[must_use]
 pub fn of_grpc(service: &str, method: &str) -> Option<Need> {
     Some(match service {
@@ -104,7 +104,7 @@ fn of_nameserver(method: &str) -> Option<Need> {
         | "UpdateTableAlive" | "SetTablePartition" | "MakeSnapshot" | "CancelOp" | "DeleteOp"
         | "SetSdkEndpoint" | "StartJob" | "CancelJob" | "RaiseLevel" | "HoldLevel"
         | "ChangeMembers" | "ForgetTablet" | "BeginRestore" | "EndRestore" | "AdoptTable"
-        // Only an admin gets the hashes of passwords.
+        // Only an admin receives password hashes.
         | "SaveMetadata" => Need::Cluster(Operator),
         "ShowAccess" | "SetAccess" | "ChangeUser" => Need::Cluster(Admin),
         _ => return None,
@@ -114,7 +114,7 @@ fn of_nameserver(method: &str) -> Option<Need> {
 fn of_tablet(method: &str) -> Option<Need> {
     Some(match method {
         "Identity" => Need::Login,
-        // Each call in a session is verified.
+        // Each call within a session is authorized separately.
         "Get" | "Scan" | "Count" | "Traverse" | "Changes" | "Aggregate" | "Session" => {
             Need::Table(Reader)
         }

@@ -1,15 +1,16 @@
-//! Who is let in, and what they may do.
+//! Authentication and authorization.
 //!
-//! Every request passes [`Guard`] before a service sees it. The metadata says who may do what ([`Access`]); nameservers
-//! read it from their state, and tablets get it with the answers to their heartbeats.
+//! Every request passes through [`Guard`] before it reaches a service. The access policy ([`Access`]) is part of the
+//! metadata. Nameservers read it from their state, and tablets receive it in heartbeat replies.
 //!
 //! **Invariants**
-//! * When logins are asked for, what is not listed in [`methods`] or as a [`Route`] is refused.
-//! * A server proves that it belongs to the cluster by a certificate or a secret. It may then do everything.
-//! * What was allowed when a session began is not remembered: each call asks again, and a long answer ends with the
-//!   right to it.
-//! * A server that may belong to a closed cluster lets in only servers until it has been told the rules.
-//! * Guessing passwords is slow, and cannot take all processors or all memory, or the turn of others.
+//! * When authentication is enabled, any request that is not listed in [`methods`] or as a [`Route`] is rejected.
+//! * A server proves that it belongs to the cluster with a certificate or a secret, and then has all permissions.
+//! * Permissions are not cached per session. Each call is authorized again, and a streaming response ends when its
+//!   permission is revoked.
+//! * A server whose cluster may require authentication admits only other servers until it has received the access
+//!   policy.
+//! * Password guessing is slow, and cannot exhaust the CPU or memory or delay other users.
 
 mod audit;
 mod browser;
@@ -58,14 +59,14 @@ use self::rules::Rules;
 use crate::budget::Budget;
 use crate::metrics::Requests;
 
-/// The files that a server proves itself with, and by which it knows others.
+/// The files with which a server authenticates itself and verifies others.
 #[derive(Clone, Debug, Default)]
 pub struct Files {
-    /// Its certificate and key: it speaks TLS.
+    /// The server's certificate and private key. Setting them enables TLS.
     pub tls: Option<(PathBuf, PathBuf)>,
-    /// The authorities whose certificates others may prove themselves with.
+    /// The CA certificates against which client certificates are verified.
     pub tls_ca: Option<PathBuf>,
-    /// The lists of certificates that were revoked.
+    /// The certificate revocation lists.
     pub tls_crl: Option<PathBuf>,
     /// The secrets of the cluster's servers.
     pub peer_secrets: Option<PathBuf>,
@@ -78,11 +79,11 @@ pub enum GuardError {
     #[error(transparent)]
     File(#[from] FileError),
     /// A certificate revocation list is given without a CA certificate.
-    #[error("--tls_crl needs the authority that has revoked them: give --tls_ca")]
+    #[error("--tls_crl requires the CA certificate: give --tls_ca")]
     CrlWithoutCa,
 }
 
-/// The access rules, and the user of each token.
+/// The access policy, with an index from token hashes to user names.
 #[derive(Debug, Default)]
 pub struct Known {
     access: Access,
@@ -91,10 +92,10 @@ pub struct Known {
 
 impl From<&Access> for Known {
     fn from(access: &Access) -> Self {
-        let of_user = |(name, user): (&String, &User)| {
+        let user_tokens = |(name, user): (&String, &User)| {
             user.tokens.values().map(|token| (token.hash.clone(), name.clone())).collect::<Vec<_>>()
         };
-        Self { access: access.clone(), tokens: access.users.iter().flat_map(of_user).collect() }
+        Self { access: access.clone(), tokens: access.users.iter().flat_map(user_tokens).collect() }
     }
 }
 
@@ -106,19 +107,20 @@ impl std::ops::Deref for Known {
     }
 }
 
-/// TLS as this server speaks it.
+/// The server's TLS configuration.
 #[derive(Debug)]
 struct Served {
     config: Arc<ServerConfig>,
-    /// When its certificate, or one that it depends on, ends.
+    /// The earliest expiry time in the certificate chain.
     ends: Option<Duration>,
-    /// The certificate says that it belongs to the cluster.
+    /// Whether the certificate identifies a server of this cluster.
     proves: bool,
     /// The certificates in `--tls_ca`, which a peer need not send.
     authorities: Vec<CertificateDer<'static>>,
 }
 
-/// What a server knows of others. It lets everybody in until the metadata says otherwise.
+/// A server's authentication and authorization state. By default it admits everyone, until the access policy requires
+/// authentication.
 pub struct Guard {
     cluster: String,
     /// Empty until the cluster has an ID and this server has learned it.
@@ -126,22 +128,22 @@ pub struct Guard {
     /// The address at which others reach this server.
     endpoint: OnceLock<String>,
     tls: Option<Reloaded<Served>>,
-    /// A certificate proves who has it.
+    /// Whether client certificates are verified and can authenticate a caller.
     certificates: bool,
     revoked: Option<Reloaded<Revoked>>,
     secrets: Option<Reloaded<Vec<String>>>,
-    /// `None`: not known yet.
+    /// The access policy, or `None` until it is known.
     access: watch::Sender<Option<Arc<Known>>>,
-    /// How sure that is.
+    /// Tracks how fresh the access policy is.
     pub rules: Rules,
-    /// Which web pages may ask.
+    /// The browser origins that may send requests.
     pub browsers: Browsers,
     passwords: Passwords,
-    /// How long requests took.
+    /// The request latency metrics.
     pub requests: Requests,
-    /// How many were refused.
+    /// The number of rejected requests.
     pub refused: AtomicU64,
-    /// The memory for the requests and responses of clients.
+    /// The memory budget for client requests and responses.
     pub budget: Arc<Budget>,
 }
 
@@ -173,10 +175,10 @@ impl Default for Guard {
 }
 
 impl Guard {
-    /// Reads the files.
+    /// Creates a guard from the given files.
     ///
     /// # Errors
-    /// One of them cannot be read or used. The text names it.
+    /// Fails if a file is unreadable or invalid. The message names the file.
     pub fn new(cluster: &str, files: &Files) -> Result<Self, GuardError> {
         let secrets = |path: &PathBuf| {
             Reloaded::load(vec![path.clone()], |files| Ok(secure::secrets(&files[0])?))
@@ -205,7 +207,7 @@ impl Guard {
         Ok(this)
     }
 
-    /// Until the metadata is known, nobody is let in who may have to log in.
+    /// Discards the access policy. Until it is set again, callers that might need to authenticate are rejected.
     pub fn forget(&self) {
         self.access.send_replace(None);
         self.rules.forget();
@@ -218,13 +220,13 @@ impl Guard {
         }
     }
 
-    /// The ID of the cluster, or an empty string if this server knows none.
+    /// Returns the cluster ID, or an empty string if this server does not know it.
     #[must_use]
     pub fn cluster_id(&self) -> String {
         self.cluster_id.read().clone()
     }
 
-    /// Whether a request names the ID of another cluster. Released clients name none.
+    /// Returns whether a request names the ID of another cluster. Released clients send no ID.
     fn is_for_another_cluster(&self, headers: &HeaderMap) -> bool {
         headers.get(secure::CLUSTER_ID_HEADER).is_some_and(|wanted| {
             let own = self.cluster_id.read();
@@ -232,9 +234,9 @@ impl Guard {
         })
     }
 
-    /// Says at which address others reach this server.
+    /// Sets the address at which others reach this server.
     pub fn is_reached_at(&self, endpoint: &str) {
-        // It is said once, before anybody is served.
+        // The address is set once, before any request is served.
         let _ = self.endpoint.set(endpoint.to_owned());
     }
 
@@ -242,25 +244,27 @@ impl Guard {
         self.endpoint.get().map_or("", String::as_str)
     }
 
-    /// The settings of TLS, if this server speaks it.
+    /// Returns the TLS configuration, if TLS is enabled.
     #[must_use]
     pub fn tls(&self) -> Option<Arc<ServerConfig>> {
         self.tls.as_ref().map(|tls| tls.get().config.clone())
     }
 
-    /// When the certificate of this server ends, or one that it depends on, since 1970; `None`: it has none.
+    /// Returns the earliest expiry time in this server's certificate chain, as a duration since 1970, or `None` without
+    /// a certificate.
     #[must_use]
     pub fn certificate_ends(&self) -> Option<Duration> {
         self.tls.as_ref()?.get().ends
     }
 
-    /// Whether this server can prove to others that it belongs to the cluster. Then it may do everything there.
+    /// Returns whether this server can authenticate to other servers as a member of the cluster, which gives it all
+    /// permissions there.
     fn proves_itself(&self) -> bool {
         let by_certificate = || self.tls.as_ref().is_some_and(|tls| tls.get().proves);
         self.secrets.is_some() || (self.certificates && by_certificate())
     }
 
-    /// The metadata says who may do what. Returns whether that is new.
+    /// Applies the access policy from the metadata. Returns whether it changed.
     pub fn learn(&self, access: &Access) -> bool {
         self.access.send_if_modified(|known| {
             let new = known.as_ref().is_none_or(|known| known.access != *access);
@@ -274,7 +278,7 @@ impl Guard {
         })
     }
 
-    /// Who may do what; `None`: it is not known yet.
+    /// Returns the access policy, or `None` if it is not known yet.
     #[must_use]
     pub fn access(&self) -> Option<Arc<Known>> {
         self.access.borrow().clone()
@@ -286,17 +290,17 @@ fn tls(
     (cert, key): &(PathBuf, PathBuf),
     ca: Option<&PathBuf>,
 ) -> Result<Reloaded<Served>, FileError> {
-    let of_file = ca.filter(|ca| ca.as_os_str() != secure::SYSTEM);
-    let paths = [cert, key].into_iter().chain(of_file).cloned().collect();
+    let ca_file = ca.filter(|ca| ca.as_os_str() != secure::SYSTEM);
+    let paths = [cert, key].into_iter().chain(ca_file).cloned().collect();
     let (ca, cluster) = (ca.cloned(), cluster.to_owned());
     Reloaded::load(paths, move |files| {
         let provider = secure::provider();
 
-        let begun = ServerConfig::builder_with_provider(provider.clone())
+        let builder = ServerConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()?;
-        let begun = match &ca {
-            // Who has no certificate may log in otherwise.
-            Some(ca) => begun.with_client_cert_verifier(
+        let builder = match &ca {
+            // A client without a certificate may authenticate by other means.
+            Some(ca) => builder.with_client_cert_verifier(
                 WebPkiClientVerifier::builder_with_provider(
                     Arc::new(secure::trusted(ca, files.get(2))?),
                     provider,
@@ -304,13 +308,13 @@ fn tls(
                 .allow_unauthenticated()
                 .build()?,
             ),
-            None => begun.with_no_client_auth(),
+            None => builder.with_no_client_auth(),
         };
         let chain = secure::certificates(&files[0])?;
         let ends = certificate::ends(&chain);
-        let shown = chain.first().and_then(|der| certificate::Shown::read(der, [], &cluster));
-        let proves = shown.is_some_and(|shown| shown.whom == Some(Named::Server));
-        let mut config = begun.with_single_cert(chain, secure::key(&files[1])?)?;
+        let leaf = chain.first().and_then(|der| certificate::Shown::read(der, [], &cluster));
+        let proves = leaf.is_some_and(|leaf| leaf.whom == Some(Named::Server));
+        let mut config = builder.with_single_cert(chain, secure::key(&files[1])?)?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let authorities =
             files.get(2).map(|ca| secure::certificates(ca)).transpose()?.unwrap_or_default();

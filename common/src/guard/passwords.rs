@@ -1,7 +1,7 @@
 //! Passwords and tokens.
 //!
-//! A password is hashed with Argon2id, which takes tens of milliseconds and 19 MB. So those that were right are
-//! remembered, by a hash with a key that exists only in this process, and the others are verified [in turn](Turns).
+//! Passwords are hashed with Argon2id, which takes tens of milliseconds and 19 MB. Verified passwords are therefore
+//! cached, as an HMAC under a key that exists only in this process. All others wait in a [fair queue](Turns).
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -15,28 +15,26 @@ use parking_lot::Mutex;
 
 use super::turns::{Asker, Turns};
 
-/// The most passwords that are remembered.
 const KNOWN: usize = 10_000;
-/// An answer to a wrong password takes at least this long.
+/// The minimum response time for a wrong password.
 const PAUSE: Duration = Duration::from_millis(300);
-/// The longest password, in bytes.
 const LONGEST: usize = 1024;
 
 /// The reason why a password cannot be hashed.
 #[derive(Debug, thiserror::Error)]
 pub enum PasswordError {
     /// The password is empty or too long.
-    #[error("a password has 1 to {LONGEST} bytes")]
+    #[error("a password must have 1 to {LONGEST} bytes")]
     InvalidLength,
     /// Argon2 failed.
     #[error("{0}")]
     Hashing(argon2::password_hash::Error),
 }
 
-/// The hash of a password.
+/// Hashes a password with Argon2id.
 ///
 /// # Errors
-/// It is empty or too long.
+/// Fails if the password is empty or too long.
 pub fn hashed(password: &str) -> Result<String, PasswordError> {
     if password.is_empty() || password.len() > LONGEST {
         return Err(PasswordError::InvalidLength);
@@ -45,23 +43,23 @@ pub fn hashed(password: &str) -> Result<String, PasswordError> {
     hash.map(|hash| hash.to_string()).map_err(PasswordError::Hashing)
 }
 
-/// Every token begins with this.
+/// The prefix of every token.
 pub(super) const TOKEN_PREFIX: &str = "stela_";
 
-/// A new token.
+/// Generates a random token.
 #[must_use]
 pub fn new_token() -> String {
     format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()))
 }
 
-/// The hash by which a token is known. As tokens are random, they need no slow one.
+/// Returns the hash under which a token is stored. Tokens are random, so a fast hash is sufficient.
 #[must_use]
 pub fn token_hash(token: &str) -> String {
     let hash = digest::digest(&digest::SHA256, token.as_bytes());
     hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Verifies passwords.
+/// Verifies passwords and caches the successful results.
 pub(super) struct Passwords {
     key: hmac::Key,
     known: Mutex<HashSet<Vec<u8>>>,
@@ -79,49 +77,49 @@ impl Default for Passwords {
 }
 
 impl Passwords {
-    /// Whether that is the password with this hash. An empty hash has none. `None`: too many wait for an answer.
-    pub(super) async fn fits(&self, asker: Asker, password: &str, hash: &str) -> Option<bool> {
-        let mut both = hmac::Context::with_key(&self.key);
-        both.update(hash.as_bytes());
-        both.update(&[0]);
-        both.update(password.as_bytes());
-        let both = both.sign().as_ref().to_vec();
-        if self.known.lock().contains(&both) {
+    /// Returns whether `password` matches `hash`, or `None` if the queue is full. An empty hash matches nothing.
+    pub(super) async fn fits(&self, source: Asker, password: &str, hash: &str) -> Option<bool> {
+        let mut cache_key = hmac::Context::with_key(&self.key);
+        cache_key.update(hash.as_bytes());
+        cache_key.update(&[0]);
+        cache_key.update(password.as_bytes());
+        let cache_key = cache_key.sign().as_ref().to_vec();
+        if self.known.lock().contains(&cache_key) {
             return Some(true);
         }
-        let mut turn = self.turns.take(asker).await?;
-        // The same program may have logged in on another connection meanwhile.
-        if self.known.lock().contains(&both) {
+        let mut permit = self.turns.take(source).await?;
+        // The same client may have logged in on another connection in the meantime.
+        if self.known.lock().contains(&cache_key) {
             return Some(true);
         }
         let (password, hash) = (password.to_owned(), hash.to_owned());
-        // It goes on if the request is given up: the turn must not end before the work.
+        // Spawn a task, so that the permit is held until hashing finishes even if the request is cancelled.
         let verified = tokio::spawn(async move {
-            let fits = tokio::task::spawn_blocking(move || {
+            let is_match = tokio::task::spawn_blocking(move || {
                 if hash.is_empty() || password.len() > LONGEST {
-                    // It takes as long as for a user who exists.
+                    // Hash anyway, so that timing does not reveal whether the user exists.
                     let _ = hashed("nobody");
                     return false;
                 }
                 Argon2::default().verify_password(password.as_bytes(), hash.as_str()).is_ok()
             });
-            let fits = fits.await.unwrap_or(false);
-            // Others do not wait for the pause.
-            turn.is_done();
-            if !fits {
+            let is_match = is_match.await.unwrap_or(false);
+            // Release the slot first, so that the delay holds up only this source's queue.
+            permit.is_done();
+            if !is_match {
                 tokio::time::sleep(PAUSE).await;
             }
-            fits
+            is_match
         });
-        let fits = verified.await.unwrap_or(false);
-        if fits {
+        let is_match = verified.await.unwrap_or(false);
+        if is_match {
             let mut known = self.known.lock();
             if known.len() >= KNOWN {
                 known.clear();
             }
-            known.insert(both);
+            known.insert(cache_key);
         }
-        Some(fits)
+        Some(is_match)
     }
 }
 
@@ -144,7 +142,7 @@ mod tests {
         assert_eq!(fits("Secret", &hash).await, Some(false));
         assert_eq!(fits("", "").await, Some(false));
         assert_eq!(fits("nobody", "").await, Some(false));
-        // Whoever has to wait too long is not told that the password is wrong.
+        // A full queue is not reported as a wrong password.
         let _turn = passwords.turns.take(Asker::new(None, "ann")).await;
         let mut others: Vec<_> = (0..IN_LINE).map(|_| Box::pin(fits("Secret", &hash))).collect();
         assert!(others.iter_mut().all(|other| other.now_or_never().is_none()));

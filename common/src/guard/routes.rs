@@ -11,7 +11,7 @@ use super::methods::Need;
 /// The prefix of paths that name a database. Tables outside of any database have the same paths without it.
 const DATABASE_PREFIX: &str = "/dbs/{db}";
 
-/// The role is needed for the database in the path.
+/// Requires the role in the database that the path names.
 const fn in_database(role: Role) -> Need {
     Need::Database(role, "")
 }
@@ -127,7 +127,7 @@ pub(super) struct Requirement {
 }
 
 impl Route {
-    /// The path and, for a route of tables, the path without a database.
+    /// Returns the route's path and, for a table route, also the path without a database.
     pub(crate) fn paths(self) -> impl Iterator<Item = &'static str> {
         let without_database =
             self.path().strip_prefix(DATABASE_PREFIX).filter(|rest| !rest.is_empty());
@@ -166,7 +166,7 @@ fn matches(pattern: &str, path: &str) -> bool {
     is_prefix && actual.next().is_none()
 }
 
-/// A part of a path without percent signs.
+/// Percent-decodes a path segment.
 fn decoded(part: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(part.len());
     let mut rest = part.bytes();

@@ -1,12 +1,12 @@
-//! How sure a server is of the rules: who has confirmed them, and when.
+//! Tracks whether, and when, a server's copy of the access policy was last confirmed.
 //!
-//! A nameserver asks its group, and a tablet hears its nameservers. One that is cut off from them goes on with the rules
-//! that it knows, for as long as `--access_policy_max_age` allows.
+//! A nameserver confirms the policy with its Raft group, and a tablet with the nameservers. A server that is
+//! partitioned from them keeps using its last policy for as long as `--access_policy_max_age` allows.
 //!
 //! **Invariants**
-//! * The stored rules of a nameserver that was away are in force at once if they close the cluster. If they leave it open,
-//!   they may be old, and count only when the group has confirmed them.
-//! * Until then a message between servers is taken without a proof only if most of the other nameservers say that the
+//! * After a nameserver restarts, its stored policy applies immediately if it restricts access. A policy that leaves
+//!   the cluster open may be stale, and applies only once the Raft group has confirmed it.
+//! * Until then, an unauthenticated peer message is accepted only if most of the other nameservers report that the
 //!   cluster is open.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,24 +19,25 @@ use tokio::sync::Mutex;
 use super::{Access, Guard};
 use crate::clock::Millis;
 
-/// A nameserver that has not heard its group for this long passes no requests for rows on: it may have been removed.
+/// A nameserver that has not heard from its Raft group for this long stops forwarding row requests, because it may have
+/// been removed.
 const OUT_OF_TOUCH: Duration = Duration::from_secs(10);
-/// How long the answers of others hold.
+/// How long the other nameservers' answer is cached.
 const ASKED: Duration = Duration::from_secs(1);
-/// The log says how old the rules are, first after this, ms.
+/// The policy age at which the first warning is logged.
 const OLD: u64 = 60_000;
 
 type Ask = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
-/// See the module.
+/// The freshness of a server's copy of the access policy.
 pub struct Rules {
     confirmed: AtomicBool,
-    /// When they were confirmed last.
+    /// When the policy was last confirmed.
     at: AtomicU64,
-    /// The age up to which they hold, ms; 0: any.
+    /// The age up to which the policy is trusted, or 0 for no limit.
     max_age: AtomicU64,
     told: AtomicU64,
-    /// Asks the other nameservers whether the cluster is open.
+    /// Asks the other nameservers whether the cluster is open. It is set only on nameservers.
     ask: OnceLock<Ask>,
     asked: Arc<Mutex<Option<(Instant, bool)>>>,
 }
@@ -55,55 +56,56 @@ impl Default for Rules {
 }
 
 impl Rules {
-    /// What this server knows may be old.
+    /// Marks the policy as possibly stale.
     pub fn forget(&self) {
         self.confirmed.store(false, Ordering::Release);
     }
 
-    /// The rules that this server knows are those of the cluster now.
+    /// Records that this server's policy is current.
     pub fn confirm(&self) {
         self.at.store(Millis::now().0, Ordering::Relaxed);
         self.told.store(0, Ordering::Relaxed);
         self.confirmed.store(true, Ordering::Release);
     }
 
-    /// Whether that was ever the case in this process.
+    /// Returns whether the policy has been confirmed in this process.
     #[must_use]
     pub fn is_confirmed(&self) -> bool {
         self.confirmed.load(Ordering::Acquire)
     }
 
-    /// How old they are.
+    /// Returns the time since the policy was last confirmed.
     #[must_use]
     pub fn age(&self) -> Duration {
         Millis::now().since(Millis(self.at.load(Ordering::Relaxed)))
     }
 
-    /// Sets the age up to which they hold. `None`: any.
+    /// Sets the age up to which the policy is trusted. `None` means no limit.
     pub fn hold_for(&self, age: Option<Duration>) {
         let ms = age.map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX).max(1));
         self.max_age.store(ms, Ordering::Relaxed);
     }
 
-    /// Sets how this nameserver finds out whether the cluster is open, as long as its group does not tell.
-    pub fn ask_with(&self, ask: impl Fn() -> BoxFuture<'static, bool> + Send + Sync + 'static) {
-        // It is set once, before anybody is served.
-        let _ = self.ask.set(Box::new(ask));
+    /// Sets how this nameserver finds out whether the cluster is open until its Raft group confirms the policy.
+    pub fn ask_with(&self, probe: impl Fn() -> BoxFuture<'static, bool> + Send + Sync + 'static) {
+        // The probe is set once, before any request is served.
+        let _ = self.ask.set(Box::new(probe));
     }
 
-    /// Why users are refused, because nobody has confirmed the rules for too long.
+    /// Returns the reason for rejecting users if the policy has exceeded its maximum age. Also logs a warning each time
+    /// the age doubles.
     pub(super) fn too_old(&self) -> Option<String> {
-        let (age, most) = (self.age(), self.max_age.load(Ordering::Relaxed));
-        let passed = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-        if passed >= OLD && passed >= 2 * self.told.load(Ordering::Relaxed) {
-            self.told.store(passed, Ordering::Relaxed);
+        let (age, max_age_ms) = (self.age(), self.max_age.load(Ordering::Relaxed));
+        let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+        if age_ms >= OLD && age_ms >= 2 * self.told.load(Ordering::Relaxed) {
+            self.told.store(age_ms, Ordering::Relaxed);
             let seconds = age.as_secs();
             tracing::warn!(
                 seconds,
-                "the nameservers have not confirmed who may do what: changes of users are not known here"
+                "the nameservers have not confirmed the access policy; user changes may not apply on this server"
             );
         }
-        (most > 0 && passed > most).then(|| {
+        (max_age_ms > 0 && age_ms > max_age_ms).then(|| {
             format!(
                 "this server has not heard from the nameservers for {} s, longer than --access_policy_max_age",
                 age.as_secs()
@@ -111,7 +113,7 @@ impl Rules {
         })
     }
 
-    /// Why this nameserver passes no requests for rows on.
+    /// Returns the reason for not forwarding row requests if this nameserver has lost contact with its Raft group.
     pub(super) fn out_of_touch(&self) -> Option<String> {
         let is_nameserver = self.ask.get().is_some();
         let silent = !self.is_confirmed() || self.age() > OUT_OF_TOUCH;
@@ -121,26 +123,27 @@ impl Rules {
     }
 
     async fn others_say_open(&self) -> bool {
-        let Some(ask) = self.ask.get() else { return false };
-        let (answer, asked) = (ask(), self.asked.clone());
-        // Whoever waits for it may give up earlier.
-        let asking = tokio::spawn(async move {
-            let mut asked = asked.lock().await;
-            match *asked {
+        let Some(probe) = self.ask.get() else { return false };
+        let (answer, last_probe) = (probe(), self.asked.clone());
+        // Spawn a task, so that the result is cached even if the caller stops waiting.
+        let task = tokio::spawn(async move {
+            let mut last_probe = last_probe.lock().await;
+            match *last_probe {
                 Some((at, open)) if at.elapsed() < ASKED => open,
                 _ => {
                     let open = answer.await;
-                    *asked = Some((Instant::now(), open));
+                    *last_probe = Some((Instant::now(), open));
                     open
                 }
             }
         });
-        asking.await.unwrap_or(false)
+        task.await.unwrap_or(false)
     }
 }
 
 impl Guard {
-    /// The metadata of this nameserver says that, as far as it goes. Returns whether that is new.
+    /// Applies the policy from this nameserver's local metadata, which may be stale. Returns whether the policy
+    /// changed.
     pub fn recall(&self, access: &Access) -> bool {
         let may_be_old = !self.rules.is_confirmed() && self.proves_itself();
         if may_be_old && !access.on && !access.tls && self.access().is_none() {
@@ -149,12 +152,12 @@ impl Guard {
         self.learn(access)
     }
 
-    /// Whether messages of servers that prove nothing are taken, although the group has not confirmed the rules yet.
+    /// Returns whether unauthenticated peer messages are accepted while the policy is still unconfirmed.
     pub(super) async fn takes_unproven(&self) -> bool {
         if self.rules.is_confirmed() {
             return false;
         }
-        // If it can prove nothing, it has no rights elsewhere that somebody could use.
+        // A server without peer credentials has no permissions elsewhere that an attacker could abuse.
         let open = self.access().is_some_and(|known| !known.on && !known.tls);
         (open && !self.proves_itself()) || self.rules.others_say_open().await
     }

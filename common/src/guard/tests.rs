@@ -1,4 +1,4 @@
-//! Connections with right and wrong certificates, to a server that listens.
+//! Tests a listening server with valid and invalid certificates, tokens and secrets.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::listen;
 
 const CLUSTER: &str = "c1";
 
-/// An authority and the files that it has signed.
+/// A CA and the directory of certificates that it has signed.
 struct Authority {
     dir: tempfile::TempDir,
     issuer: Issuer<'static, KeyPair>,
@@ -79,7 +79,7 @@ impl Authority {
         (file(""), file("-key"))
     }
 
-    /// Writes a list of revoked certificates, by their names.
+    /// Writes a certificate revocation list with the named certificates.
     fn revoke(&self, names: &[&str]) -> PathBuf {
         let revoked = names.iter().map(|name| RevokedCertParams {
             serial_number: name.as_bytes().to_vec().into(),
@@ -147,7 +147,9 @@ async fn only_right_certificates_open_a_connection_and_say_who_comes() {
     let guard = guarded(good.clone());
     let at = serve(guard.clone()).await;
     let ca = ours.ca();
-    assert!(ask(&at, Some(&ca), None).await.unwrap_err().contains("does not know yet"));
+    assert!(
+        ask(&at, Some(&ca), None).await.unwrap_err().contains("has not received the access policy")
+    );
     guard.learn(&Access::default());
     ask(&at, Some(&ca), None).await.unwrap();
     ask(&at, None, None).await.unwrap();
@@ -167,7 +169,8 @@ async fn only_right_certificates_open_a_connection_and_say_who_comes() {
             "{name}"
         );
     }
-    // Another authority, on either side; one that has ended; one for another address; no TLS at all.
+    // The failure cases: another CA on either side, an expired certificate, a certificate for another address, and no
+    // TLS.
     assert!(ask(&at, Some(&ca), Some(other.sign("ann", None, &user, 2100))).await.is_err());
     assert!(
         ask(&at, Some(&other.ca()), None).await.unwrap_err().contains("invalid peer certificate")
@@ -191,7 +194,7 @@ async fn only_right_certificates_open_a_connection_and_say_who_comes() {
     }
 }
 
-/// A handshake that begins again costs another round trip.
+/// A hello retry would cost another round trip.
 #[tokio::test]
 async fn programs_in_other_languages_shake_hands_once() {
     let ours = Authority::new();
@@ -225,7 +228,7 @@ async fn a_token_is_good_as_soon_as_it_was_given() {
     let (stranger, there) = (security.clone(), at.clone());
     let reading = tokio::spawn(async move { stranger.get(&there, rows).await });
     let asked = tokio::spawn(async move { security.get(&at, "/log").await });
-    // The requests are here, and the token is not.
+    // Wait until the requests have arrived, before the server knows the token.
     while guard.access.receiver_count() < 2 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -273,15 +276,15 @@ async fn a_long_read_ends_with_the_right_to_it() {
         let ends = begins.recv().await.unwrap();
         guard.learn(&after);
         let refusal = reading.await.unwrap().unwrap_err();
-        assert!(refusal.contains("403") || refusal.contains("has ended"), "{refusal}");
+        assert!(refusal.contains("403") || refusal.contains("was revoked"), "{refusal}");
         assert!(ends.await.is_err(), "the work is dropped");
     }
 }
 
-/// Waits until something is so.
-async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
+/// Polls until the condition holds.
+async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let begun = Instant::now();
-    while !is_so().await {
+    while !condition().await {
         assert!(begun.elapsed() < Duration::from_secs(30), "{what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -304,11 +307,13 @@ async fn servers_prove_a_secret_that_is_never_sent_until_it_is_removed() {
     };
     let (first, other) = (server("the first secret"), server("the third secret"));
     first.get(&at, "/log").await.unwrap();
-    assert!(other.get(&at, "/log").await.unwrap_err().contains("does not know yet"));
+    assert!(
+        other.get(&at, "/log").await.unwrap_err().contains("has not received the access policy")
+    );
     guard.learn(&Access { on: true, ..Access::default() });
     first.get(&at, "/log").await.unwrap();
     assert!(other.get(&at, "/log").await.unwrap_err().contains("log in"));
-    // One that talks only to servers of its cluster finds out that this is none.
+    // A client that requires peer authentication detects that the server is not in its cluster.
     other.close(true);
     assert!(other.get(&at, "/log").await.unwrap_err().contains("none of these secrets"));
 
@@ -336,7 +341,7 @@ async fn only_servers_of_a_closed_cluster_open_links_and_as_long_as_they_may() {
         [with(Credentials::default()), with(token()), with(secret("other", "the other secret"))];
     for stranger in &strangers {
         let refused = stranger.open_link(&at).await.unwrap_err().to_string();
-        assert!(refused.contains("does not know yet"), "{refused}");
+        assert!(refused.contains("has not received the access policy"), "{refused}");
     }
     let mut link = server.open_link(&at).await.unwrap();
     guard.learn(&Access { on: true, ..Access::default() });
@@ -348,7 +353,7 @@ async fn only_servers_of_a_closed_cluster_open_links_and_as_long_as_they_may() {
     link.write_all(b"still").await.unwrap();
     link.read_exact(&mut echo).await.unwrap();
     assert_eq!(&echo, b"still");
-    // The server asks now and then whether the secret is still one of the cluster.
+    // The server periodically checks that the link's secret is still valid.
     file("known", "the second secret");
     assert_eq!(timeout(Duration::from_secs(30), link.read(&mut echo)).await.unwrap().unwrap(), 0);
 
@@ -365,14 +370,14 @@ async fn an_older_server_gets_the_secret_only_where_that_is_allowed() {
     crate::fs::write(&file, "the first secret").unwrap();
     let credentials = Credentials { peer_secrets: Some(file), ..Default::default() };
     let security = Security::new(&credentials).unwrap();
-    // As a server of the first versions: it answers every request with what it was sent.
-    let said = |headers: axum::http::HeaderMap| async move {
+    // Imitate an older server, and echo the `Authorization` header of every request.
+    let echo_authorization = |headers: axum::http::HeaderMap| async move {
         let text = headers.get("authorization").map_or("nothing", |text| text.to_str().unwrap());
         text.to_owned()
     };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap().to_string();
-    let routes = Router::new().route("/log", axum::routing::get(said));
+    let routes = Router::new().route("/log", axum::routing::get(echo_authorization));
     let routes = Routes::from(routes);
     let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
     let server = Server::builder().accept_http1(true).add_routes(routes);
@@ -421,7 +426,7 @@ async fn a_revoked_certificate_opens_nothing_also_on_an_open_connection() {
     Security::new(&credentials(new)).unwrap().get(&at, "/log").await.unwrap();
 }
 
-/// Authorities issue certificates for servers only, which prove nothing of the one who connects.
+/// CAs often issue server-only certificates, which cannot authenticate a client.
 #[tokio::test]
 async fn a_certificate_for_servers_only_needs_a_secret_beside_it() {
     let ours = Authority::new();
@@ -449,7 +454,7 @@ async fn a_certificate_for_servers_only_needs_a_secret_beside_it() {
     Security::new(&credentials).unwrap().get(&at, "/log").await.unwrap();
 }
 
-/// A metric says when clients will be refused: also by a certificate in the middle, and by the one that is in use.
+/// The expiry metric must cover intermediate certificates, and must describe the chain that is actually served.
 #[tokio::test]
 async fn the_end_is_that_of_the_certificates_that_are_served() {
     let ours = Authority::new();
@@ -462,7 +467,7 @@ async fn the_end_is_that_of_the_certificates_that_are_served() {
     let guard = Guard::new(CLUSTER, &files).unwrap();
     let year = || 1970 + guard.certificate_ends().unwrap().as_secs() / 31_556_952;
     assert_eq!(year(), 2080);
-    // Without its key it is not served.
+    // A new certificate is not served until its key is in place.
     let new = ours.sign("new", Some("127.0.0.1"), &uri, 2095);
     crate::fs::write(&own.0, crate::fs::read(&new.0).unwrap()).unwrap();
     tokio::time::sleep(Duration::from_millis(1100)).await;

@@ -1,9 +1,10 @@
-//! Who may have a password verified next.
+//! A fair queue for password verification.
 //!
 //! **Invariants**
-//! * Of all who ask from one address for one user, one is verified at a time. So who guesses passwords waits for itself,
-//!   and not others for it.
-//! * Those who wait are served in turn by address and user, and a new one finds a place: the longest line loses its last.
+//! * Password checks are queued per client address and user, and each queue runs one check at a time. A brute-force
+//!   attempt therefore delays only its own queue.
+//! * The queues are served round-robin. When the total limit is reached, the longest queue drops its last entry to
+//!   admit a new one.
 
 use std::collections::{HashSet, VecDeque};
 use std::net::IpAddr;
@@ -12,13 +13,12 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// The passwords that are verified at a time.
 const AT_ONCE: usize = 2;
-/// The most that wait for that: in one line, and in all of them.
+/// The maximum number of waiting checks, in one queue and in all queues together.
 pub(super) const IN_LINE: usize = 128;
 const WAITING: usize = 1024;
 
-/// From where somebody asks, and for which user; empty: for one who does not exist.
+/// The client address and user name of a login attempt. The name is empty for an unknown user.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Asker {
     address: Option<IpAddr>,
@@ -27,7 +27,7 @@ pub(super) struct Asker {
 
 impl Asker {
     pub(super) fn new(address: Option<IpAddr>, user: &str) -> Self {
-        // Who has one address of IPv6 has the others of its network, too.
+        // Group IPv6 addresses by /64 network, because one client usually controls a whole network.
         let network = |ip: IpAddr| match ip.to_canonical() {
             IpAddr::V6(ip) => IpAddr::V6((u128::from(ip) >> 64 << 64).into()),
             v4 @ IpAddr::V4(_) => v4,
@@ -42,22 +42,22 @@ type Line = VecDeque<oneshot::Sender<()>>;
 struct Lines {
     /// How many passwords are being verified.
     running: usize,
-    /// Whose turn it is, or was a moment ago.
+    /// The sources that hold a permit, including during the delay after a failed check.
     busy: HashSet<Asker>,
-    /// Those who wait. The line in front is next.
+    /// The queue of each waiting source, in round-robin order.
     lines: VecDeque<(Asker, Line)>,
 }
 
 impl Lines {
     fn waiting(&self) -> usize {
-        self.lines.iter().map(|(_, line)| line.len()).sum()
+        self.lines.iter().map(|(_, queue)| queue.len()).sum()
     }
 
-    fn wait(&mut self, asker: &Asker) -> Option<oneshot::Receiver<()>> {
-        let (turn, comes) = oneshot::channel();
-        let own = self.lines.iter().position(|(of, _)| of == asker);
-        // Those who have gone need no place.
-        own.into_iter().for_each(|at| self.lines[at].1.retain(|turn| !turn.is_closed()));
+    fn wait(&mut self, source: &Asker) -> Option<oneshot::Receiver<()>> {
+        let (grant, granted) = oneshot::channel();
+        let own = self.lines.iter().position(|(owner, _)| owner == source);
+        // Drop cancelled waiters, so that they do not count toward the limit.
+        own.into_iter().for_each(|at| self.lines[at].1.retain(|grant| !grant.is_closed()));
         let length = own.map_or(0, |at| self.lines[at].1.len());
         if length >= IN_LINE {
             return None;
@@ -70,35 +70,35 @@ impl Lines {
             longest.1.pop_back();
         }
         match own {
-            Some(at) => self.lines[at].1.push_back(turn),
-            None => self.lines.push_back((asker.clone(), [turn].into())),
+            Some(at) => self.lines[at].1.push_back(grant),
+            None => self.lines.push_back((source.clone(), [grant].into())),
         }
         self.next();
-        Some(comes)
+        Some(granted)
     }
 
     fn next(&mut self) {
         while self.running < AT_ONCE {
-            let free = |(asker, _): &(Asker, Line)| !self.busy.contains(asker);
+            let free = |(source, _): &(Asker, Line)| !self.busy.contains(source);
             let Some(at) = self.lines.iter().position(free) else { return };
-            let Some((asker, mut line)) = self.lines.remove(at) else { return };
-            let turn = line.pop_front();
-            if !line.is_empty() {
-                self.lines.push_back((asker.clone(), line));
+            let Some((source, mut queue)) = self.lines.remove(at) else { return };
+            let grant = queue.pop_front();
+            if !queue.is_empty() {
+                self.lines.push_back((source.clone(), queue));
             }
-            if turn.is_some_and(|turn| turn.send(()).is_ok()) {
+            if grant.is_some_and(|grant| grant.send(()).is_ok()) {
                 self.running += 1;
-                self.busy.insert(asker);
+                self.busy.insert(source);
             }
         }
     }
 }
 
-/// The lines.
+/// Hands out permits to verify a password.
 #[derive(Default)]
 pub(super) struct Turns(Arc<Mutex<Lines>>);
 
-/// The turn of one. Until it is dropped, no other one of the same line has one.
+/// A permit to verify a password. Until it is dropped, no other check from the same source gets one.
 pub(super) struct Turn {
     lines: Arc<Mutex<Lines>>,
     asker: Asker,
@@ -106,44 +106,45 @@ pub(super) struct Turn {
 }
 
 impl Turns {
-    /// Waits for a turn. `None`: too many wait.
-    pub(super) async fn take(&self, asker: Asker) -> Option<Turn> {
-        let comes = self.0.lock().wait(&asker)?;
-        let mut waits = Waits(self, Some((asker, comes)));
-        let come = match &mut waits.1 {
-            Some((_, comes)) => comes.await,
+    /// Waits for a permit. Returns `None` if the queue is full.
+    pub(super) async fn take(&self, source: Asker) -> Option<Turn> {
+        let granted = self.0.lock().wait(&source)?;
+        let mut pending = Waits(self, Some((source, granted)));
+        let result = match &mut pending.1 {
+            Some((_, granted)) => granted.await,
             None => return None,
         };
-        let (asker, _) = waits.1.take()?;
-        come.ok().map(|()| self.turn(asker))
+        let (source, _) = pending.1.take()?;
+        result.ok().map(|()| self.turn(source))
     }
 
-    fn turn(&self, asker: Asker) -> Turn {
-        Turn { lines: self.0.clone(), asker, runs: true }
+    fn turn(&self, source: Asker) -> Turn {
+        Turn { lines: self.0.clone(), asker: source, runs: true }
     }
 }
 
-/// One who waits. It has a turn as soon as that was given, even if it does not wait any more.
+/// A pending acquisition. If it is cancelled after a permit was granted, dropping it releases that permit.
 struct Waits<'a>(&'a Turns, Option<(Asker, oneshot::Receiver<()>)>);
 
 impl Drop for Waits<'_> {
     fn drop(&mut self) {
-        if let Some((asker, mut comes)) = self.1.take()
-            // Afterwards nobody can give it a turn any more.
-            && { comes.close(); comes.try_recv().is_ok() }
+        if let Some((source, mut granted)) = self.1.take()
+            // Close the channel first, so that no permit can be granted afterwards.
+            && { granted.close(); granted.try_recv().is_ok() }
         {
-            drop(self.0.turn(asker));
+            drop(self.0.turn(source));
         }
     }
 }
 
 impl Turn {
-    /// The password is verified: another line may be next.
+    /// Releases the verification slot so that another source can run. This source stays blocked until the permit is
+    /// dropped.
     pub(super) fn is_done(&mut self) {
         if std::mem::take(&mut self.runs) {
-            let mut lines = self.lines.lock();
-            lines.running -= 1;
-            lines.next();
+            let mut scheduler = self.lines.lock();
+            scheduler.running -= 1;
+            scheduler.next();
         }
     }
 }
@@ -151,9 +152,9 @@ impl Turn {
 impl Drop for Turn {
     fn drop(&mut self) {
         self.is_done();
-        let mut lines = self.lines.lock();
-        lines.busy.remove(&self.asker);
-        lines.next();
+        let mut scheduler = self.lines.lock();
+        scheduler.busy.remove(&self.asker);
+        scheduler.next();
     }
 }
 
@@ -169,52 +170,52 @@ mod tests {
 
     #[tokio::test]
     async fn who_guesses_waits_for_itself() {
-        let turns = Turns::default();
-        let guesser = || turns.take(asker("10.0.0.1", "root"));
+        let queue = Turns::default();
+        let guesser = || queue.take(asker("10.0.0.1", "root"));
         let first = guesser().await.unwrap();
         let mut others: Vec<_> = (0..IN_LINE).map(|_| Box::pin(guesser())).collect();
         assert!(others.iter_mut().all(|other| other.now_or_never().is_none()));
-        assert!(guesser().await.is_none(), "the line is full");
-        // From elsewhere, or as somebody else, one is served at once, also while a wrong answer is being delayed.
+        assert!(guesser().await.is_none(), "the queue is full");
+        // Another address or user is served immediately, even while a failed check is being delayed.
         for (address, user) in [("10.0.0.2", "root"), ("10.0.0.1", "ann")] {
-            assert!(turns.take(asker(address, user)).now_or_never().flatten().is_some());
+            assert!(queue.take(asker(address, user)).now_or_never().flatten().is_some());
         }
         drop(first);
-        // Each one that has gone makes room for the next.
+        // Each released permit admits the next waiter.
         for other in others {
             assert!(other.await.is_some());
         }
-        assert!(turns.0.lock().busy.is_empty() && turns.0.lock().running == 0);
+        assert!(queue.0.lock().busy.is_empty() && queue.0.lock().running == 0);
     }
 
     #[tokio::test]
     async fn one_who_does_not_wait_any_more_blocks_nobody() {
-        let turns = Turns::default();
+        let queue = Turns::default();
         let one = asker("::1", "a");
-        let first = turns.take(one.clone()).await.unwrap();
-        let mut waits = Box::pin(turns.take(one.clone()));
+        let first = queue.take(one.clone()).await.unwrap();
+        let mut waits = Box::pin(queue.take(one.clone()));
         assert!((&mut waits).now_or_never().is_none());
         drop(first);
-        // It was its turn, and it did not notice.
+        // The waiter was granted a permit, but is dropped before it notices.
         drop(waits);
-        assert!(turns.take(one).now_or_never().flatten().is_some());
+        assert!(queue.take(one).now_or_never().flatten().is_some());
     }
 
     #[tokio::test]
     async fn a_new_line_takes_the_place_of_the_last_in_the_longest() {
-        let turns = Turns::default();
+        let queue = Turns::default();
         let of = |line: usize| asker(&format!("10.0.{line}.1"), "a");
-        let both = [turns.take(of(0)).await.unwrap(), turns.take(of(1)).await.unwrap()];
+        let both = [queue.take(of(0)).await.unwrap(), queue.take(of(1)).await.unwrap()];
         let mut waiting: Vec<_> =
-            (0..WAITING).map(|at| Box::pin(turns.take(of(2 + at / IN_LINE)))).collect();
+            (0..WAITING).map(|at| Box::pin(queue.take(of(2 + at / IN_LINE)))).collect();
         assert!(waiting.iter_mut().all(|one| one.now_or_never().is_none()));
-        let mut new = Box::pin(turns.take(of(200)));
+        let mut new = Box::pin(queue.take(of(200)));
         assert!((&mut new).now_or_never().is_none(), "it waits");
-        assert_eq!(turns.0.lock().waiting(), WAITING);
+        assert_eq!(queue.0.lock().waiting(), WAITING);
         drop(both);
         drop(waiting);
         assert!(new.await.is_some());
-        // The networks of IPv6 are one line each.
+        // Each IPv6 /64 network shares one queue.
         assert_eq!(asker("2001:db8::1", "a"), asker("2001:db8::2", "a"));
         assert_ne!(asker("2001:db8:0:1::1", "a"), asker("2001:db8::2", "a"));
     }

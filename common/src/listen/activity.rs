@@ -1,4 +1,4 @@
-//! What the server knows of one connection beyond its bytes: its progress, and whether it has to close.
+//! Per-connection state: transfer progress, and whether the connection must close.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::Context;
@@ -8,7 +8,7 @@ use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Fewer bytes may be pings, and are no progress.
+/// The minimum number of bytes that counts as progress. Less may be just pings.
 const MIN_PROGRESS_BYTES: u64 = 1024;
 
 /// The state of a connection that its requests share with the listener and the budget.
@@ -16,11 +16,11 @@ const MIN_PROGRESS_BYTES: u64 = 1024;
 pub struct Activity {
     /// The charged bytes that wait for the client to read or to send them.
     pub(crate) in_transfer: AtomicUsize,
-    /// The number of its requests that wait for the budget.
+    /// The number of the connection's requests that are waiting for the budget.
     pub(crate) waiting: AtomicUsize,
     received: AtomicU64,
     sent: AtomicU64,
-    /// The bytes that had been transferred when progress was last observed, and the time of that.
+    /// The total bytes transferred when progress was last observed, and the time of that observation.
     last_progress: Mutex<Option<(u64, Instant)>>,
     /// Whether the last read and the last write had to wait for the client. Otherwise a delay is the server's own.
     pub(super) awaits_read: AtomicBool,
@@ -44,7 +44,7 @@ impl Activity {
         self.received.load(Ordering::Relaxed)
     }
 
-    /// For how long the calls of this function have seen bytes in transfer and no progress.
+    /// Returns how long successive calls have seen bytes in transfer without progress.
     pub(crate) fn stalled_for(&self, now: Instant) -> Duration {
         let transferred = self.received_bytes() + self.sent.load(Ordering::Relaxed);
         let mut last = self.last_progress.lock();
@@ -66,7 +66,7 @@ impl Activity {
         self.is_admitted.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the connection has done nothing yet but health checks and failed logins, and is still open.
+    /// Returns whether the connection is open and has sent only health checks and failed logins so far.
     pub(super) fn is_unauthenticated(&self) -> bool {
         !self.is_admitted.load(Ordering::Relaxed) && !self.closed.load(Ordering::Relaxed)
     }
@@ -80,13 +80,13 @@ impl Activity {
         self.lingers.load(Ordering::Relaxed)
     }
 
-    /// Ends the connection.
+    /// Signals the connection to close.
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.waker.wake();
     }
 
-    /// Whether the connection has to end. Otherwise the task is woken when it has to.
+    /// Returns whether the connection must close, and registers the task to be woken when it must.
     pub(crate) fn is_closed(&self, cx: &Context<'_>) -> bool {
         self.waker.register(cx.waker());
         self.closed.load(Ordering::Acquire)

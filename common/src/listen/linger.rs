@@ -12,7 +12,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::stream::Stream;
 
-/// The connection is closed when nothing arrives for this long, and in any case after the longer time.
+/// The connection is closed when nothing arrives for this long, and at the latest after [`TOTAL_TIMEOUT`].
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -26,7 +26,7 @@ impl Linger {
         Self { timer: Box::pin(sleep(IDLE_TIMEOUT)), deadline: Instant::now() + TOTAL_TIMEOUT }
     }
 
-    /// Ready when the client has closed its direction, or has timed out.
+    /// Discards incoming bytes until the client shuts down its write side or times out.
     pub(super) fn poll(&mut self, stream: &mut Stream, cx: &mut Context<'_>) -> Poll<()> {
         let mut discarded = [0; 16 << 10];
         loop {

@@ -1,12 +1,12 @@
-//! The connections that a server accepts.
+//! Accepts a server's incoming connections.
 //!
 //! **Invariants**
-//! * They never use up all open files of the process: the log, snapshots and connections to other servers need some. At
-//!   the limit, a connection is closed to make room for the next one: the oldest one that has not authenticated,
-//!   so a new client outlives the idle connections before it. If there is none, the next connection waits.
-//! * A connection without a request is closed after a while. (Afterwards its protocol watches it: HTTP/2 with pings,
-//!   HTTP/1.1 with a time limit for the next request.)
-//! * If the system refuses connections, the accept loop pauses between attempts, and logs a warning from time to time.
+//! * Connections never use up the process's file descriptors, because the log, snapshots and outgoing connections need
+//!   some. At the limit, the oldest unauthenticated connection is closed to admit the next one, so a new client
+//!   outlives the idle connections before it. If there is none, the next connection waits.
+//! * A connection that sends no request is closed after a timeout. After the first request, its protocol takes over:
+//!   HTTP/2 uses pings, and HTTP/1.1 a timeout for the next request.
+//! * If `accept` fails, the loop pauses between attempts and logs a rate-limited warning.
 
 mod activity;
 mod linger;
@@ -34,48 +34,48 @@ use self::stream::Stream;
 use crate::guard::{Guard, Origin, Proven};
 use crate::logging::RateLimit;
 
-/// The most calls that are open on one connection.
+/// The maximum number of concurrent HTTP/2 streams on one connection.
 pub const CALLS: u32 = 4096;
 
 /// A connection that has sent no request is closed after this time.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The length of the HTTP/2 preface. A connection that has sent this many bytes has chosen its protocol.
 const OPENING: usize = 24;
-/// The pause after an error of the system before the next attempt.
+/// The delay before retrying after a system error.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long a connection may take to end before another one is closed, too.
+/// How long to wait for an evicted connection to close before evicting another.
 const MAKES_ROOM: Duration = Duration::from_millis(100);
-/// The shortest time between two warnings.
+/// The minimum interval between two warnings.
 const REPEAT: Duration = Duration::from_secs(60);
-/// The number of open files that connections leave to the rest of the process, or half of all if that is less.
+/// The number of file descriptors reserved for the rest of the process, up to half of the limit.
 const RESERVE: u64 = 1024;
 
-/// A name that cannot be resolved is tried again for this long: the network of a machine may still be starting.
+/// How long name resolution is retried, because the machine's network may still be starting.
 const RESOLVES: Duration = Duration::from_secs(30);
 
-/// Listens on `host:port`. For a name with several addresses, one of this machine is enough.
+/// Listens on `host:port`. If the name has several addresses, one local address is enough.
 ///
 /// # Errors
-/// The name cannot be resolved, or the system refuses all of its addresses.
+/// Fails if the name cannot be resolved, or if none of its addresses can be bound.
 pub async fn bind(address: &str) -> io::Result<TcpListener> {
     let deadline = Instant::now() + RESOLVES;
-    let mut told = false;
+    let mut has_warned = false;
     loop {
-        let unknown = match tokio::net::lookup_host(address).await {
+        let resolve_error = match tokio::net::lookup_host(address).await {
             Ok(found) => {
                 let mut found: Vec<SocketAddr> = found.collect();
-                // Every client has IPv4.
+                // Prefer IPv4, which every client supports.
                 found.sort_by_key(SocketAddr::is_ipv6);
                 return TcpListener::bind(&found[..]).await;
             }
-            Err(unknown) => unknown,
+            Err(resolve_error) => resolve_error,
         };
         if Instant::now() >= deadline {
-            let text = format!("the name cannot be resolved ({unknown})");
+            let text = format!("the name cannot be resolved ({resolve_error})");
             return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, text));
         }
-        if !std::mem::replace(&mut told, true) {
-            tracing::warn!(address, error = %unknown, "waits until the name can be resolved");
+        if !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!(address, error = %resolve_error, "waiting until the name can be resolved");
         }
         sleep(PAUSE).await;
     }
@@ -89,64 +89,66 @@ pub struct Link {
 }
 
 impl Link {
-    /// Lets it in if it comes from a server of the cluster, and runs `serve` on it for as long as that holds.
+    /// Authorizes the link, and runs `serve` on it for as long as the peer remains authorized.
     pub async fn admitted<F: Future<Output = ()>>(
         self,
         guard: Arc<Guard>,
         serve: impl FnOnce(Wire) -> F,
     ) {
-        let Self { mut wire, origin, room: _room } = self;
+        let Self { mut wire, origin, room: _slot } = self;
         let admitted = guard.admit_link(&origin).await;
         let refusal = admitted.as_ref().err().map(|refusal| refusal.text.as_str());
-        if let Some(why) = refusal {
+        if let Some(reason) = refusal {
             let from = origin.tcp.remote_addr().map(|from| from.to_string()).unwrap_or_default();
             static WARNINGS: RateLimit = RateLimit::new();
             if let Some(suppressed) = WARNINGS.allow() {
-                tracing::warn!(from, why, suppressed, "a link is refused");
+                tracing::warn!(from, why = reason, suppressed, "rejected a link");
             }
         }
         let answered = timeout(FIRST_REQUEST_TIMEOUT, answer_link(&mut wire, refusal)).await;
         let (Ok(caller), Ok(Ok(()))) = (admitted, answered) else { return };
         tokio::select! {
             () = serve(wire) => {}
-            () = caller.is_out() => tracing::warn!("a link ends: its server is not let in any more"),
+            () = caller.is_out() => tracing::warn!("closing a link because its peer is no longer authorized"),
         }
     }
 }
 
-/// Accepts connections, each when there is room for it. With `links`, servers of the cluster may open links.
+/// Accepts connections up to the connection limit. If `links` is given, servers of the cluster may open links, which
+/// are sent there.
 pub fn incoming(
     listener: TcpListener,
     guard: Arc<Guard>,
     links: Option<mpsc::UnboundedSender<Link>>,
 ) -> impl futures::Stream<Item = io::Result<Connection>> + Send {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let most = files - (files / 2).min(RESERVE);
-    let most = usize::try_from(most).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS);
-    bounded(listener, most, FIRST_REQUEST_TIMEOUT, guard, links)
+    let max_connections = files - (files / 2).min(RESERVE);
+    let max_connections =
+        usize::try_from(max_connections).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS);
+    bounded(listener, max_connections, FIRST_REQUEST_TIMEOUT, guard, links)
 }
 
 fn bounded(
     listener: TcpListener,
-    most: usize,
-    patience: Duration,
+    max_connections: usize,
+    first_request_timeout: Duration,
     guard: Arc<Guard>,
     links: Option<mpsc::UnboundedSender<Link>>,
 ) -> impl futures::Stream<Item = io::Result<Connection>> + Send {
-    let door = Door {
+    let acceptor = Door {
         listener,
-        room: Arc::new(Semaphore::new(most)),
-        most,
-        patience,
+        room: Arc::new(Semaphore::new(max_connections)),
+        most: max_connections,
+        patience: first_request_timeout,
 
         strangers: VecDeque::new(),
         told: None,
         guard,
         links,
     };
-    futures::stream::unfold(door, |mut door| async move {
-        let connection = door.next().await;
-        Some((Ok(connection), door))
+    futures::stream::unfold(acceptor, |mut acceptor| async move {
+        let connection = acceptor.next().await;
+        Some((Ok(connection), acceptor))
     })
 }
 
@@ -155,11 +157,11 @@ struct Door {
     room: Arc<Semaphore>,
     most: usize,
     patience: Duration,
-    /// Connections that were strangers when they began, the oldest first. Some may have logged in since.
+    /// The candidates for eviction, oldest first. Some may have authenticated since they were added.
     strangers: VecDeque<Weak<Activity>>,
     told: Option<Instant>,
     guard: Arc<Guard>,
-    /// Where links go.
+    /// The receiver of connections that become links.
     links: Option<mpsc::UnboundedSender<Link>>,
 }
 
@@ -168,17 +170,22 @@ impl Door {
         loop {
             match self.listener.accept().await {
                 Ok((stream, _)) => {
-                    let room = self.room().await;
-                    let _ = stream.set_nodelay(true); // small answers would be delayed without it
+                    let slot = self.room().await;
+                    let _ = stream.set_nodelay(true); // otherwise small responses would be delayed
 
                     let (activity, proven) = (self.guard.budget.connected(), Arc::default());
                     self.strangers.push_back(Arc::downgrade(&activity));
                     let (tcp, links) = (stream.connect_info(), self.links.clone());
-                    let known = Arc::clone(&proven);
+                    let stream_auth = Arc::clone(&proven);
                     return Connection {
                         tcp,
                         activity,
-                        stream: Stream::new(stream, self.guard.clone(), known, links.is_some()),
+                        stream: Stream::new(
+                            stream,
+                            self.guard.clone(),
+                            stream_auth,
+                            links.is_some(),
+                        ),
                         proven,
                         links,
                         opening: Some(Opening {
@@ -186,11 +193,11 @@ impl Door {
                             closed: Box::pin(sleep(self.patience)),
                             ended: false,
                         }),
-                        room: Some(room),
+                        room: Some(slot),
                         linger: None,
                     };
                 }
-                // The client has closed the connection already. Accept the next one at once.
+                // The client has already closed the connection. Accept the next one immediately.
                 Err(e)
                     if matches!(
                         e.kind(),
@@ -206,7 +213,7 @@ impl Door {
         }
     }
 
-    /// Waits for room for one connection. At the limit, the oldest unauthenticated connection is closed.
+    /// Waits for a connection slot. At the limit, evicts the oldest unauthenticated connection.
     async fn room(&mut self) -> OwnedSemaphorePermit {
         let is_unauthenticated =
             |activity: &Weak<Activity>| activity.upgrade().is_some_and(|t| t.is_unauthenticated());
@@ -216,22 +223,22 @@ impl Door {
         if self.strangers.len() > 2 * self.most {
             self.strangers.retain(is_unauthenticated);
         }
-        if let Ok(room) = self.room.clone().try_acquire_owned() {
-            return room;
+        if let Ok(slot) = self.room.clone().try_acquire_owned() {
+            return slot;
         }
-        let most = self.most;
+        let limit = self.most;
         self.tell(&format!(
-            "{most} connections are open, the most that the limit of open files allows: idle ones are closed; raise the limit (ulimit -n)"
+            "{limit} connections are open, the most that the limit of open files allows: idle ones are closed; raise the limit (ulimit -n)"
         ));
         loop {
             self.close_one();
-            if let Ok(Ok(room)) = timeout(MAKES_ROOM, self.room.clone().acquire_owned()).await {
-                return room;
+            if let Ok(Ok(slot)) = timeout(MAKES_ROOM, self.room.clone().acquire_owned()).await {
+                return slot;
             }
         }
     }
 
-    /// Closes the connection that matters least, if there is one.
+    /// Closes the oldest unauthenticated connection, if there is one.
     fn close_one(&mut self) {
         while let Some(activity) = self.strangers.pop_front() {
             if let Some(activity) =
@@ -242,19 +249,19 @@ impl Door {
         }
     }
 
-    fn tell(&mut self, what: &str) {
+    fn tell(&mut self, message: &str) {
         if self.told.is_none_or(|at| at.elapsed() > REPEAT) {
             self.told = Some(Instant::now());
-            tracing::warn!("{what}");
+            tracing::warn!("{message}");
         }
     }
 }
 
-/// A connection that has not sent a request yet.
+/// The state of a connection that has not sent a request yet.
 struct Opening {
     read: usize,
     closed: Pin<Box<Sleep>>,
-    /// The end was reported. A reader may poll again.
+    /// Whether the timeout has been reported as end of stream. A reader may poll again after that.
     ended: bool,
 }
 
@@ -263,14 +270,14 @@ pub struct Connection {
     stream: Stream,
     tcp: TcpConnectInfo,
     activity: Arc<Activity>,
-    /// What the other side has proven, once the connection has begun.
+    /// The client's credentials, set once the handshake is complete.
     proven: Arc<OnceLock<Proven>>,
     /// Present until the connection has chosen its protocol.
     opening: Option<Opening>,
-    /// Where it goes if it becomes a link.
+    /// The receiver of this connection if it becomes a link.
     links: Option<mpsc::UnboundedSender<Link>>,
     room: Option<OwnedSemaphorePermit>,
-    /// Present once the server has closed its direction and discards what still arrives.
+    /// Present once the server has shut down its write side and discards what still arrives.
     linger: Option<Linger>,
 }
 
@@ -300,15 +307,15 @@ impl AsyncRead for Connection {
         let Some(opening) = &mut this.opening else { return read };
         if let Some(wire) = this.stream.take_link() {
             this.opening = None;
-            let (origin, room) = (this.connect_info(), this.room.take());
+            let (origin, slot) = (this.connect_info(), this.room.take());
             if let Some(links) = this.links.take() {
                 // The server may be stopping.
-                let _ = links.send(Link { wire, origin, room });
+                let _ = links.send(Link { wire, origin, room: slot });
             }
             return Poll::Ready(Ok(()));
         }
         if read.is_pending() {
-            // Report the end, as if the client had closed the connection.
+            // On timeout, report end of stream, as if the client had closed the connection.
             if !opening.ended {
                 ready!(opening.closed.as_mut().poll(cx));
                 opening.ended = true;
@@ -356,7 +363,7 @@ impl AsyncWrite for Connection {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        // One that takes nothing is not read either.
+        // Check for a close here too, because a connection that is blocked on writing is not being read.
         if this.activity.is_closed(cx) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
@@ -383,13 +390,19 @@ mod tests {
     use super::*;
 
     async fn listen(
-        most: usize,
-        patience: Duration,
+        max_connections: usize,
+        first_request_timeout: Duration,
     ) -> (SocketAddr, Pin<Box<dyn futures::Stream<Item = io::Result<Connection>> + Send>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         (
             listener.local_addr().unwrap(),
-            Box::pin(bounded(listener, most, patience, Arc::default(), None)),
+            Box::pin(bounded(
+                listener,
+                max_connections,
+                first_request_timeout,
+                Arc::default(),
+                None,
+            )),
         )
     }
 
@@ -398,7 +411,7 @@ mod tests {
         tokio::spawn(async move {
             let mut all = Vec::new();
             let read = connection.read_to_end(&mut all).await.unwrap_or(0);
-            // The end stays the end, however often it is asked for.
+            // Every further read also reports end of stream.
             assert_eq!(connection.read(&mut [0]).await.unwrap_or(0), 0);
             read
         })
@@ -426,13 +439,13 @@ mod tests {
 
     #[tokio::test]
     async fn one_that_does_not_ask_for_anything_is_closed_after_a_while() {
-        let patience = Duration::from_millis(50);
-        let (at, mut incoming) = listen(2, patience).await;
+        let first_request_timeout = Duration::from_millis(50);
+        let (at, mut incoming) = listen(2, first_request_timeout).await;
         let mut half = TcpStream::connect(at).await.unwrap();
         half.write_all(b"PRI").await.unwrap();
         let begun = Instant::now();
         assert_eq!(served(incoming.next().await.unwrap().unwrap()).await.unwrap(), 3);
-        assert!(begun.elapsed() >= patience);
+        assert!(begun.elapsed() >= first_request_timeout);
     }
 
     #[tokio::test]

@@ -1,6 +1,6 @@
-//! The bytes of an accepted connection, which begins with TLS or the proof of a server if the other side asks for that.
+//! The byte stream of an accepted connection, which starts with a TLS or peer handshake if the client requests one.
 //!
-//! **Invariant**: the beginning is handled when the connection is read, so it never delays others.
+//! **Invariant**: the handshake is driven by the connection's own reads, so it never delays other connections.
 
 use std::io;
 use std::pin::Pin;
@@ -16,15 +16,15 @@ use crate::guard::{Guard, Proven};
 
 pub(super) enum Stream {
     Begins(BoxFuture<'static, io::Result<(Wire, Vec<u8>, bool)>>),
-    /// With what was read at the beginning and has not been taken yet.
+    /// The open connection, with the unconsumed bytes that the handshake read ahead.
     Open(Wire, Vec<u8>),
-    /// The other side asks for a link: this connection ends for HTTP.
+    /// The client requested a link, so the connection is over as far as HTTP is concerned.
     Link(Wire),
     Failed,
 }
 
 impl Stream {
-    /// With `links`, the other side may ask for a link instead.
+    /// Starts the handshake. If `links` is set, the client may request a link instead of HTTP.
     pub(super) fn new(
         tcp: TcpStream,
         guard: Arc<Guard>,
@@ -38,7 +38,7 @@ impl Stream {
         }))
     }
 
-    /// The connection of a link, once.
+    /// Takes the connection if it has become a link.
     pub(super) fn take_link(&mut self) -> Option<Wire> {
         if !matches!(self, Self::Link(_)) {
             return None;
@@ -49,12 +49,12 @@ impl Stream {
         }
     }
 
-    /// Goes on until bytes can be read and written.
+    /// Drives the handshake until the connection is ready for I/O.
     fn open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<(&mut Wire, &mut Vec<u8>)>> {
-        if let Self::Begins(begins) = self {
-            let begun = ready!(begins.as_mut().poll(cx));
+        if let Self::Begins(pending) = self {
+            let result = ready!(pending.as_mut().poll(cx));
             *self = Self::Failed;
-            let (wire, read, is_link) = begun?;
+            let (wire, read, is_link) = result?;
             *self = if is_link { Self::Link(wire) } else { Self::Open(wire, read) };
         }
         Poll::Ready(match self {
@@ -72,9 +72,9 @@ impl Stream {
         if read.is_empty() {
             return Pin::new(wire).poll_read(cx, buf);
         }
-        let now = read.len().min(buf.remaining());
-        buf.put_slice(&read[..now]);
-        read.drain(..now);
+        let count = read.len().min(buf.remaining());
+        buf.put_slice(&read[..count]);
+        read.drain(..count);
         if read.is_empty() {
             *read = Vec::new();
         }

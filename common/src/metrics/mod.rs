@@ -1,8 +1,9 @@
-//! What monitoring systems read: the text format of Prometheus, or OpenMetrics for those that ask for it.
+//! Metrics in the Prometheus text format, or in OpenMetrics if the scraper requests it.
 //!
-//! The names are listed in `docs/monitoring.md`. They stay as they are: alerts and dashboards depend on them.
+//! The metric names are listed in `docs/monitoring.md`. They must not change, because alerts and dashboards depend on
+//! them.
 //!
-//! **Invariant**: a label has few values. Nothing that users choose is one.
+//! **Invariant**: labels have low cardinality, and never contain values that users choose.
 
 mod process;
 
@@ -23,24 +24,24 @@ const OPEN: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// The labels of a value.
 pub type Labels<'a> = &'a [(&'a str, &'a str)];
 
-/// Figures as text.
+/// Builds the text of a metrics response.
 pub struct Text {
     text: String,
-    /// In the format of OpenMetrics.
+    /// Whether to use the OpenMetrics format.
     open: bool,
 }
 
 impl Text {
-    /// Nothing yet, in the format that a request asks for.
+    /// Starts an empty response in the format that the request's `Accept` header asks for.
     #[must_use]
     pub fn wanted(headers: &HeaderMap) -> Self {
         let accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
         Self { text: String::new(), open: accepted.into_iter().any(|a| a.contains("openmetrics")) }
     }
 
-    /// Begins a figure. `kind` is one of the format.
+    /// Writes the `HELP` and `TYPE` lines of a metric.
     fn head(&mut self, name: &str, kind: &str, help: &str) {
-        // In OpenMetrics the ending of a counter is no part of its name.
+        // In OpenMetrics, the `_total` suffix is not part of a counter's name.
         let name = match name.strip_suffix("_total") {
             Some(stem) if self.open => stem,
             _ => name,
@@ -61,12 +62,12 @@ impl Text {
         let _ = writeln!(self.text, " {value}");
     }
 
-    /// Adds a figure that goes up and down.
+    /// Adds a gauge.
     pub fn gauge(&mut self, name: &str, help: &str, value: f64) {
         self.gauges(name, help, [(&[] as Labels<'_>, value)]);
     }
 
-    /// The same with a value for each of several labels.
+    /// Adds a gauge with one value per label set.
     pub fn gauges<'a>(
         &mut self,
         name: &str,
@@ -77,19 +78,19 @@ impl Text {
         values.into_iter().for_each(|(labels, value)| self.line(name, labels, value));
     }
 
-    /// Adds a figure that only grows, until the process ends. The name ends with `_total`.
+    /// Adds a counter. Its name must end with `_total`.
     pub fn counter(&mut self, name: &str, help: &str, value: f64) {
         self.head(name, "counter", help);
         self.line(name, &[], value);
     }
 
     /// Adds a histogram of durations.
-    pub fn histogram(&mut self, name: &str, help: &str, of: &Histogram) {
+    pub fn histogram(&mut self, name: &str, help: &str, histogram: &Histogram) {
         self.head(name, "histogram", help);
-        of.write(name, "", &mut self.text);
+        histogram.write(name, "", &mut self.text);
     }
 
-    /// The same with one for each value of a label.
+    /// Adds one histogram for each value of `label`.
     pub fn histograms<'a>(
         &mut self,
         name: &str,
@@ -98,12 +99,12 @@ impl Text {
         all: impl IntoIterator<Item = (&'a str, Histogram)>,
     ) {
         self.head(name, "histogram", help);
-        for (value, of) in all {
-            of.write(name, &format!("{label}=\"{value}\""), &mut self.text);
+        for (value, histogram) in all {
+            histogram.write(name, &format!("{label}=\"{value}\""), &mut self.text);
         }
     }
 
-    /// Those whose names begin so, and of which a manual has no row. For tests.
+    /// Returns the metrics with this prefix that have no table row in `manual`. This is for tests.
     #[must_use]
     pub fn missing_in(&self, manual: &str, prefix: &str) -> Vec<&str> {
         let types = self.text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
@@ -112,7 +113,7 @@ impl Text {
         names.filter(|name| name.starts_with(prefix)).filter(is_missing).collect()
     }
 
-    /// The answer to the request.
+    /// Finishes the HTTP response.
     #[must_use]
     pub fn answer(mut self) -> Response {
         if self.open {
@@ -125,17 +126,17 @@ impl Text {
     }
 }
 
-/// How long requests took, by their kind.
+/// Request latency histograms, by kind of request.
 #[derive(Debug, Default)]
 pub struct Requests(Mutex<BTreeMap<&'static str, Histogram>>);
 
 impl Requests {
-    /// Adds a request.
+    /// Records the latency of a request.
     pub fn add(&self, kind: &'static str, took: Duration) {
         self.0.lock().entry(kind).or_default().add(took);
     }
 
-    /// What there was until now.
+    /// Returns a snapshot of the histograms.
     #[must_use]
     pub fn all(&self) -> BTreeMap<&'static str, Histogram> {
         self.0.lock().clone()

@@ -1,4 +1,4 @@
-//! Figures of the process and of the server as such, which every server has.
+//! The process and server metrics that every server exports.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::level::Level;
 use crate::version;
 
 impl Text {
-    /// Adds them. `role` is the kind of server.
+    /// Adds the metrics common to all servers. `role` is the kind of server.
     pub fn server(&mut self, role: &str, guard: &Guard) {
         let labels = [("role", role), ("version", version::VERSION)];
         self.gauges("stela_info", "Which server this is; always 1.", [(&labels[..], 1.0)]);
@@ -23,12 +23,12 @@ impl Text {
         self.gauge("stela_clock_seconds", help, wall_ms() as f64 / 1000.0);
         self.histograms(
             "stela_request_seconds",
-            "How long calls took that are no part of a session, by method.",
+            "Latency of calls outside a session, by method.",
             "method",
             guard.requests.all(),
         );
         let refused = guard.refused.load(std::sync::atomic::Ordering::Relaxed);
-        let help = "Calls that were refused because of who sent them.";
+        let help = "Calls that failed authentication or authorization.";
         self.counter("stela_denied_total", help, refused as f64);
         let budget = &guard.budget;
         let help = "Bytes of clients' requests and responses that the server buffers.";
@@ -43,33 +43,29 @@ impl Text {
         let help =
             "Connections that were closed because they held buffers and transferred nothing.";
         self.counter("stela_stalled_connections_total", help, budget.closed() as f64);
-        if let Some(ends) = guard.certificate_ends() {
-            let left = ends.saturating_sub(Duration::from_millis(wall_ms()));
-            let help = "Seconds until the certificate of this server ends.";
+        if let Some(expiry) = guard.certificate_ends() {
+            let left = expiry.saturating_sub(Duration::from_millis(wall_ms()));
+            let help = "Seconds until the certificate of this server expires.";
             self.gauge("stela_certificate_left_seconds", help, left.as_secs_f64());
         }
-        let help = "Seconds since the nameservers confirmed who may do what.";
+        let help = "Seconds since the nameservers confirmed the access policy.";
         self.gauge("stela_rules_age_seconds", help, guard.rules.age().as_secs_f64());
         let time = process_time().as_secs_f64();
-        self.counter(
-            "process_cpu_seconds_total",
-            "Processor time that the process has used.",
-            time,
-        );
+        self.counter("process_cpu_seconds_total", "CPU time used by the process.", time);
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
         let kib = line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<f64>().ok());
         if let Some(kib) = kib {
-            let help = "Memory that the process has, with pages of mapped files.";
+            let help = "Resident memory of the process, including mapped files.";
             self.gauge("process_resident_memory_bytes", help, kib * 1024.0);
         }
         if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
             self.gauge("process_open_fds", "Open files and connections.", open.count() as f64);
         }
-        let most = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-        if let Some(most) = most {
-            let help = "The most open files and connections that the system allows.";
-            self.gauge("process_max_fds", help, most as f64);
+        let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+        if let Some(limit) = limit {
+            let help = "The limit on open files and connections.";
+            self.gauge("process_max_fds", help, limit as f64);
         }
     }
 }
