@@ -1,7 +1,7 @@
-//! The invariants of a state, and of a step from one state to the next.
+//! Checks the invariants of a state and of a state transition.
 //!
-//! Tests and the simulation check every state and every step with these functions, which return the first broken
-//! invariant. Nameservers do not call them.
+//! Tests and the simulation check every state and every transition with these functions, which return the first
+//! violation. Nameservers do not call them.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use crate::state::{
     State, Tablet,
 };
 
-/// An invariant that does not hold.
+/// A violated invariant.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Broken(pub String);
@@ -32,15 +32,15 @@ macro_rules! holds {
 /// Checks the invariants of a state.
 ///
 /// # Errors
-/// The first invariant that is broken.
+/// Returns the first violated invariant.
 pub fn state(state: &State) -> Result<(), Broken> {
     catalog(state)?;
     let mut switches = BTreeSet::new();
     for (key, partition) in &state.partitions {
         if let Some(switch) = partition.switch {
-            let goes_on = state.ops.get(&switch.op).is_some_and(|op| !op.status.is_final());
+            let is_open = state.ops.get(&switch.op).is_some_and(|op| !op.status.is_final());
             holds!(
-                goes_on && switches.insert(switch.op),
+                is_open && switches.insert(switch.op),
                 "the switch of {key} is not an op in progress"
             );
         }
@@ -72,7 +72,7 @@ pub fn state(state: &State) -> Result<(), Broken> {
     records(state)
 }
 
-/// Queued operations have not ended, and only the first has begun.
+/// Checks that all queued operations are open, and that only the first one has started.
 fn queue(state: &State, key: PartitionKey, partition: &Partition) -> Result<(), Broken> {
     for (at, id) in partition.queue.iter().enumerate() {
         let op = state.ops.get(id);
@@ -89,7 +89,7 @@ fn queue(state: &State, key: PartitionKey, partition: &Partition) -> Result<(), 
     Ok(())
 }
 
-/// Names are unique, numbers are below their counters, a table has all of its partitions (R37).
+/// Checks that names are unique, ids do not exceed their counters, and every table has all of its partitions (R37).
 fn catalog(state: &State) -> Result<(), Broken> {
     let mut names = BTreeSet::new();
     for (tid, table) in &state.tables {
@@ -129,8 +129,8 @@ fn catalog(state: &State) -> Result<(), Broken> {
     Ok(())
 }
 
-/// The invariants of one partition: the leader is in the in-sync set, the set is a subset of the replicas, and the
-/// history ends with the current epoch.
+/// Checks one partition: the leader is in the in-sync set, the set is a subset of the replicas, and the history ends
+/// with the current epoch.
 fn shape(key: PartitionKey, partition: &Partition) -> Result<(), Broken> {
     let distinct =
         |tablets: Vec<TabletId>| tablets.iter().collect::<BTreeSet<_>>().len() == tablets.len();
@@ -184,7 +184,7 @@ fn shape(key: PartitionKey, partition: &Partition) -> Result<(), Broken> {
     Ok(())
 }
 
-/// R14: a trusted member is in the set under the incarnation that is registered.
+/// Checks that every trusted member is in the set under its registered incarnation (R14).
 fn members(state: &State, key: PartitionKey, partition: &Partition) -> Result<(), Broken> {
     for replica in &partition.replicas {
         holds!(
@@ -213,7 +213,8 @@ fn members(state: &State, key: PartitionKey, partition: &Partition) -> Result<()
     Ok(())
 }
 
-/// R14: the list of starts ends with the registered run, which is not a superseded one.
+/// Checks that the list of starts ends with the registered incarnation, and that this incarnation is not superseded
+/// (R14).
 fn runs(id: TabletId, tablet: &Tablet) -> Result<(), Broken> {
     holds!(tablet.incarnation.0 != 0, "tablet {id} has no run");
     holds!(
@@ -228,7 +229,7 @@ fn runs(id: TabletId, tablet: &Tablet) -> Result<(), Broken> {
     Ok(())
 }
 
-/// Operations, sessions and settings.
+/// Checks operations, jobs, sessions and settings.
 fn records(state: &State) -> Result<(), Broken> {
     for (id, op) in &state.ops {
         holds!(id.0 != 0 && id.0 <= state.counters.op, "op {id} was never numbered");
@@ -243,8 +244,12 @@ fn records(state: &State) -> Result<(), Broken> {
     let open = state.ops.values().filter(queued_kind).count();
     let queued: usize = state.partitions.values().map(|p| p.queue.len()).sum();
     holds!(open == queued, "{open} ops have not ended, and {queued} are queued");
-    let going = state.jobs.values().filter(|job| !job.status.is_final()).count();
-    holds!(going <= 1 && state.jobs.len() <= JOBS, "{going} of {} jobs go on", state.jobs.len());
+    let open_jobs = state.jobs.values().filter(|job| !job.status.is_final()).count();
+    holds!(
+        open_jobs <= 1 && state.jobs.len() <= JOBS,
+        "{open_jobs} of {} jobs go on",
+        state.jobs.len()
+    );
     holds!(state.ops.len() <= OPS.max(open), "{} ops are remembered", state.ops.len());
     let mut used = BTreeSet::new();
     for (client, session) in &state.sessions {
@@ -269,11 +274,11 @@ fn records(state: &State) -> Result<(), Broken> {
     Ok(())
 }
 
-/// Checks the invariants of a step, which is one applied batch. (A real proposer cannot know the version that an
-/// earlier command of the same batch gives to a partition, so a partition has one leader per batch.)
+/// Checks the transition made by one applied batch. A partition gets at most one new leader per batch, because a real
+/// proposer cannot know the version that an earlier command of the same batch assigns.
 ///
 /// # Errors
-/// The first invariant that is broken.
+/// Returns the first violated invariant.
 pub fn step(before: &State, after: &State) -> Result<(), Broken> {
     holds!(
         after.level >= before.level,
@@ -300,7 +305,7 @@ pub fn step(before: &State, after: &State) -> Result<(), Broken> {
             let runs = (before.tablets.get(&is.leader), after.tablets.get(&is.leader));
             let restoring = |table: &Table| matches!(table.hidden, Some(Hidden::Restoring(_)));
             if before.tables.get(&key.tid).is_some_and(restoring) {
-                // Its rows are the first: nothing was acknowledged before.
+                // A table that is being restored has no acknowledged writes to lose.
             } else if was.epoch == is.epoch {
                 same_epoch(after, *key, was, is)?
             } else {
@@ -327,7 +332,7 @@ pub fn step(before: &State, after: &State) -> Result<(), Broken> {
     Ok(())
 }
 
-/// R37: numbers are never reused, and a drop is remembered until it is confirmed.
+/// Checks that ids are never reused, and that a drop stays on record until it is confirmed (R37).
 fn counters(before: &State, after: &State) -> Result<(), Broken> {
     let (was, is) = (&before.counters, &after.counters);
     let grow = is.table >= was.table
@@ -338,7 +343,7 @@ fn counters(before: &State, after: &State) -> Result<(), Broken> {
     for (tid, table) in &after.tables {
         let known = before.tables.get(tid).map(|t| t.created_index);
         holds!(
-            // A table that is adopted keeps its number.
+            // An adopted table keeps its id.
             known.map_or(tid.0 > was.table || table.created_index <= before.applied, |index| {
                 index == table.created_index
             }),
@@ -369,7 +374,7 @@ fn counters(before: &State, after: &State) -> Result<(), Broken> {
     Ok(())
 }
 
-/// Epochs and versions only grow, and what is recorded of an epoch does not change.
+/// Checks that epochs and versions never decrease, and that the record of an epoch never changes.
 fn epochs(key: PartitionKey, was: &Partition, is: &Partition) -> Result<(), Broken> {
     holds!(
         is.epoch >= was.epoch,
@@ -405,8 +410,8 @@ fn epochs(key: PartitionKey, was: &Partition, is: &Partition) -> Result<(), Brok
     Ok(())
 }
 
-/// R1, R7, R8: within an epoch the leader does not change, new members of the set are healthy, registered and not held,
-/// and a member stays untrusted until it leaves the set.
+/// Checks a transition within an epoch: the leader does not change, new members of the set are registered and not held,
+/// and an untrusted member stays untrusted until it leaves the set (R1, R7, R8).
 fn same_epoch(
     after: &State,
     key: PartitionKey,
@@ -437,7 +442,8 @@ fn same_epoch(
     Ok(())
 }
 
-/// R13: the next epoch has a trusted member of the old set as its leader, and no new member in its set.
+/// Checks a transition to the next epoch: unless the election is unclean, the leader is a trusted member of the old set
+/// and the set gains no member (R13).
 fn elected(
     (before, after): (Option<&Tablet>, Option<&Tablet>),
     key: PartitionKey,
@@ -464,7 +470,7 @@ fn elected(
         is.leader,
         was.in_sync
     );
-    // The next run may have registered afterwards, in the same batch.
+    // The next incarnation may have registered later in the same batch.
     let registered =
         before.into_iter().chain(after).any(|t| t.incarnation == is.leader_incarnation);
     holds!(registered, "{key} elected run {} of {}", is.leader_incarnation, is.leader);

@@ -1,6 +1,6 @@
 //! The commands that change the metadata, and their replies.
 //!
-//! The proposer adds ids, placement and time to the command. Applying it checks every precondition again.
+//! The proposer supplies ids, placement and time with the command. The state machine checks every precondition again.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use crate::op::{OpKind, OpStatus};
 use crate::order::Order;
 use crate::state::AUTO_BALANCE;
 
-/// The commands of one Raft entry, each with its own reply. A refused command changes nothing and does not stop the
+/// The commands of one Raft entry. Each gets its own reply. A rejected command changes nothing and does not affect the
 /// others.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Batch {
@@ -27,13 +27,13 @@ pub struct Batch {
     pub commands: Vec<Proposal>,
 }
 
-/// A command, with the id of its request if clients repeat it.
+/// A command, together with its request id if the client may retry it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Proposal {
-    /// Client and sequence number. A repetition gets the reply of the first.
+    /// The client id and sequence number. A retry gets the reply of the first attempt.
     #[serde(default)]
     pub request: Option<RequestId>,
-    /// Wall time of the proposer, ms.
+    /// The proposer's wall-clock time in milliseconds.
     pub now: u64,
     /// The command.
     pub command: Command,
@@ -44,93 +44,93 @@ pub struct Proposal {
 pub struct RequestId {
     /// A random number, chosen by the client.
     pub client: u64,
-    /// Starts at 1 and grows.
+    /// The sequence number, which starts at 1 and increases.
     pub seq: u64,
 }
 
-/// A change of the metadata.
+/// A change to the metadata.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Command {
-    /// The first command of a group, which names it.
+    /// Names the cluster. This is the first command of a Raft group.
     #[serde(rename = "Found")]
     Bootstrap {
         /// The cluster's name.
         cluster: String,
     },
-    /// A nameserver becomes controller, which raises the controller epoch.
+    /// Makes a nameserver the controller and increments the controller epoch.
     TakeOver {
         /// The nameserver.
         node: NodeId,
     },
-    /// `confset`.
+    /// Changes a setting (`confset`).
     SetConfig {
         /// The key.
         key: String,
         /// The value.
         value: String,
-        /// The operator, for the record.
+        /// Who changed the setting, for auditing.
         by: String,
     },
-    /// `createdb`.
+    /// Creates a database (`createdb`).
     CreateDatabase {
-        /// Its name.
+        /// The database name.
         name: String,
     },
-    /// `dropdb`; refused while it has tables.
+    /// Drops a database (`dropdb`). Rejected while the database has tables.
     DropDatabase {
-        /// Its name.
+        /// The database name.
         name: String,
     },
-    /// `create`: all or nothing. `tid` and `created_index` of the table are set by apply.
+    /// Creates a table atomically (`create`). The state machine assigns its `tid` and `created_index`.
     CreateTable {
         /// The table.
         table: Table,
-        /// The tablets of each partition. The first one leads. Empty: there were too few healthy tablets.
+        /// The tablets of each partition, leader first. Empty if there were too few healthy tablets.
         placement: Vec<Vec<TabletId>>,
     },
-    /// `drop`.
+    /// Drops a table (`drop`).
     DropTable {
-        /// Database.
+        /// The database name.
         db: String,
-        /// Name.
+        /// The table name.
         name: String,
     },
-    /// A tablet has deleted everything of a dropped table.
+    /// Confirms that a tablet has deleted all data of a dropped table.
     ConfirmDropped {
         /// The table.
         tid: TableId,
         /// The tablet.
         tablet: TabletId,
     },
-    /// A run of a tablet registers (R14).
+    /// Registers an incarnation of a tablet (R14).
     Register(Register),
-    /// A run of a tablet is declared offline. A later run is not affected. The elections of the partitions that it led
-    /// follow as [`Command::Elect`] in the same batch.
+    /// Declares an incarnation of a tablet offline. A later incarnation is not affected. Elections for the partitions
+    /// that it led follow as [`Command::Elect`] in the same batch.
     Offline {
         /// The tablet.
         tablet: TabletId,
-        /// The run.
+        /// The incarnation.
         incarnation: Incarnation,
-        /// The cluster decided it by itself.
+        /// Whether the cluster decided this automatically.
         auto: bool,
     },
-    /// The registered run of an offline tablet is heard again.
+    /// Declares an offline tablet online, because its registered incarnation sends heartbeats again.
     Online {
         /// The tablet.
         tablet: TabletId,
-        /// The run.
+        /// The incarnation.
         incarnation: Incarnation,
     },
     /// Elects a leader (R13).
     Elect(Elect),
-    /// R12: a planned switch. The leader is drained first, and the election follows its surrender.
+    /// Starts a planned switch (R12). The leader is drained first, and the election follows its surrender.
     Switch {
         /// The partition.
         key: PartitionKey,
-        /// The next leader; `None`: any suitable replica.
+        /// The next leader, or `None` for any suitable replica.
         target: Option<TabletId>,
     },
-    /// A planned switch took too long and is cancelled. Its operation fails.
+    /// Cancels a planned switch that timed out. Its operation fails.
     EndSwitch {
         /// The partition.
         key: PartitionKey,
@@ -139,41 +139,41 @@ pub enum Command {
         /// The reason, for operators.
         why: String,
     },
-    /// `stela table set`: changes options of a table.
+    /// Changes the options of a table (`stela table set`).
     SetTable {
-        /// Database.
+        /// The database name.
         db: String,
-        /// Name.
+        /// The table name.
         name: String,
-        /// The changes. They are stored like the other fields.
+        /// The changes, serialized inline with the other fields.
         #[serde(flatten)]
         changes: OptionChanges,
     },
     /// Changes an in-sync set (R7, R8).
     ChangeInSync(ChangeInSync),
-    /// The leader serves. For display only (R10).
+    /// Records that a leader has started serving (R10). For display only.
     Started {
         /// The partition.
         key: PartitionKey,
-        /// Its epoch.
+        /// The leader's epoch.
         epoch: Epoch,
         /// The leader's log end when the epoch began.
         start: Offset,
     },
-    /// A command of an operator.
+    /// Executes an operator command.
     Order(Order),
-    /// The first operation of a partition's queue begins.
+    /// Starts the first operation in a partition's queue.
     StartOp {
         /// The operation.
         op: OpId,
     },
-    /// The next step of an open operation: the old replica is removed.
+    /// Removes the old replica, as the second step of a migration.
     #[serde(rename = "TakeAway")]
     RemoveReplica {
         /// The operation.
         op: OpId,
     },
-    /// An operation ends. If it did not succeed, what it had begun is undone.
+    /// Ends an operation. If it did not succeed, its partial work is rolled back.
     EndOp {
         /// The operation.
         op: OpId,
@@ -182,14 +182,14 @@ pub enum Command {
         /// The reason, for operators.
         why: String,
     },
-    /// A tablet has deleted everything of a removed replica.
+    /// Confirms that a tablet has deleted all data of a removed replica.
     ConfirmRemoved {
         /// The partition.
         key: PartitionKey,
         /// The tablet.
         tablet: TabletId,
     },
-    /// The next operations of a job, in order for each partition.
+    /// Queues the next operations of a job. Those of one partition run in the given order.
     #[serde(rename = "GoOn")]
     ContinueJob {
         /// The job.
@@ -197,7 +197,7 @@ pub enum Command {
         /// The operations.
         work: Vec<Work>,
     },
-    /// A job ends.
+    /// Ends a job.
     EndJob {
         /// The job.
         job: JobId,
@@ -212,52 +212,54 @@ pub enum Command {
         op: OpId,
         /// The new status.
         status: OpStatus,
-        /// The current task's word.
+        /// The name of the current task.
         task: String,
     },
-    /// Operations that the cluster starts by itself, in order for each partition.
+    /// Queues maintenance operations, which the cluster starts automatically. Those of one partition run in the given
+    /// order.
     Maintain {
         /// The operations.
         work: Vec<Work>,
     },
-    /// Raises the format level in force.
+    /// Raises the active format level.
     SetLevel {
         /// The new level.
         level: Level,
     },
-    /// Removes a dropped table with its rows, or one whose restoring was given up.
+    /// Permanently removes a dropped table, or a table whose restore was abandoned.
     Purge {
         /// The table.
         tid: TableId,
     },
-    /// How a scheduled backup goes, for display.
+    /// Records the progress of a scheduled backup, for display.
     NoteBackup {
-        /// Its place.
+        /// The backup location.
         place: String,
-        /// Its status.
+        /// The status of the backup.
         status: OpStatus,
-        /// How far it is.
+        /// A description of the progress.
         task: String,
-        /// The reason for its final status.
+        /// The reason for the final status.
         why: String,
     },
-    /// Changes who may do what.
+    /// Changes the access policy.
     ChangeAccess(AccessChange),
-    /// All rows of these tables are restored from a backup: they are shown, and served.
+    /// Finishes a restore from a backup: the tables become visible and are served.
     EndRestore {
-        /// Of each table, the replicas of each partition that have its rows.
+        /// For each table and partition, the replicas that have the restored rows.
         restored: BTreeMap<TableId, Vec<Vec<Member>>>,
     },
-    /// How far the logs of tablets are on disk (R14).
+    /// Records how far the tablets' logs are synced to disk (R14).
     NoteSynced {
-        /// Of each tablet whose log has grown.
+        /// One entry for each tablet whose log has grown.
         logs: Vec<SyncedLog>,
     },
-    /// A member of the set lacks entries that another replica knows as committed (R14). It neither leads nor counts.
+    /// Marks a member as untrusted because it lacks entries that another replica knows to be committed (R14). The
+    /// member can then neither lead nor count as in sync.
     Distrust {
         /// The partition.
         key: PartitionKey,
-        /// The partition's version on which the proposer decided.
+        /// The partition version on which the decision was based.
         expected: Version,
         /// The member.
         tablet: TabletId,
@@ -265,8 +267,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// The format level that must be in force before this is proposed. A nameserver that knows only a lower level would
-    /// not understand the command, or would lose a part of it.
+    /// Returns the format level that must be active before this command is proposed. A nameserver that supports only a
+    /// lower level would not understand the command, or would drop part of it.
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
@@ -281,14 +283,16 @@ impl Command {
             | Self::NoteSynced { .. }
             | Self::Distrust { .. } => Level(3),
             Self::ChangeAccess(_) => Level(2),
-            // New tables get the mark when this is applied, whatever the command says.
+            // The state machine sets the `escaped` flag of a new table's indexes itself and ignores the value in the
+            // command.
             Self::CreateTable { table, .. } if table.hidden.is_none() => table.declared_level(),
             Self::CreateTable { table, .. } => {
                 Level(2).max(table.level()).max(table.options.level())
             }
             Self::SetTable { changes, .. } => changes.apply(Options::default()).level(),
             Self::SetConfig { key, .. } if key == AUTO_BALANCE => Level(3),
-            // It is proposed when every process knows the level that it names, and such a version knows the command.
+            // `SetLevel` is proposed only when every process supports the new level, and any such version understands
+            // the command.
             Self::SetLevel { .. }
             | Self::Bootstrap { .. }
             | Self::TakeOver { .. }
@@ -316,123 +320,124 @@ impl Command {
     }
 }
 
-/// A change of who may do what.
+/// A change to the access policy.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum AccessChange {
-    /// `stela access`: what is absent does not change.
+    /// Switches authentication or TLS on or off (`stela access`). `None` leaves a setting unchanged.
     Switch {
-        /// Everybody has to log in.
+        /// Whether authentication is required.
         on: Option<bool>,
-        /// Connections have to be encrypted.
+        /// Whether connections must be encrypted.
         tls: Option<bool>,
     },
-    /// A new user.
+    /// Creates a user.
     Create {
-        /// Its name.
+        /// The user name.
         name: String,
-        /// What it has.
+        /// The user's password hash, roles and tokens.
         user: User,
     },
     /// Changes a user.
     Change {
-        /// Its name.
+        /// The user name.
         name: String,
-        /// The hash of the new password; empty: none any more. Absent: it does not change.
+        /// The hash of the new password. An empty string removes the password, and `None` leaves it unchanged.
         password: Option<String>,
-        /// New roles by database; `None` takes one away.
+        /// The new roles by database. `None` revokes a role.
         roles: BTreeMap<String, Option<Role>>,
-        /// New tokens by name; `None` ends one.
+        /// The new tokens by name. `None` revokes a token.
         tokens: BTreeMap<String, Option<Token>>,
     },
     /// Removes a user.
     Remove {
-        /// Its name.
+        /// The user name.
         name: String,
     },
-    /// Whether servers talk to each other with TLS only.
+    /// Sets whether connections between servers must use TLS.
     ServersTls(bool),
-    /// The users of a backup, for a cluster without any.
+    /// Imports the users of a backup into a cluster that has none.
     Bring {
-        /// By name.
+        /// The users by name.
         users: BTreeMap<String, User>,
     },
 }
 
-/// How far the log of one run of a tablet is on disk.
+/// The synced log position of one tablet incarnation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SyncedLog {
     /// The tablet.
     pub tablet: TabletId,
-    /// The run.
+    /// The incarnation.
     pub incarnation: Incarnation,
     /// Everything before this position is on disk.
     pub upto: Position,
 }
 
-/// One operation of a job.
+/// An operation to be queued for a job or for maintenance.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Work {
     /// The kind of operation.
     pub kind: OpKind,
     /// The partition.
     pub key: PartitionKey,
-    /// The tablet that it is about.
+    /// The tablet that the operation acts on.
     pub tablet: TabletId,
-    /// The other tablet, if the kind has one.
+    /// The target tablet, if this kind of operation has one.
     pub to: Option<TabletId>,
 }
 
-/// R14: registers one run of a tablet process.
+/// Registers one incarnation of a tablet process (R14).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Register {
-    /// Its address.
+    /// The tablet's address.
     pub endpoint: String,
-    /// The last incarnation that is known to be registered, those tried since, and last the one of this run. Never
-    /// empty.
+    /// The last incarnation known to be registered, those that have tried to register since, and finally the current
+    /// one. Never empty.
     pub starts: Vec<Incarnation>,
-    /// The uuid of its directory.
+    /// The UUID of the tablet's directory.
     pub dir_uuid: String,
-    /// The boot id of its machine.
+    /// The boot id of the tablet's machine.
     pub boot_id: String,
-    /// The last stop was clean.
+    /// Whether the last shutdown was clean.
     pub clean: bool,
-    /// Partitions with unproven damage (R30).
+    /// The partitions with corruption that is not proven harmless (R30).
     pub damaged: Vec<PartitionKey>,
-    /// The highest number of a table of which it has data on disk. New tables get higher numbers (R37).
+    /// The highest table id for which the tablet has data on disk. New tables get higher ids (R37).
     #[serde(default)]
     pub highest: TableId,
-    /// The highest format level that the run knows; from level 2 on.
+    /// The highest format level that this incarnation supports. Set from level 2 on.
     #[serde(default, skip_serializing_if = "Level::is_first")]
     pub level: Level,
-    /// Where its log ended when it first started after its last registration; from level 3 on.
+    /// The end of the tablet's log at its first start after its last registration. Set from level 3 on.
     #[serde(default, skip_serializing_if = "Position::is_start")]
     pub log_end: Position,
 }
 
-/// R13: elects a leader, which begins a new epoch.
+/// Elects a leader, which starts a new epoch (R13).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Elect {
     /// The partition.
     pub key: PartitionKey,
-    /// The partition's version on which the proposer decided.
+    /// The partition version on which the decision was based.
     pub expected: Version,
     /// The new leader.
     pub leader: TabletId,
-    /// The run of the new leader.
+    /// The incarnation of the new leader.
     pub incarnation: Incarnation,
-    /// The cluster decided it by itself. Refused while `auto_failover` is off (R21).
+    /// Whether the cluster decided this automatically. Automatic elections are rejected while `auto_failover` is off
+    /// (R21).
     pub auto: bool,
     /// The leader that has surrendered (R12).
     pub surrendered: Option<TabletId>,
-    /// Set if the new leader may lack acknowledged writes. The text records what every replica was known to have. It is
-    /// an operator's decision (R16), or, with `auto`, the election of the longest log after all members lost their
-    /// tails (R15).
+    /// Set if the new leader may lack acknowledged writes. The text records the known log end of every replica. Such an
+    /// election is either an operator's decision (R16) or, with `auto`, the election of the longest log after all
+    /// members lost their tails (R15).
     #[serde(default)]
     pub unclean: Option<String>,
 }
 
 impl Elect {
-    /// The election of a whole copy, which the cluster decided by itself.
+    /// Returns an automatic, clean election of the given replica.
     #[must_use]
     pub fn automatic(
         key: PartitionKey,
@@ -443,21 +448,21 @@ impl Elect {
     }
 }
 
-/// R7, R8: a new in-sync set.
+/// A proposal for a new in-sync set (R7, R8).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ChangeInSync {
     /// The partition.
     pub key: PartitionKey,
     /// The epoch of the proposing leader.
     pub epoch: Epoch,
-    /// The partition's version on which it decided.
+    /// The partition version on which the proposal is based.
     pub expected: Version,
-    /// The new set. A member that becomes untrusted with this proposal has lost entries that it had acknowledged, as
-    /// the leader noticed (R6). A member that is untrusted already stays so, whatever the proposal says.
+    /// The new set. The leader marks a member as untrusted if it has lost entries that it had acknowledged (R6). A
+    /// member that is already untrusted stays untrusted, regardless of the proposal.
     pub in_sync: Vec<Member>,
     /// The proposing tablet.
     pub by: TabletId,
-    /// The run of the proposing tablet.
+    /// The incarnation of the proposing tablet.
     pub by_incarnation: Incarnation,
 }
 
@@ -466,21 +471,21 @@ pub struct ChangeInSync {
 pub enum Reply {
     /// The command was applied.
     Done,
-    /// `CreateTable`.
+    /// The id of the table that was created, adopted or undropped.
     Created(TableId),
-    /// `Register`.
+    /// The id of the tablet that registered.
     Registered(TabletId),
-    /// `TakeOver`.
+    /// The new controller epoch after `TakeOver`.
     Controller(u64),
-    /// `StartJob`.
+    /// The id of the job that was started.
     Job(JobId),
-    /// `ChangeInSync`, `Elect`: the new version of the partition.
+    /// The new version of the partition after `ChangeInSync` or `Elect`.
     Version(Version),
-    /// The command was refused and changed nothing.
+    /// The command was rejected and changed nothing.
     Refused {
         /// The number of a [`stela_types::code::Code`].
         code: i32,
-        /// The text.
+        /// The error message.
         text: String,
     },
 }
@@ -488,17 +493,18 @@ pub enum Reply {
 /// What the proposer of a [`ChangeInSync`] may conclude from the reply (R7).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// It took effect, and the partition has this version.
+    /// The proposal took effect, and the partition has this version.
     Applied(Version),
-    /// It did not take effect and never will, nor will any copy of it that is still on its way.
+    /// The proposal did not take effect and never will, nor will any retry that is still in flight.
     Rejected,
-    /// The partition has changed, perhaps by this very proposal. Its view with a higher version shows which.
+    /// The partition has changed, possibly through this very proposal. The proposer learns the outcome from a view with
+    /// a higher version.
     Unknown,
 }
 
 impl Reply {
-    /// The meaning of this reply for the proposer of a [`ChangeInSync`]. A stale version or epoch is no rejection: if a
-    /// proposal was sent twice, the first copy makes the second one stale.
+    /// Returns what this reply means for the proposer of a [`ChangeInSync`]. A stale version or epoch is not a
+    /// rejection: if a proposal was sent twice, the first attempt makes the second one stale.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         match self {
@@ -512,7 +518,7 @@ impl Reply {
         }
     }
 
-    /// The refusal, if this is one.
+    /// Returns the error if the command was rejected.
     #[must_use]
     pub fn refusal(&self) -> Option<Refusal> {
         match self {

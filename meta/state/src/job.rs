@@ -1,8 +1,8 @@
-//! Jobs: work over many partitions that an operator starts with one command and the leading nameserver carries out.
+//! Jobs: work on many partitions that an operator starts with one command and the leading nameserver executes.
 //!
-//! Invariants: a job is desired state, and its next step follows from the state ([`crate::plan`]). So it continues
-//! under the next controller, and an operator's program that is interrupted leaves nothing half-done. A job acts
-//! through operations only, and never changes the `auto_failover` setting. At most one job is open at a time.
+//! Invariants: a job describes a desired state, and its next step follows from the metadata ([`crate::plan`]). It
+//! therefore continues under the next controller, and interrupting the operator's CLI leaves nothing half-done. A job
+//! acts only through operations and never changes the `auto_failover` setting. At most one job is open at a time.
 
 use serde::{Deserialize, Serialize};
 use stela_types::ids::{PartitionKey, TabletId, Version};
@@ -12,20 +12,20 @@ use crate::op::OpStatus;
 /// The purpose of a job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum JobKind {
-    /// Every replica on a healthy tablet is recovered, and every partition gets a leader.
+    /// Recovers every replica on a healthy tablet and gives every partition a leader.
     RecoverData,
-    /// Replicas and leaders are spread over all tablets.
+    /// Balances replicas and leaders across all tablets.
     ScaleOut,
-    /// Tablets are emptied.
+    /// Moves all replicas off the given tablets.
     ScaleIn,
-    /// All leaders move away from a tablet.
+    /// Moves all leaders off a tablet.
     PreUpgrade,
-    /// The leaders that a `pre-upgrade` moved away move back.
+    /// Moves back the leaders that a `pre-upgrade` moved.
     PostUpgrade,
 }
 
 impl JobKind {
-    /// Its name in commands.
+    /// Returns the name that commands use for this kind.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -37,7 +37,7 @@ impl JobKind {
         }
     }
 
-    /// The kind with that name.
+    /// Returns the kind with the given name.
     #[must_use]
     pub fn parse(word: &str) -> Option<Self> {
         [Self::RecoverData, Self::ScaleOut, Self::ScaleIn, Self::PreUpgrade, Self::PostUpgrade]
@@ -51,7 +51,7 @@ impl JobKind {
 pub struct Moved {
     /// The partition.
     pub key: PartitionKey,
-    /// The tablet that got an additional replica for this time.
+    /// The tablet that received a temporary extra replica.
     #[serde(default)]
     pub extra: Option<TabletId>,
 }
@@ -59,32 +59,32 @@ pub struct Moved {
 /// A job.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Job {
-    /// Its purpose.
+    /// The kind of job.
     pub kind: JobKind,
-    /// The tablets that it is about. Empty for `recoverdata` and `scaleout`.
+    /// The tablets that the job acts on. Empty for `recoverdata` and `scaleout`.
     pub tablets: Vec<TabletId>,
-    /// A `pre-upgrade` leaves the leaders of partitions with one replica where they are.
+    /// Whether a `pre-upgrade` leaves the leaders of single-replica partitions in place.
     #[serde(default)]
     pub allow_single_replica: bool,
-    /// Its status.
+    /// The status of the job.
     pub status: OpStatus,
     /// The leaders that a `pre-upgrade` moved away.
     #[serde(default)]
     pub moved: Vec<Moved>,
-    /// The number of its operations that succeeded.
+    /// The number of operations that succeeded.
     #[serde(default)]
     pub done: u32,
-    /// The number of its operations that failed. They are repeated, up to a limit.
+    /// The number of operations that failed. They are retried, up to a limit.
     #[serde(default)]
     pub failed: u32,
-    /// When it began, in seconds of wall time.
+    /// The start time in Unix seconds.
     pub start: u64,
-    /// When it ended, in seconds of wall time; 0: it is open.
+    /// The end time in Unix seconds, or 0 while the job is open.
     #[serde(default)]
     pub end: u64,
-    /// The reason for its final status, for operators.
+    /// The reason for the final status, for operators.
     #[serde(default)]
     pub why: String,
-    /// The index of its last change.
+    /// The Raft index of the last change.
     pub version: Version,
 }

@@ -1,11 +1,11 @@
 //! The metadata of a cluster as a pure state machine, and the planner.
 //!
-//! [`State::apply`](state::State::apply) applies one batch of commands at one Raft index. Nothing else changes the
-//! state. It uses no clock and no random numbers, so every nameserver that applies the same log has the same state.
-//! [`plan`] compares the state with what tablets report, and returns the next safe commands.
+//! [`State::apply`](state::State::apply) applies one batch of commands at one Raft index, and is the only way to change
+//! the state. It uses no clock and no random numbers, so all nameservers that apply the same log have the same state.
+//! [`plan`] compares the state with the tablets' reports and returns the next safe commands.
 //!
-//! Invariants: nothing here uses a clock, a disk, the network or an unordered map; time is an input; every refusal is a
-//! value. [`check`] has the invariants of a state and of a step.
+//! Invariants: this crate uses no clock, disk, network or unordered map. Time is an input, and every rejection is
+//! returned as a value. [`check`] verifies the invariants of a state and of a state transition.
 
 pub mod apply;
 pub mod check;

@@ -1,21 +1,21 @@
-//! The rules that the simulation can break one at a time, to prove that it detects the mistake.
+//! Deliberate bugs that the simulation enables one at a time, to prove that it detects them.
 //!
-//! Invariants: the released binary uses [`NoMutations`] only, and every switch is a constant, so nothing of it is
-//! compiled in.
+//! Invariants: the released binary uses only [`NoMutations`]. Every switch is a constant, so the bugs are not compiled
+//! in.
 
-/// The planted mistakes. Each constant breaks one rule.
+/// A set of deliberate bugs. Each constant violates one rule.
 pub trait Mutations {
-    /// B2: elect by the largest offset, also outside the in-sync set (against R13).
+    /// B2: elects the replica with the largest offset, even outside the in-sync set (violates R13).
     const ELECT_OUTSIDE: bool = false;
-    /// B5b: add a member even if the proposal named another run of its process (against R8).
+    /// B5b: adds a member even if the proposal names another incarnation (violates R8).
     const ADD_ANY_INCARNATION: bool = false;
-    /// B10: a restart that cannot prove its copy stays a trusted member (against R14).
+    /// B10: keeps trusting a restarted member that cannot prove its replica intact (violates R14).
     const TRUST_ALL: bool = false;
-    /// B14: a tablet with an older image of its disk counts as one that has all of it (against R13, R14b).
+    /// B14: treats a tablet with a stale disk snapshot as complete (violates R13 and R14b).
     const TRUST_OLD_DISK: bool = false;
 }
 
-/// No mistake: the rules of every nameserver.
+/// The correct behavior, which every real nameserver uses.
 #[derive(Clone, Copy, Debug)]
 pub struct NoMutations;
 

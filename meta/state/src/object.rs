@@ -1,8 +1,8 @@
-//! The state as separate objects, each with its key: storage holds one record per object.
+//! A view of the state as separate keyed objects. Storage holds one record per object.
 //!
-//! Invariants: a state that is built from all objects of another one equals it. Applying a batch reports every key
-//! whose object changed, so that storage stays equal to the state if only these are written ([`State::get`] returns
-//! `None` for a deleted object).
+//! Invariants: a state built from all objects of another state equals that state. Applying a batch reports the key of
+//! every changed object, so writing only these objects keeps storage equal to the state. ([`State::get`] returns `None`
+//! for a deleted object.)
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,14 +40,14 @@ pub enum Key {
     Job(JobId),
     /// A setting.
     Config(String),
-    /// A client.
+    /// A client session.
     Session(u64),
 }
 
 /// The keys of the objects that a batch changed, created or deleted.
 pub type Changed = BTreeSet<Key>;
 
-/// Everything of which there is one.
+/// The singleton fields of the state.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Meta {
@@ -91,13 +91,13 @@ pub enum Object {
     Session(Session),
 }
 
-/// An object of another kind than its key: the storage is damaged.
+/// An object does not match the kind of its key, which means that storage is corrupt.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("object of another kind under key {0:?}")]
 pub struct Mismatch(pub Key);
 
 impl State {
-    /// The object with that key; `None`: there is none.
+    /// Returns the object with the given key, if it exists.
     #[must_use]
     pub fn get(&self, key: &Key) -> Option<Object> {
         Some(match key {
@@ -121,10 +121,10 @@ impl State {
         })
     }
 
-    /// Sets an object, as when the state is loaded.
+    /// Inserts or replaces an object. Used to load the state.
     ///
     /// # Errors
-    /// The object is not of the key's kind. Nothing changed.
+    /// Fails without a change if the object does not match the kind of the key.
     pub fn put(&mut self, key: Key, object: Object) -> Result<(), Mismatch> {
         match (key, object) {
             (Key::Meta, Object::Meta(meta)) => {
@@ -149,7 +149,7 @@ impl State {
         Ok(())
     }
 
-    /// Deletes the object with that key, if there is one. `Meta` is never deleted.
+    /// Deletes the object with the given key, if it exists. `Meta` is never deleted.
     pub fn remove(&mut self, key: &Key) {
         match key {
             Key::Meta => {}
@@ -166,7 +166,7 @@ impl State {
         }
     }
 
-    /// The keys of all objects.
+    /// Returns the keys of all objects.
     pub fn keys(&self) -> impl Iterator<Item = Key> {
         std::iter::once(Key::Meta)
             .chain(self.databases.keys().cloned().map(Key::Database))

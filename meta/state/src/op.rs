@@ -1,11 +1,11 @@
-//! Recorded operations: changes of one partition, under OpenMLDB's names.
+//! Operations: recorded changes to one partition, named as in OpenMLDB.
 //!
-//! An operation is desired state, with its progress. Its next step follows from the state and from what tablets report
-//! ([`crate::plan`]), never from having seen the last step. So the next controller continues where the last one
-//! stopped, and a repeated step does no harm.
+//! An operation describes a desired state and the progress towards it. Its next step follows from the metadata and the
+//! tablets' reports ([`crate::plan`]), never from having observed the previous step. A new controller therefore
+//! continues where the last one stopped, and repeating a step is harmless.
 //!
-//! Invariants: an operation that has ended never changes. An open one is in the queue of its partition, and only the
-//! first of a queue has begun.
+//! Invariants: a finished operation never changes. An open operation is in its partition's queue, and only the head of
+//! the queue can be running.
 
 use serde::{Deserialize, Serialize};
 use stela_types::ids::{JobId, OpId, PartitionKey, TabletId, Version};
@@ -17,9 +17,9 @@ pub enum OpStatus {
     Inited,
     /// Running.
     Doing,
-    /// It succeeded.
+    /// Succeeded.
     Done,
-    /// It failed.
+    /// Failed.
     Failed,
     /// Stopped by an operator, or because `auto_failover` was turned off.
     Canceled,
@@ -32,7 +32,7 @@ impl OpStatus {
         matches!(self, Self::Done | Self::Failed | Self::Canceled)
     }
 
-    /// The name in `showopstatus`.
+    /// Returns the name shown by `showopstatus`.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -70,12 +70,12 @@ pub enum OpKind {
     UpdatePartitionStatus,
     /// The rows of a partition are added to a new index.
     AddIndex,
-    /// A backup of the whole cluster; it belongs to no partition.
+    /// The entire cluster is backed up. This operation belongs to no partition.
     Backup,
 }
 
 impl OpKind {
-    /// The name in `showopstatus`.
+    /// Returns the name shown by `showopstatus`.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -94,19 +94,19 @@ impl OpKind {
         }
     }
 
-    /// Returns whether it copies a partition to a tablet. Only a few of these run at a time.
+    /// Returns whether the operation copies a partition to a tablet. Only a few transfers run concurrently.
     #[must_use]
     pub fn is_transfer(self) -> bool {
         matches!(self, Self::AddReplica | Self::Migrate)
     }
 
-    /// Returns whether it changes the leader.
+    /// Returns whether the operation changes the leader.
     #[must_use]
     pub fn is_switch(self) -> bool {
         matches!(self, Self::ChangeLeader | Self::ReLoadTable)
     }
 
-    /// Its first task.
+    /// Returns the task with which the operation starts.
     #[must_use]
     pub fn first_task(self) -> Task {
         match self {
@@ -145,12 +145,12 @@ pub enum Task {
     MakeSnapshot,
     /// A replica is held or released.
     UpdatePartitionStatus,
-    /// Rows are read and sent to the partitions where the index has them.
+    /// Rows are read and sent to the partitions that own their keys in the new index.
     ExtractIndexData,
 }
 
 impl Task {
-    /// The name in `showopstatus`.
+    /// Returns the name shown by `showopstatus`.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -172,7 +172,7 @@ impl Task {
 /// A recorded operation.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Op {
-    /// Its kind.
+    /// The kind of operation.
     pub kind: OpKind,
     /// The database of the table. It is kept when the table is dropped.
     pub db: String,
@@ -180,46 +180,47 @@ pub struct Op {
     pub name: String,
     /// The partition.
     pub key: PartitionKey,
-    /// The tablet that it is about.
+    /// The tablet that the operation acts on.
     pub tablet: TabletId,
-    /// Its status.
+    /// The status of the operation.
     pub status: OpStatus,
-    /// The cluster started it by itself (R21).
+    /// Whether the cluster started the operation automatically (R21).
     pub auto: bool,
-    /// The name of the current task, or of the task that failed. Empty: none.
+    /// The name of the current task or of the task that failed. Empty if there is none.
     #[serde(default)]
     pub task: String,
-    /// When it began, in seconds of wall time; 0: it has not begun.
+    /// The start time in Unix seconds, or 0 if the operation has not started.
     pub start: u64,
-    /// When it ended, in seconds of wall time; 0: it is open.
+    /// The end time in Unix seconds, or 0 while the operation is open.
     pub end: u64,
-    /// The index of its last change.
+    /// The Raft index of the last change.
     pub version: Version,
-    /// The other tablet: the place of the new replica, or the next leader.
+    /// The target tablet, which receives the new replica or becomes the leader.
     #[serde(default)]
     pub to: Option<TabletId>,
-    /// The operation that started it.
+    /// The operation that started this one.
     #[serde(default)]
     pub parent: Option<OpId>,
-    /// The job that started it.
+    /// The job that started this operation.
     #[serde(default)]
     pub job: Option<JobId>,
-    /// How many operations of its kind may run for its tablet at a time; 0: any number.
+    /// How many operations of this kind may run concurrently for the tablet. 0 means unlimited.
     #[serde(default)]
     pub limit: u32,
-    /// The former leader is held after the change (`offlineendpoint`).
+    /// Whether the former leader is held after the switch (`offlineendpoint`).
     #[serde(default)]
     pub hold: bool,
-    /// The reason for its final status, for operators.
+    /// The reason for the final status, for operators.
     #[serde(default)]
     pub why: String,
-    /// The cluster began it to rebuild replicas or to spread them. It ends when that is turned off. From level 3 on.
+    /// Whether the cluster started the operation to rebuild or rebalance replicas. Turning that feature off cancels it
+    /// if it is still queued. Set from level 3 on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub maintains: bool,
 }
 
 impl Op {
-    /// The tablet to which it copies the partition while it runs.
+    /// Returns the tablet to which the operation copies the partition, if it is a transfer.
     #[must_use]
     pub fn copies_to(&self) -> Option<TabletId> {
         self.to.filter(|_| self.kind.is_transfer())

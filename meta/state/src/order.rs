@@ -1,7 +1,7 @@
-//! The commands of operators, with the names that operators use.
+//! Operator commands, which identify tables and tablets by name.
 //!
-//! Applying an order looks up its names and checks everything in one step. An order is carried out as a whole, or
-//! refused with the texts of OpenMLDB's nameserver, and then nothing has changed.
+//! Applying an order resolves its names and checks all preconditions in one step. An order is either executed entirely,
+//! or rejected without any change and with the messages of OpenMLDB's nameserver.
 
 use serde::{Deserialize, Serialize};
 use stela_types::ids::{Epoch, JobId, OpId, TableId};
@@ -11,17 +11,17 @@ use stela_types::schema::{Column, Index, Table, Ttl};
 use crate::job::JobKind;
 use crate::op::OpStatus;
 
-/// A table, by name or by number.
+/// A reference to a table, by name or by id.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TableRef {
     /// By name.
     Name {
-        /// Its database; empty: none.
+        /// The database name, or empty for a table without a database.
         db: String,
-        /// Its name.
+        /// The table name.
         name: String,
     },
-    /// By number.
+    /// By id.
     Id(TableId),
 }
 
@@ -32,27 +32,27 @@ pub enum Candidate {
     IfNobodyLeads,
     /// Any suitable replica.
     Auto,
-    /// The replica on that tablet.
+    /// The replica on the tablet with this endpoint.
     Endpoint(String),
 }
 
-/// A line of `settablepartition`.
+/// One replica in the input of `settablepartition`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Row {
     /// The tablet of the replica.
     pub endpoint: String,
-    /// It is the leader, or was.
+    /// Whether the replica is or was the leader.
     pub leader: bool,
-    /// It is alive.
+    /// Whether the replica is alive.
     pub alive: bool,
 }
 
-/// The operations to delete.
+/// Selects the operations to delete.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Which {
-    /// The operation with that id. An open one is cancelled.
+    /// The operation with this id. It is canceled first if it is open.
     Id(OpId),
-    /// The operations with that final status, of one database or, if `db` is empty, of all.
+    /// The operations with the given final status, in one database or, if `db` is empty, in all.
     Ended {
         /// The status.
         status: OpStatus,
@@ -61,34 +61,35 @@ pub enum Which {
     },
 }
 
-/// A partition as tablets have it.
+/// A partition as found on the tablets.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Adopted {
     /// The highest epoch in which one of its replicas acted.
     pub epoch: Epoch,
-    /// The tablets that have a replica. Of a known table, it is enough to name those that are missing.
+    /// The tablets that have a replica. For a known table, only those missing from the metadata need to be listed.
     pub endpoints: Vec<String>,
 }
 
 /// A change of a table's definition.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Alter {
-    /// Another time to live for one index or for all.
+    /// Sets the TTL of one index or of all indexes.
     Ttl {
         /// The time to live.
         ttl: Ttl,
-        /// The index; empty: all.
+        /// The index name, or empty for all indexes.
         index: String,
     },
-    /// Adds a column, which may be null.
+    /// Adds a nullable column.
     AddColumn(Column),
-    /// One more index; rows that are there are not found by it until they are written again.
+    /// Adds an index. Existing rows are backfilled if the table has a schema. Otherwise the index finds them only after
+    /// they are written again.
     AddIndex(Index),
     /// Deletes an index.
     DeleteIndex(String),
 }
 
-/// An order.
+/// An operator command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Order {
     /// `addreplica`.
@@ -111,13 +112,13 @@ pub enum Order {
     },
     /// `migrate`.
     Migrate {
-        /// The tablet that has the replicas.
+        /// The source tablet.
         from: String,
         /// The table.
         table: TableRef,
         /// The partitions.
         pids: Vec<u32>,
-        /// The tablet that gets them.
+        /// The destination tablet.
         to: String,
     },
     /// `changeleader`.
@@ -128,23 +129,23 @@ pub enum Order {
         pid: u32,
         /// The next leader.
         candidate: Candidate,
-        /// The order is accepted while `auto_failover` is on, too.
+        /// Whether the order is also accepted while `auto_failover` is on.
         always: bool,
     },
     /// `offlineendpoint`.
     OfflineEndpoint {
         /// The tablet.
         endpoint: String,
-        /// How many operations may run at a time; 0: any number.
+        /// How many operations may run concurrently. 0 means unlimited.
         concurrency: u32,
     },
     /// `recoverendpoint`.
     RecoverEndpoint {
         /// The tablet.
         endpoint: String,
-        /// The tablet leads the same partitions again afterwards.
+        /// Whether the tablet gets back the leadership of the partitions that it led before.
         need_restore: bool,
-        /// How many operations may run at a time; 0: any number.
+        /// How many operations may run concurrently. 0 means unlimited.
         concurrency: u32,
     },
     /// `recovertable`.
@@ -160,11 +161,11 @@ pub enum Order {
     SetAlive {
         /// The table.
         table: TableRef,
-        /// The partition; `None`: all.
+        /// The partition, or `None` for all partitions.
         pid: Option<u32>,
         /// The tablet.
         endpoint: String,
-        /// `yes`.
+        /// `true` (`yes`) releases the replicas, and `false` holds them.
         alive: bool,
     },
     /// `settablepartition`.
@@ -194,47 +195,48 @@ pub enum Order {
     SetSdkEndpoint {
         /// The tablet.
         server: String,
-        /// The address for clients in other networks; empty: none.
+        /// The address for clients in other networks. An empty string removes it.
         endpoint: String,
     },
     /// `cancelop`.
     CancelOp(OpId),
     /// `deleteop`.
     DeleteOps(Which),
-    /// `stela ops recoverdata` and the like.
+    /// Starts a job, such as `stela ops recoverdata`.
     StartJob {
-        /// Its kind.
+        /// The kind of job.
         kind: JobKind,
-        /// The tablets that it is about.
+        /// The tablets that the job acts on.
         endpoints: Vec<String>,
-        /// Leaders of partitions with one replica may stay where they are.
+        /// Whether the leaders of single-replica partitions may stay in place.
         allow_single_replica: bool,
     },
-    /// Ends a job at its present step.
+    /// Cancels a job. Its running operations still finish.
     CancelJob(JobId),
-    /// `stela cluster forget`: a tablet that is gone for good.
+    /// `stela cluster forget`: removes a tablet that is permanently gone.
     Forget {
         /// The tablet.
         endpoint: String,
     },
-    /// `stela cluster adopt`: copies that tablets have and the metadata does not name, after the nameservers were lost.
+    /// `stela cluster adopt`: adds replicas that exist on tablets but not in the metadata, after the nameservers were
+    /// lost.
     Adopt {
-        /// The definition of their table, with its number and its creation. If it is unknown, it is added.
+        /// The table definition, including its id and creation index. An unknown table is added.
         table: Table,
-        /// Its partitions, in order.
+        /// The table's partitions, in order.
         partitions: Vec<Adopted>,
     },
     /// `undrop`.
     Undrop {
         /// The dropped table.
         table: TableRef,
-        /// Its new name; empty: the one that it had.
+        /// The new name, or empty to keep the old one.
         name: String,
     },
 }
 
 impl Order {
-    /// The format level that must be in force before this is ordered.
+    /// Returns the format level that this order requires.
     #[must_use]
     pub fn level(&self) -> Level {
         match self {

@@ -1,8 +1,8 @@
-//! The placement of a new table's replicas.
+//! Chooses the tablets for the replicas of a new table.
 //!
-//! Invariants: every partition gets as many different healthy tablets as it has replicas. The tablet that leads the
-//! fewest partitions leads it, or the most if leaders are kept together, and the tablets with the fewest replicas
-//! follow. Ties are decided by the order of the endpoints, so that the same state always gives the same placement.
+//! Invariants: the replicas of a partition are on distinct healthy tablets. The leader is the tablet that leads the
+//! fewest partitions, or the most if leaders are kept together. The followers are the tablets with the fewest replicas.
+//! Ties are broken by endpoint, so the same state always yields the same placement.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ struct Load {
     leaders: usize,
 }
 
-/// The tablets of each partition. The first one leads. `None`: there are fewer healthy tablets than replicas.
+/// Returns the tablets of each partition, leader first, or `None` if there are fewer healthy tablets than replicas.
 #[must_use]
 pub fn place(state: &State, partitions: u32, replicas: u32) -> Option<Vec<Vec<TabletId>>> {
     let mut tablets: Vec<(&str, TabletId)> = state
@@ -37,7 +37,7 @@ pub fn place(state: &State, partitions: u32, replicas: u32) -> Option<Vec<Vec<Ta
     Some((0..partitions).map(|_| named(row(&mut load, wanted, together))).collect())
 }
 
-/// The present load of each tablet, in the order of `tablets`.
+/// Returns the current load of each tablet, in the order of `tablets`.
 fn loads(state: &State, tablets: &[(&str, TabletId)]) -> Vec<Load> {
     let mut by_id: BTreeMap<TabletId, Load> = BTreeMap::new();
     for partition in state.partitions.values() {
@@ -49,7 +49,7 @@ fn loads(state: &State, tablets: &[(&str, TabletId)]) -> Vec<Load> {
     tablets.iter().map(|(_, id)| by_id.get(id).copied().unwrap_or_default()).collect()
 }
 
-/// The tablets of one partition: the leader, then the others in the order after it, wrapping around.
+/// Places one partition. Returns the leader, then the followers in cyclic order after it.
 fn row(load: &mut [Load], wanted: usize, together: bool) -> Vec<usize> {
     let count = load.len();
     let rank = |at: &usize| {

@@ -1,11 +1,16 @@
-//! The state with which one nameserver goes on alone after most others were lost for good.
+//! Builds the state from which a single nameserver restarts the Raft group after a permanent loss of quorum.
 //!
-//! Invariants: its last changes may be missing. So every number is higher than any that the lost ones may have given,
-//! and tablets obey the new group. Replicas may have moved since: no partition is served until an operator has had all
-//! tablets asked for their copies (`stela cluster adopt`). No copy is trusted: a partition waits until all replicas have
-//! reported, and the longest log leads (R15). A tablet that cannot come back is left behind by an operator (R16). A
-//! dropped table may have been shown since, so it can be brought back from that time on. So can one that was being
-//! restored, but only if its tablets know that this has ended: otherwise it may have a part of its rows.
+//! The surviving state may lack the most recent changes, which leads to these invariants.
+//!
+//! Every id and epoch is advanced beyond any that the lost nameservers may have assigned, so tablets accept the new
+//! group.
+//!
+//! Replicas may have moved, so no partition is served until an operator has collected the replicas of all tablets
+//! (`stela cluster adopt`). No replica is trusted: a partition waits until all replicas have reported, and the longest
+//! log leads (R15). If a tablet cannot come back, an operator elects a leader without it (R16).
+//!
+//! A dropped table may have been undropped, so its retention starts again. A table that was being restored can also be
+//! undropped, but only if its tablets know that the restore finished, because it may otherwise be incomplete.
 
 use stela_types::ids::{Epoch, Incarnation, TabletId, Version};
 use stela_types::level::Level;
@@ -15,20 +20,21 @@ use stela_types::wire::Member;
 use crate::op::OpStatus;
 use crate::state::{Doubt, HISTORY, Leadership, State};
 
-/// The lost nameservers have given fewer epochs than this since the last known one.
+/// An upper bound on the epochs that the lost nameservers may have assigned since the last known one.
 pub(crate) const EPOCHS: u64 = 1 << 20;
-/// The same for tables, tablets, operations and jobs.
+/// The corresponding bound for the ids of tables, tablets, operations and jobs.
 const NUMBERS: u32 = 1 << 12;
-/// The run of every tablet until it registers again: the last registration may be among the lost changes.
+/// The placeholder incarnation of every tablet until it registers again, since its last registration may be among the
+/// lost changes.
 pub const UNKNOWN_RUN: Incarnation = Incarnation(1);
 
 impl State {
-    /// The state after such a recovery, as of the entry at `index`, which is higher than any of the lost group. `now` is
-    /// the time, ms since 1970.
+    /// Returns the recovered state as of Raft index `index`, which must be higher than any index of the lost group.
+    /// `now` is the time in Unix milliseconds.
     #[must_use]
     pub fn recovered(mut self, index: u64, now: u64) -> Self {
         self.applied = index;
-        // Lower levels keep the state that their first release made here.
+        // Lower levels must produce the same state as the release that introduced them.
         let doubts = self.level >= Level(3);
         for table in self.tables.values_mut() {
             table.hidden = match table.hidden {

@@ -1,7 +1,7 @@
 //! The metadata that the nameservers replicate through Raft. Offsets, counts and sizes are not part of it.
 //!
-//! Invariants ([`crate::check`]): the epoch and the version of a partition only grow; its leader is in its in-sync set,
-//! which is a subset of its replicas and never empty; ids are never reused (R37).
+//! Invariants ([`crate::check`]): the epoch and the version of a partition never decrease. Its leader is in its in-sync
+//! set, which is a non-empty subset of its replicas. Ids are never reused (R37).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,11 +18,11 @@ use stela_types::wire::{Member, View};
 use crate::job::{Job, JobKind};
 use crate::op::Op;
 
-/// The whole state.
+/// The complete metadata of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct State {
-    /// The cluster's name, set by the first command of a group.
+    /// The cluster's name, set by the first command of a Raft group.
     pub cluster: String,
     /// Databases by name, with the version that created them.
     pub databases: BTreeMap<String, Version>,
@@ -42,34 +42,34 @@ pub struct State {
     pub jobs: BTreeMap<JobId, Job>,
     /// Settings.
     pub config: BTreeMap<String, Setting>,
-    /// The last reply to each client, for repeated requests.
+    /// The last reply to each client, for deduplicating retries.
     pub sessions: BTreeMap<u64, Session>,
-    /// The last numbers that were assigned.
+    /// The most recently assigned ids.
     pub counters: Counters,
-    /// The nameserver that became controller last, and its epoch.
+    /// The most recent controller and its epoch.
     pub controller: Controller,
-    /// The last index applied.
+    /// The last applied Raft index.
     pub applied: u64,
-    /// The format level in force; it only grows.
+    /// The active format level, which never decreases.
     #[serde(skip_serializing_if = "Level::is_first")]
     pub level: Level,
 }
 
-/// The last numbers that were assigned. They only grow (R37).
+/// The most recently assigned ids. They never decrease (R37).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Counters {
-    /// Tables.
+    /// The last table id.
     pub table: u32,
-    /// Tablets.
+    /// The last tablet id.
     pub tablet: u32,
-    /// Operations.
+    /// The last operation id.
     pub op: u64,
-    /// Jobs.
+    /// The last job id.
     pub job: u64,
-    /// Client sessions. Orders their eviction.
+    /// The number of client requests so far, which orders the eviction of sessions.
     pub session: u64,
-    /// Unclean elections of partitions that are gone. From level 3 on.
+    /// The number of unclean elections in partitions that no longer exist. Counted from level 3 on.
     #[serde(skip_serializing_if = "is_zero")]
     pub uncleans: u64,
 }
@@ -79,13 +79,13 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// The controller. Every call to a tablet carries `epoch`, and tablets refuse lower ones.
+/// The nameserver that acts as controller. Every call to a tablet carries `epoch`, and tablets reject lower epochs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Controller {
-    /// Grows by one with each nameserver that becomes controller.
+    /// The controller epoch, incremented whenever a nameserver takes over.
     pub epoch: u64,
-    /// That nameserver.
+    /// The nameserver that took over last.
     pub node: NodeId,
 }
 
@@ -98,55 +98,59 @@ pub struct Partition {
     pub epoch: Epoch,
     /// The leader of that epoch.
     pub leader: TabletId,
-    /// The run of the leader (R1).
+    /// The leader's incarnation, to which the epoch belongs (R1).
     pub leader_incarnation: Incarnation,
     /// The in-sync set. Never empty.
     pub in_sync: Vec<Member>,
-    /// The index of the last change of this partition. Decisions about it name the version on which they were made. The
-    /// version also changes when a replica outside the set registers or is heard again, so that a proposal that was
-    /// refused cannot take effect later (R7). Fields for display and for R20b do not change it.
+    /// The Raft index of the last change to this partition. Every decision about the partition names the version on
+    /// which it was based. The version also changes when a replica outside the in-sync set registers or comes back
+    /// online, so that a rejected proposal cannot take effect later (R7). Fields that are only for display, and those
+    /// that record a rejected shrink (R20b), do not change it.
     pub version: Version,
-    /// Each epoch and how it began, limited to the last [`HISTORY`].
+    /// The last [`HISTORY`] epochs and how each began.
     pub history: Vec<Leadership>,
-    /// Wall time of the last refusal of a removal that would have left one member while the removed were healthy, ms.
-    /// That is refused once per 10 s (R20b).
+    /// When a shrink was last rejected, in wall-clock milliseconds. A proposal that removes all other members although
+    /// they are healthy is rejected once per 10 s (R20b).
     #[serde(default)]
     pub refused_shrink_at: u64,
-    /// The epoch of that refusal. As long as it is the current epoch, the planner elects another replica. 0: a change
-    /// of the set has succeeded in it since.
+    /// The epoch of the last rejected shrink. While this is the current epoch, the planner elects another replica. A
+    /// successful change of the in-sync set resets it to 0.
     #[serde(default)]
     pub refused_shrink_epoch: Epoch,
-    /// The last epoch that began with an unclean election (R15, R16), even if the history no longer has it. 0: none.
+    /// The last epoch that began with an unclean election (R15, R16), even if it is no longer in the history, or 0 if
+    /// there was none.
     #[serde(default)]
     pub last_unclean: Epoch,
     /// The number of unclean elections (R35).
     #[serde(default)]
     pub uncleans: u64,
-    /// The planned switch that is under way (R12).
+    /// The planned switch in progress (R12).
     #[serde(default)]
     pub switch: Option<Switch>,
-    /// Its open operations in the order of their execution, one at a time.
+    /// The open operations, which run one at a time in this order.
     #[serde(default)]
     pub queue: Vec<OpId>,
-    /// Its table had `sync=interval` at some time. Since then a replica whose machine went down without a clean stop is
-    /// not trusted (R14), whatever the option is now: writes that it acknowledged under the old option may be lost.
+    /// Whether the table has ever had `sync=interval`. If so, a replica whose machine went down without a clean
+    /// shutdown is not trusted (R14), regardless of the current option, because writes acknowledged under the old
+    /// option may be lost.
     #[serde(default)]
     pub may_lose_tail: bool,
-    /// The metadata may be older than the last move of a replica, so tablets may have copies that it does not name. No
-    /// leader is elected until `stela cluster adopt` has named them. From level 2 on.
+    /// Whether tablets may have replicas that are not listed here, because the metadata may predate the last replica
+    /// move. No leader is elected until `stela cluster adopt` has added them. Set from level 2 on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub copies_unknown: bool,
-    /// When the nameservers last began again with a state that may lack unclean elections. From level 3 on.
+    /// The Raft index at which the nameservers were last recovered from a state that may lack unclean elections. Set
+    /// from level 3 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub began_again: Option<Version>,
 }
 
-/// A planned switch that is under way (R12).
+/// A planned switch in progress (R12).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Switch {
-    /// The next leader; `None`: any suitable replica.
+    /// The next leader, or `None` for any suitable replica.
     pub target: Option<TabletId>,
-    /// The operation that records it.
+    /// The operation that tracks the switch.
     pub op: OpId,
 }
 
@@ -155,32 +159,34 @@ pub struct Switch {
 pub struct Replica {
     /// The tablet.
     pub tablet: TabletId,
-    /// It led, and was replaced while it was offline or held. It is shown as `leader`/`no` until it is in sync again.
+    /// Whether the replica was replaced as leader while it was offline or held. It is shown as `leader`/`no` until it
+    /// is in sync again.
     #[serde(default)]
     pub was_leader: bool,
-    /// Held back by an operator, or by a restart while `auto_failover` was off (R21, R22).
+    /// Whether the replica is held, either by an operator or by a restart while `auto_failover` was off (R21, R22). A
+    /// held replica is neither elected nor added to the in-sync set.
     #[serde(default)]
     pub held: bool,
-    /// Why it is untrusted as a member of the set.
+    /// The reason why the replica is untrusted, if it is an untrusted member of the in-sync set.
     #[serde(default)]
     pub doubt: Option<Doubt>,
 }
 
-/// Why a member cannot prove that it has everything that it acknowledged (R14). Later variants are worse.
+/// The reason why a member cannot prove that it has every write it acknowledged (R14). Later variants are worse.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Doubt {
-    /// Its machine went down without a clean stop. Only writes that `sync=interval` had not synced may be lost.
+    /// The machine went down without a clean shutdown. Only writes that `sync=interval` had not synced may be lost.
     Tail,
-    /// It joined its leader with fewer entries than it had acknowledged (R6).
+    /// The replica rejoined its leader with fewer entries than it had acknowledged (R6).
     Lost,
-    /// Its copy is damaged (R30).
+    /// The replica is corrupt (R30).
     Damage,
-    /// It has another disk than before, or an older image of it.
+    /// The disk was replaced, or restored from a stale snapshot.
     Disk,
 }
 
 impl Doubt {
-    /// A text for operators.
+    /// Returns a description for operators.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
@@ -192,24 +198,24 @@ impl Doubt {
     }
 }
 
-/// How an epoch began.
+/// The record of an epoch and how it began.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Leadership {
     /// The epoch.
     pub epoch: Epoch,
-    /// Its leader.
+    /// The leader of the epoch.
     pub leader: TabletId,
-    /// Its leader may lack acknowledged writes: an operator ordered it (R16), or all members had lost their tails
-    /// (R15).
+    /// Whether the leader may lack acknowledged writes, because an operator forced the election (R16) or all members
+    /// had lost their tails (R15).
     #[serde(default)]
     pub unclean: bool,
-    /// The leader that had surrendered before (R12).
+    /// The previous leader, if it had surrendered (R12).
     #[serde(default)]
     pub surrendered: Option<TabletId>,
-    /// The leader's log end when the epoch began, as it reported. For display.
+    /// The leader's reported log end at the start of the epoch. For display only.
     #[serde(default)]
     pub start: Option<Offset>,
-    /// The cluster chose this leader, to spread them over the tablets, and not an operator. From level 3 on.
+    /// Whether the cluster chose this leader for balancing, as opposed to an operator. Set from level 3 on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub spread: bool,
 }
@@ -217,58 +223,58 @@ pub struct Leadership {
 /// A tablet.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Tablet {
-    /// Its address. At level 1 it identifies the tablet, later its directory does.
+    /// The tablet's address. It identifies the tablet at level 1. At higher levels, the directory does.
     pub endpoint: String,
-    /// The run that registered last.
+    /// The most recently registered incarnation.
     pub incarnation: Incarnation,
-    /// The `starts` of that registration, by which late messages of earlier attempts are recognised (R14).
+    /// The `starts` of the last registration, used to recognize delayed messages from earlier attempts (R14).
     pub starts: Vec<Incarnation>,
-    /// The uuid of its directory.
+    /// The UUID of the tablet's directory.
     pub dir_uuid: String,
-    /// The boot id of its machine.
+    /// The boot id of the tablet's machine.
     pub boot_id: String,
-    /// Whether it is healthy. Otherwise it is offline.
+    /// Whether the tablet is healthy, as opposed to offline.
     pub healthy: bool,
-    /// Wall time (ms, from the proposer) of the last change of `healthy` or `incarnation`.
+    /// When `healthy` or `incarnation` last changed, in the proposer's wall-clock milliseconds.
     pub since: u64,
-    /// The index of its last change.
+    /// The Raft index of the last change.
     pub version: Version,
-    /// Runs that registrations named before `starts`, at most the last [`PAST`]. Their messages are late, too.
+    /// Up to [`PAST`] incarnations that precede `starts`. Their messages are stale too.
     #[serde(default)]
     pub past: Vec<Incarnation>,
-    /// It is being emptied, or was: no replica is placed there.
+    /// Whether the tablet is being drained or has been drained. No new replica is placed on it.
     #[serde(default)]
     pub leaving: bool,
-    /// The address for clients in other networks; empty: not set.
+    /// The address for clients in other networks, or empty if not set.
     #[serde(default)]
     pub sdk_endpoint: String,
-    /// The highest format level that its run has reported; from level 2 on.
+    /// The highest format level that the incarnation supports. Set from level 2 on.
     #[serde(default, skip_serializing_if = "Level::is_first")]
     pub level: Level,
-    /// Up to there its log is known to be on disk; from level 3 on. If it returns with less, it has an older image of its
-    /// disk (R14).
+    /// The position up to which the tablet's log is known to be on disk. A tablet that returns with a shorter log has a
+    /// stale disk snapshot (R14). Set from level 3 on.
     #[serde(default, skip_serializing_if = "Position::is_start")]
     pub synced: Position,
 }
 
-/// A replica that was removed from its partition, until its tablet has confirmed the deletion. Until then the tablet
-/// gets no new replica of the partition, so that an order to delete the old one never hits a later one.
+/// A removed replica whose deletion the tablet has not confirmed yet. Until it does, the tablet gets no new replica of
+/// the partition, so that an instruction to delete the old replica never hits a new one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Removal {
-    /// Identifies the creation of the table (R20).
+    /// The Raft index at which the table was created, which identifies it (R20).
     pub created_index: u64,
-    /// The index of the removal.
+    /// The Raft index of the removal.
     pub version: Version,
 }
 
-/// A dropped table, until every tablet that had a replica has confirmed the deletion.
+/// A dropped table. It is kept until every tablet that had a replica has confirmed the deletion.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Tombstone {
-    /// Identifies the creation of the table (R20).
+    /// The Raft index at which the table was created, which identifies it (R20).
     pub created_index: u64,
     /// The tablets that have not confirmed yet.
     pub waiting: BTreeSet<TabletId>,
-    /// The index of the drop.
+    /// The Raft index of the last change.
     pub version: Version,
 }
 
@@ -277,9 +283,9 @@ pub struct Tombstone {
 pub struct Setting {
     /// The value.
     pub value: String,
-    /// The client's address, as far as known.
+    /// The address of the client that set the value, if known.
     pub by: String,
-    /// Wall time, ms.
+    /// When the value was set, in wall-clock milliseconds.
     pub at: u64,
 }
 
@@ -288,34 +294,34 @@ pub struct Setting {
 pub struct Session {
     /// The sequence number of the last request.
     pub seq: u64,
-    /// Its answer.
+    /// The reply to the last request.
     pub reply: crate::command::Reply,
-    /// Orders eviction: the lowest is evicted first.
+    /// The session counter at the last use. The session with the lowest value is evicted first.
     pub used: u64,
 }
 
-/// The setting with the random ID that tells clusters of the same name apart. It is set once, from level 4 on.
+/// The setting that holds a random ID, which distinguishes clusters of the same name. It is set once, from level 4 on.
 pub const CLUSTER_ID: &str = "cluster_id";
 
-/// The setting that lets the cluster spread replicas and leaders by itself. From level 3 on.
+/// The setting that enables automatic balancing of replicas and leaders. Available from level 3 on.
 pub const AUTO_BALANCE: &str = "auto_balance";
-/// The setting that keeps leaders together on few tablets. From level 3 on.
+/// The setting that keeps leaders together on few tablets. Available from level 3 on.
 pub const LEADERS_TOGETHER: &str = "leaders_together";
-/// The most sessions that are remembered.
+/// The maximum number of retained client sessions.
 pub const SESSIONS: usize = 10_000;
-/// The most operations that are remembered. Finished ones are deleted first.
+/// The maximum number of retained operations. Only finished ones are deleted, oldest first.
 pub const OPS: usize = 10_000;
-/// The most jobs that are remembered. Finished ones are deleted first.
+/// The maximum number of retained jobs. Only finished ones are deleted, oldest first.
 pub const JOBS: usize = 100;
-/// The most epochs in a partition's history.
+/// The maximum number of epochs in a partition's history.
 pub const HISTORY: usize = 64;
-/// The most past runs of a tablet that are remembered.
+/// The maximum number of past incarnations retained per tablet.
 pub const PAST: usize = 64;
-/// Stands before the address of a tablet whose address another one has taken.
+/// The endpoint prefix of a tablet whose address another tablet has taken.
 pub(crate) const FORMER: &str = "former-";
 
 impl Tablet {
-    /// Returns whether another tablet has taken its address. It must register again.
+    /// Returns whether another tablet has taken this tablet's address. A displaced tablet must register again.
     #[must_use]
     pub fn is_displaced(&self) -> bool {
         self.endpoint.starts_with(FORMER)
@@ -323,14 +329,14 @@ impl Tablet {
 }
 
 impl State {
-    /// The ID of the cluster, or an empty string below format level 4.
+    /// Returns the cluster ID, or an empty string below format level 4.
     #[must_use]
     pub fn cluster_id(&self) -> &str {
         self.config.get(CLUSTER_ID).map_or("", |setting| &setting.value)
     }
 
-    /// Whether a tablet may register whose directory has this cluster ID. A directory that the metadata knows is accepted with
-    /// any ID, because the metadata may have been restored from a file that is older than the ID.
+    /// Returns whether a tablet whose directory has this cluster ID may register. A directory that the metadata knows
+    /// is accepted with any ID, because the metadata may have been restored from a file that is older than the ID.
     #[must_use]
     pub fn accepts_directory(&self, cluster_id: &str, dir_uuid: &str) -> bool {
         cluster_id.is_empty()
@@ -344,7 +350,7 @@ impl State {
         self.config.get("auto_failover").is_none_or(|s| s.value == "true")
     }
 
-    /// Returns whether replicas and leaders are spread when tablets are added.
+    /// Returns whether replicas and leaders are rebalanced automatically, for example when tablets are added.
     #[must_use]
     pub fn auto_balance(&self) -> bool {
         self.level >= Level(3) && self.config.get(AUTO_BALANCE).is_none_or(|s| s.value == "true")
@@ -357,14 +363,15 @@ impl State {
         self.level >= Level(3) && on
     }
 
-    /// Returns whether the cluster may act by itself (R21). That includes the time of a `recoverdata` job.
+    /// Returns whether the cluster may fail over automatically: `auto_failover` is on, or a `recoverdata` job is
+    /// running (R21).
     #[must_use]
     pub fn acts_by_itself(&self) -> bool {
         let recovers = |job: &Job| job.kind == JobKind::RecoverData && !job.status.is_final();
         self.auto_failover() || self.jobs.values().any(recovers)
     }
 
-    /// Returns whether the run that was elected as leader (R1) is registered and healthy.
+    /// Returns whether the incarnation that was elected as leader (R1) is registered and healthy.
     #[must_use]
     pub fn leader_runs(&self, partition: &Partition) -> bool {
         self.tablets
@@ -372,40 +379,40 @@ impl State {
             .is_some_and(|t| t.healthy && t.incarnation == partition.leader_incarnation)
     }
 
-    /// The address of a tablet; empty: it is unknown.
+    /// Returns the address of a tablet, or an empty string if the tablet is unknown.
     #[must_use]
     pub fn endpoint(&self, tablet: TabletId) -> String {
         self.tablets.get(&tablet).map(|t| t.endpoint.clone()).unwrap_or_default()
     }
 
-    /// The current operation of a partition. The others in its queue wait for it.
+    /// Returns the operation at the head of a partition's queue. The other queued operations wait for it.
     #[must_use]
     pub fn current_op(&self, partition: &Partition) -> Option<(OpId, &Op)> {
         let id = *partition.queue.first()?;
         Some((id, self.ops.get(&id)?))
     }
 
-    /// Returns whether an index of that table is being filled.
+    /// Returns whether an index of the table is being backfilled.
     #[must_use]
     pub fn is_filling(&self, tid: TableId) -> bool {
         self.tables.get(&tid).is_some_and(|t| t.filling().is_some())
     }
 
-    /// The table that users see under that name.
+    /// Returns the visible table with the given name.
     #[must_use]
     pub fn table(&self, db: &str, name: &str) -> Option<&Table> {
         self.tables.values().find(|t| t.db == db && t.name == name && t.hidden.is_none())
     }
 
-    /// The tablet with that address.
+    /// Returns the tablet with the given address.
     #[must_use]
     pub fn tablet(&self, endpoint: &str) -> Option<(TabletId, &Tablet)> {
         self.tablets.iter().find(|(_, t)| t.endpoint == endpoint).map(|(id, t)| (*id, t))
     }
 
-    /// The tablet that registers from that address with that directory. From level 2 on a tablet is its directory,
-    /// which may answer at another address than before. An unknown directory at a known address is that tablet with a
-    /// new disk.
+    /// Returns the known tablet that a registration with this address and directory belongs to. From level 2 on, a
+    /// tablet is identified by its directory, and its address may change. An unknown directory at a known address is
+    /// that tablet with a new disk.
     #[must_use]
     pub fn registered(&self, endpoint: &str, dir_uuid: &str) -> Option<(TabletId, &Tablet)> {
         let moves = self.level >= Level(2) && !dir_uuid.is_empty();
@@ -413,7 +420,7 @@ impl State {
         same.map(|(id, t)| (*id, t)).or_else(|| self.tablet(endpoint))
     }
 
-    /// The partitions of a table, in order.
+    /// Returns the partitions of a table, in order.
     pub fn partitions_of(&self, tid: TableId) -> impl Iterator<Item = (PartitionId, &Partition)> {
         self.partitions
             .range(
@@ -425,14 +432,14 @@ impl State {
             .map(|(k, p)| (k.pid, p))
     }
 
-    /// `is_alive` of a replica (R22): its tablet is healthy, it is in the in-sync set and not held.
+    /// Returns whether a replica is alive: its tablet is healthy, and it is in the in-sync set and not held (R22).
     #[must_use]
     pub fn is_alive(&self, partition: &Partition, tablet: TabletId) -> bool {
         partition.member(tablet).is_some() && !partition.is_held(tablet) && self.is_healthy(tablet)
     }
 
-    /// Returns whether the replica can be elected (R13): it is in the set as the registered run, trusted, healthy and
-    /// not held.
+    /// Returns whether the replica can be elected: it is in the in-sync set under its registered incarnation, and is
+    /// trusted, healthy and not held (R13).
     #[must_use]
     pub fn is_electable(&self, partition: &Partition, tablet: TabletId) -> bool {
         let registered = self.tablets.get(&tablet);
@@ -443,13 +450,13 @@ impl State {
             })
     }
 
-    /// Returns whether that tablet is known and healthy.
+    /// Returns whether the tablet is known and healthy.
     #[must_use]
     pub fn is_healthy(&self, tablet: TabletId) -> bool {
         self.tablets.get(&tablet).is_some_and(|t| t.healthy)
     }
 
-    /// The view of a partition that tablets and clients get.
+    /// Returns the view of a partition that is sent to tablets and clients.
     #[must_use]
     pub fn view(&self, key: PartitionKey) -> Option<View> {
         self.partitions.get(&key).map(|p| p.view(key))
@@ -457,26 +464,27 @@ impl State {
 }
 
 impl Partition {
-    /// The member of that tablet, if it is in sync.
+    /// Returns the member of the in-sync set on the given tablet.
     #[must_use]
     pub fn member(&self, tablet: TabletId) -> Option<&Member> {
         self.in_sync.iter().find(|m| m.tablet == tablet)
     }
 
-    /// The replica on that tablet.
+    /// Returns the replica on the given tablet.
     #[must_use]
     pub fn replica(&self, tablet: TabletId) -> Option<&Replica> {
         self.replicas.iter().find(|r| r.tablet == tablet)
     }
 
-    /// Why the member on that tablet is untrusted. If no reason is recorded, the worst one is assumed.
+    /// Returns why the member on the given tablet is untrusted, or `None` if it is trusted or not a member. If no
+    /// reason is recorded, the worst one is assumed.
     #[must_use]
     pub fn doubt(&self, tablet: TabletId) -> Option<Doubt> {
         self.member(tablet).filter(|m| m.untrusted)?;
         Some(self.replica(tablet).and_then(|r| r.doubt).unwrap_or(Doubt::Disk))
     }
 
-    /// Replaces the in-sync set. Doubts about members that leave are removed.
+    /// Replaces the in-sync set, and clears the doubts about members that leave it.
     pub(crate) fn set_in_sync(&mut self, in_sync: Vec<Member>) {
         self.in_sync = in_sync;
         for replica in &mut self.replicas {
@@ -485,32 +493,33 @@ impl Partition {
         }
     }
 
-    /// Returns whether the replica on that tablet is held (R22).
+    /// Returns whether the replica on the given tablet is held (R22).
     #[must_use]
     pub fn is_held(&self, tablet: TabletId) -> bool {
         self.replica(tablet).is_some_and(|r| r.held)
     }
 
-    /// Returns whether its leader took over because the one before it had failed. A planned switch is no failover.
+    /// Returns whether the current leader was elected by a failover, as opposed to a planned switch.
     #[must_use]
     pub fn failed_over(&self) -> bool {
         self.history.len() > 1 && self.history.last().is_some_and(|l| l.surrendered.is_none())
     }
 
-    /// Returns whether an operator has chosen its leader.
+    /// Returns whether an operator chose the current leader.
     #[must_use]
     pub fn is_leader_chosen(&self) -> bool {
         self.history.last().is_some_and(|l| l.surrendered.is_some() && !l.spread)
     }
 
-    /// The number of unclean elections for tablets and clients (R35). Each takes an entry, so lost nameservers have told
-    /// a lower number than the index with which the others began again.
+    /// Returns the unclean election count that is sent to tablets and clients, which must never repeat (R35). After a
+    /// recovery it starts at the recovery's Raft index. Each election takes a Raft entry, so the lost nameservers can
+    /// only have sent lower counts.
     #[must_use]
     pub fn uncleans_known(&self) -> u64 {
         self.began_again.map_or(0, |index| index.0) + self.uncleans
     }
 
-    /// The view of it that tablets and clients get.
+    /// Returns the view of this partition that is sent to tablets and clients.
     #[must_use]
     pub fn view(&self, key: PartitionKey) -> View {
         let began = self.history.last();

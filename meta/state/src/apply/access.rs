@@ -1,7 +1,7 @@
-//! Who may do what.
+//! Applies changes to the access policy: users, roles and tokens.
 //!
-//! Invariants: while everybody has to log in, an admin can. (Before level 3 an ended token counts, too.) Passwords and
-//! tokens are stored as hashes.
+//! Invariants: while authentication is enabled, at least one admin can log in. (Below level 3, an expired token also
+//! counts.) Passwords and tokens are stored as hashes.
 
 use stela_types::access::{ALL, Access, Role, User};
 use stela_types::code::{Code, Refusal};
@@ -12,15 +12,14 @@ use crate::command::{AccessChange, Reply};
 use crate::object::Key;
 use crate::state::{Setting, State};
 
-/// The setting that has it, as JSON.
+/// The setting that stores the access policy as JSON.
 pub const ACCESS: &str = "access";
-/// The most bytes of it: every tablet gets them.
+/// The size limit of the access policy, which is sent to every tablet.
 const LONGEST: usize = 1 << 20;
-/// The longest name of a user, in bytes.
 const NAME: usize = 64;
 
 impl State {
-    /// Who may do what.
+    /// Returns the access policy.
     #[must_use]
     pub fn access(&self) -> Access {
         let stored = self.config.get(ACCESS).map(|setting| serde_json::from_str(&setting.value));
@@ -33,9 +32,9 @@ fn refused<T>(text: impl Into<String>) -> Result<T, Refusal> {
 }
 
 fn check(name: &str, user: &User) -> Result<(), Refusal> {
-    // A name in parentheses in a log is none of a user.
-    let wrong = |c: char| ":()".contains(c) || c.is_control();
-    if name.is_empty() || name.len() > NAME || name.contains(wrong) {
+    // Logs use parentheses for callers that are not users.
+    let is_forbidden = |c: char| ":()".contains(c) || c.is_control();
+    if name.is_empty() || name.len() > NAME || name.contains(is_forbidden) {
         return refused(format!(
             "the name of a user has 1 to {NAME} bytes, no colon and no parentheses"
         ));
@@ -85,7 +84,7 @@ impl Step<'_> {
                 check(name, user)?;
             }
             AccessChange::Bring { users } => {
-                // A client may repeat it.
+                // Importing the same users again is allowed, because a client may retry.
                 if !access.users.is_empty() && access.users != *users {
                     return refused("there are users already: theirs are the passwords that count");
                 }

@@ -1,9 +1,10 @@
-//! Copies that tablets have and the metadata does not name: they were made after the copy of the metadata from which the
-//! nameservers began again.
+//! Adopts replicas that exist on tablets but not in the metadata, because they were created after the saved state from
+//! which the nameservers were recovered.
 //!
-//! Invariants: no copy is trusted, as after a recovery ([`crate::recovery`]): a partition waits until all of its replicas
-//! have reported, and the longest log leads (R15). A table that is added keeps its number and its creation, by which its
-//! tablets know it. Of a known table, only partitions that wait for this are changed.
+//! Invariants: as after a recovery ([`crate::recovery`]), no replica is trusted. A partition waits until all of its
+//! replicas have reported, and the one with the longest log leads (R15). An adopted table keeps its id and creation
+//! index, by which its tablets identify it. In a known table, only partitions that are waiting for adoption are
+//! changed.
 
 use std::collections::BTreeSet;
 
@@ -33,8 +34,8 @@ impl Step<'_> {
             return Err(Code::TableExists.into());
         }
         table.check().map_err(|what| Refusal::new(Code::InvalidParameter, what))?;
-        let whole = partitions.len() == table.partition_num as usize;
-        if !whole || table.created_index == 0 || table.created_index > self.index {
+        let complete = partitions.len() == table.partition_num as usize;
+        if !complete || table.created_index == 0 || table.created_index > self.index {
             let text = "the definition does not fit what the tablets have";
             return Err(Refusal::new(Code::InvalidParameter, text));
         }
@@ -56,7 +57,7 @@ impl Step<'_> {
             let mut partition =
                 first(epoch, doubted(leader), in_sync, self.version(), may_lose_tail);
             partition.replicas.iter_mut().for_each(|r| r.doubt = Some(Doubt::Tail));
-            // How many unclean elections it had is not known.
+            // The number of past unclean elections is unknown.
             partition.began_again = (self.state.level >= Level(3)).then_some(self.version());
             let key = PartitionKey { tid, pid: PartitionId(pid) };
             self.state.partitions.insert(key, partition);
@@ -65,12 +66,12 @@ impl Step<'_> {
         Ok(Reply::Created(tid))
     }
 
-    /// The tablets with copies of a partition, in order.
+    /// Returns the tablets that hold replicas of a partition.
     fn tablets_of(&self, partition: &Adopted) -> Result<BTreeSet<TabletId>, Refusal> {
         partition.endpoints.iter().map(|endpoint| self.tablet_at(endpoint)).collect()
     }
 
-    /// Adds copies of a known table as replicas, and ends the wait for them.
+    /// Adds the discovered replicas to a known table and stops waiting for more.
     fn adopt_copies(&mut self, tid: TableId, partitions: &[Adopted]) -> Outcome {
         let copies = partitions.iter().map(|partition| self.tablets_of(partition));
         let copies = copies.collect::<Result<Vec<_>, _>>()?;

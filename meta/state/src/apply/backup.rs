@@ -1,6 +1,6 @@
-//! The schedule of backups, and the record of the one that runs.
+//! Stores the backup settings and records the progress of the running backup.
 //!
-//! Invariant: at most one backup is open. It belongs to no partition.
+//! Invariant: at most one backup operation is open. It belongs to no partition.
 
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::PartitionKey;
@@ -12,21 +12,21 @@ use crate::object::Key;
 use crate::op::{OpKind, OpStatus};
 use crate::state::Setting;
 
-/// The setting with the schedule; empty: there is none.
+/// The setting that holds the backup schedule. An empty value means no schedule.
 pub const SCHEDULE: &str = "backup_schedule";
-/// The setting with the time of the last scheduled backup that succeeded, ms since 1970.
+/// The setting that holds the time of the last successful scheduled backup, in Unix milliseconds.
 pub const LAST: &str = "backup_last";
-/// The setting with the identity of the cluster in its backups. It keeps the first one.
+/// The setting that identifies the cluster in its backups. Only its first value is kept.
 const IDENTITY: &str = "backup_id";
-/// The settings of backups, which are known from level 2 on.
+/// The backup settings that exist from level 2 on.
 pub const SETTINGS: [&str; 3] = [SCHEDULE, LAST, IDENTITY];
-/// The setting with the last backup of the whole cluster, as JSON.
+/// The setting that describes the last backup of the entire cluster, as JSON.
 pub const MADE: &str = "backup_made";
-/// The setting with the last backup that was restored for a test, as JSON.
+/// The setting that describes the last backup verified by a test restore, as JSON.
 pub const PROVEN: &str = "backup_proven";
-/// Those that are known from level 3 on.
+/// The backup settings that exist from level 3 on.
 pub const NEWER_SETTINGS: [&str; 2] = [MADE, PROVEN];
-/// The longest value of these.
+/// The size limit of a backup setting.
 const LONGEST: usize = 4096;
 
 impl Step<'_> {
@@ -43,10 +43,10 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Records how a scheduled backup to that place goes.
+    /// Records the progress of a scheduled backup to the given location.
     pub(super) fn note_backup(
         &mut self,
-        place: &str,
+        location: &str,
         status: OpStatus,
         task: &str,
         why: &str,
@@ -63,7 +63,7 @@ impl Step<'_> {
         };
         let version = self.version();
         if let Some(op) = self.state.ops.get_mut(&id) {
-            (op.name, op.task, op.version) = (place.to_owned(), task.to_owned(), version);
+            (op.name, op.task, op.version) = (location.to_owned(), task.to_owned(), version);
             self.changed.insert(Key::Op(id));
         }
         if status.is_final() {

@@ -1,8 +1,8 @@
-//! Databases and tables.
+//! Creates, changes and drops databases and tables.
 //!
-//! Invariants: one command creates or drops a whole table, with all its partitions. Names are unique in their database.
-//! A table number is never reused. A dropped table leaves a tombstone until each tablet with a replica has confirmed
-//! that its data is deleted (R37).
+//! Invariants: a table is created or dropped atomically, with all its partitions. Table names are unique within a
+//! database. A table id is never reused. A dropped table leaves a tombstone until each tablet with a replica has
+//! confirmed that its data is deleted (R37).
 
 use std::collections::BTreeSet;
 
@@ -46,7 +46,7 @@ impl Step<'_> {
 
     pub(super) fn create_table(&mut self, table: &Table, placement: &[Vec<TabletId>]) -> Outcome {
         if !table.db.is_empty() && !self.state.databases.contains_key(&table.db) {
-            // The database of a table that is being restored appears together with it.
+            // A missing database is created when the restore of its table finishes.
             if table.hidden.is_none() || self.state.level < Level(3) {
                 return Err(Code::DatabaseNotFound.into());
             }
@@ -67,8 +67,9 @@ impl Step<'_> {
             table.indexes.iter_mut().for_each(|index| index.escaped = self.escapes(index));
         }
         table.share_time_units();
-        // A new table has no rows that an index would lack. In one that is being restored, those of an index that was added
-        // are still known by their content, and not by their place.
+        // A new table has no rows that an index could lack. A table that is being restored keeps the version at which
+        // each index was added, because older rows are identified in that index by their content rather than their
+        // position.
         let has_rows = table.hidden.is_some() && self.state.level >= Level(3);
         for index in &mut table.indexes {
             let version = if has_rows { index.added.version } else { 0 };
@@ -78,8 +79,7 @@ impl Step<'_> {
             Refusal::new(Code::InvalidParameter, format!("check TableMeta failed! {what}"))
         })?;
         if placement.is_empty() {
-            // The proposer found too few tablets. The refusal is made here, so that every copy of the request gets the
-            // same reply.
+            // The proposer found too few tablets. The request is rejected here so that every retry gets the same reply.
             return Err(Code::TooFewTablets.into());
         }
         if placement.len() != table.partition_num as usize {
@@ -100,7 +100,7 @@ impl Step<'_> {
             .ok_or_else(|| Refusal::new(Code::InvalidParameter, "allocate table id failed!"))?;
 
         if table.hidden.is_some() {
-            // Whoever begins again has given the first attempt up.
+            // A new restore of the same table abandons the previous attempt.
             let before = self.state.tables.values().find(|t| {
                 matches!(t.hidden, Some(Hidden::Restoring(_)))
                     && (&t.db, &t.name) == (&table.db, &table.name)
@@ -126,12 +126,12 @@ impl Step<'_> {
         Ok(Reply::Created(tid))
     }
 
-    /// Whether the keys of a new index get escapes. What a client says about that has no effect.
+    /// Returns whether the keys of a new index are escaped. The client's value is ignored.
     pub(super) fn escapes(&self, index: &Index) -> bool {
         self.state.level >= Level(3) && !index.columns.is_empty()
     }
 
-    /// The leader and the members of a new partition, each with the registered run of its tablet.
+    /// Returns the leader and the members of a new partition, each with its tablet's registered incarnation.
     fn members(
         &self,
         row: &[TabletId],
@@ -154,8 +154,8 @@ impl Step<'_> {
         Ok((leader, members))
     }
 
-    /// Changes a table's options. Tablets get them with their next update. For a write that is in progress either
-    /// option may apply, so only the weaker one is promised.
+    /// Changes a table's options. Tablets receive them with their next update. A write in progress may use the old or
+    /// the new options, so only the weaker guarantee holds for it.
     pub(super) fn set_table(&mut self, db: &str, name: &str, changes: &OptionChanges) -> Outcome {
         let Some(table) = self.state.table(db, name) else {
             return Err(Refusal::new(Code::TableNotFound, "table does not exist!"));
@@ -200,7 +200,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Removes a table with its rows.
+    /// Permanently removes a table and its rows.
     pub(super) fn remove_table(&mut self, tid: TableId) {
         let Some(created_index) = self.state.tables.get(&tid).map(|t| t.created_index) else {
             return;
@@ -233,7 +233,7 @@ impl Step<'_> {
         }
     }
 
-    /// If nothing waits for the confirmation, it succeeds without a change.
+    /// Records that a tablet has deleted a dropped table. An unexpected confirmation succeeds without a change.
     pub(super) fn confirm_dropped(&mut self, tid: TableId, tablet: TabletId) -> Outcome {
         if self.state.tables.contains_key(&tid) {
             return Err(Code::TableExists.into());
@@ -252,7 +252,7 @@ impl Step<'_> {
     }
 }
 
-/// A partition in its first known epoch, in which these tablets are in sync.
+/// Returns a partition in its first known epoch, with the given in-sync set.
 pub(super) fn first(
     epoch: Epoch,
     leader: Member,
@@ -264,7 +264,7 @@ pub(super) fn first(
         .iter()
         .map(|m| Replica { tablet: m.tablet, was_leader: false, held: false, doubt: None })
         .collect();
-    let began = Leadership { epoch, leader: leader.tablet, ..Default::default() };
+    let leadership = Leadership { epoch, leader: leader.tablet, ..Default::default() };
     Partition {
         replicas,
         epoch,
@@ -272,7 +272,7 @@ pub(super) fn first(
         leader_incarnation: leader.incarnation,
         in_sync,
         version,
-        history: vec![began],
+        history: vec![leadership],
         may_lose_tail,
         ..Default::default()
     }

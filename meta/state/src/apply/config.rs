@@ -1,7 +1,8 @@
-//! The cluster as a whole: its name, its settings, and its controller.
+//! Cluster-wide state: the cluster name, the settings and the controller.
 //!
-//! Invariants: the name is set once; the controller epoch grows with each nameserver that takes over; the
-//! settings are `auto_failover`, `auto_balance` and `leaders_together`, stored as `true` or `false`, and those of [`backup`](super::backup).
+//! Invariants: the name is set once. The controller epoch increases each time a nameserver takes over. The settings
+//! `auto_failover`, `auto_balance` and `leaders_together` are stored as `true` or `false`; [`backup`](super::backup)
+//! handles the backup settings.
 
 use std::collections::BTreeSet;
 
@@ -50,7 +51,7 @@ impl Step<'_> {
             return Err(Code::InvalidParameter.into());
         }
         if key == LEADERS_TOGETHER {
-            // What is under way does no harm.
+            // Operations in progress are harmless and may finish.
         } else if value == "false" {
             self.end_maintaining(key);
         } else if key == "auto_failover" {
@@ -80,13 +81,13 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Cancels what the cluster has queued by itself, for partitions where nothing of it has begun: half of a move would
-    /// leave a replica too many. There is none before level 3.
+    /// Cancels queued maintenance operations, except on partitions where one has already started: a half-finished move
+    /// would leave an extra replica. Maintenance operations exist only from level 3 on.
     fn end_maintaining(&mut self, setting: &str) {
         let begun = |op: &Op| op.maintains && op.status == OpStatus::Doing;
         let begun: BTreeSet<PartitionKey> =
             self.state.ops.values().filter(|op| begun(op)).map(|op| op.key).collect();
-        // The replicas of a tablet that is gone are rebuilt in any case.
+        // Turning `auto_balance` off does not stop the rebuilding of a lost tablet's replicas.
         let spreads = |op: &Op| setting != AUTO_BALANCE || self.state.is_healthy(op.tablet);
         let waits = |op: &Op| {
             op.maintains && op.status == OpStatus::Inited && !begun.contains(&op.key) && spreads(op)
@@ -111,7 +112,7 @@ impl Step<'_> {
         }
     }
 
-    /// R22: releases replicas that an operator, or a restart with `auto_failover` off, has held.
+    /// Releases the replicas that were held by an operator or by a restart with `auto_failover` off (R22).
     fn clear_holds(&mut self) {
         let version = self.version();
         for (key, partition) in &mut self.state.partitions {

@@ -1,10 +1,13 @@
-//! R13: elects a leader, which begins a new epoch. After the first epoch of a partition, only this module sets epochs.
+//! Elects a partition leader, which starts a new epoch (R13). After the first epoch of a partition, only this module
+//! sets epochs.
 //!
-//! Invariants: the leader is a member of the in-sync set, as the registered run, trusted, healthy and not held. The set
-//! loses its untrusted and offline members and is never empty. The leader of an epoch never changes. The exception is
-//! an unclean election, which is recorded as such and leaves only the leader in the set: one by an operator (R16), or
-//! one of the longest log when every member may lack its tail and nothing else (R15; the proposer knows which log is
-//! the longest).
+//! Invariants: the new leader is a member of the in-sync set that is trusted, healthy, not held, and running as the
+//! registered incarnation. Untrusted and offline members leave the set, which is never empty. The leader of an epoch
+//! never changes.
+//!
+//! An unclean election is exempt from the conditions on the leader. It is recorded as unclean and leaves only the
+//! leader in the set. Either an operator orders it (R16), or it picks the longest log when every member may have lost
+//! its tail and nothing else (R15). The proposer determines which log is the longest.
 
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Epoch, Offset, PartitionKey, TabletId};
@@ -32,7 +35,7 @@ impl Step<'_> {
             in_sync.push(elected);
         }
         let (before, switch) = (partition.leader, partition.switch);
-        // `offlineendpoint`: the leader that hands over is held, and so leaves the set.
+        // With `offlineendpoint`, the outgoing leader is held and therefore leaves the set.
         if let Some(held) = switch.and_then(|s| self.state.ops.get(&s.op)).filter(|op| op.hold) {
             in_sync.retain(|m| m.tablet != held.tablet || m.tablet == elect.leader);
         }
@@ -74,13 +77,13 @@ impl Step<'_> {
             self.changed.insert(Key::Partition(elect.key));
         }
         let why = if elect.auto { "tail may be lost" } else { "unclean" };
-        let word = elect.unclean.as_ref().map(|shown| format!("{why}: {shown}"));
+        let remark = elect.unclean.as_ref().map(|shown| format!("{why}: {shown}"));
         if let Some(switch) = switch {
             self.fulfil(switch, elect.leader);
         }
-        if switch.is_none() || word.is_some() {
-            let word = word.unwrap_or_default();
-            self.record_as(OpKind::ChangeLeader, elect.key, elect.leader, elect.auto, &word);
+        if switch.is_none() || remark.is_some() {
+            let remark = remark.unwrap_or_default();
+            self.record_as(OpKind::ChangeLeader, elect.key, elect.leader, elect.auto, &remark);
         }
         for tablet in offline {
             self.record(OpKind::OfflineReplica, elect.key, tablet, elect.auto);
@@ -126,7 +129,7 @@ impl Step<'_> {
         }
     }
 
-    /// R15: every member is back, and may lack only its tail.
+    /// Checks an election of the longest log: every member must be online and may have lost only its tail (R15).
     fn may_elect_longest(&self, partition: &Partition, elect: &Elect) -> Result<(), Refusal> {
         let refused = |why| Err(Refusal::new(Code::InvalidParameter, why));
         let back = |m: &Member| {
@@ -145,28 +148,31 @@ impl Step<'_> {
         }
     }
 
-    /// R16: only if the partition has no leader and none can be elected without loss, or if its leader has surrendered
-    /// because the elected copy has what it lacks (the proposer knows that).
+    /// Checks an operator's unclean election (R16). It is allowed if the partition has no leader and none can be
+    /// elected without loss. It is also allowed if the leader has surrendered because it lacks entries of the elected
+    /// replica, which the proposer verifies.
     fn may_elect_unclean(&self, partition: &Partition, elect: &Elect) -> Result<(), Refusal> {
         if self.state.level >= Level(3) && elect.surrendered.is_some() {
             return Ok(());
         }
         let refused = |why: String| Err(Refusal::new(Code::InvalidParameter, why));
-        let of = |id: TabletId| {
+        let endpoint_of = |id: TabletId| {
             self.state.tablets.get(&id).map_or_else(String::new, |t| t.endpoint.clone())
         };
         if self.state.leader_runs(partition) {
-            return refused(format!("{} leads: use changeleader", of(partition.leader)));
+            return refused(format!("{} leads: use changeleader", endpoint_of(partition.leader)));
         }
         let clean = partition.in_sync.iter().map(|m| m.tablet);
         match clean.into_iter().find(|id| self.state.is_electable(partition, *id)) {
-            Some(id) => refused(format!("{} can lead without any loss: use changeleader", of(id))),
+            Some(id) => {
+                refused(format!("{} can lead without any loss: use changeleader", endpoint_of(id)))
+            }
             None => Ok(()),
         }
     }
 
-    /// R10: records the leader's log end at the beginning of its epoch, for display. The version does not change, as no
-    /// decision depends on it.
+    /// Records, for display, where the leader's log ended at the start of its epoch (R10). The version does not change,
+    /// because no decision depends on this.
     pub(super) fn started(&mut self, key: PartitionKey, epoch: Epoch, start: Offset) -> Outcome {
         self.partition(key)?;
         let began = self
@@ -188,7 +194,7 @@ impl Step<'_> {
     }
 }
 
-/// An operator has chosen this replica, so it is no longer held (R22).
+/// Releases the hold on a replica that an operator has chosen as leader (R22).
 fn release(partition: &mut Partition, chosen: TabletId) {
     partition.replicas.iter_mut().filter(|r| r.tablet == chosen).for_each(|r| r.held = false);
 }

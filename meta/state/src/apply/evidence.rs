@@ -1,7 +1,7 @@
-//! R14: what others know of a tablet's disk, so that an older image of it is recognised.
+//! Records evidence about a tablet's disk, so that a stale disk snapshot is detected (R14).
 //!
-//! Invariants: what is noted about the log of a run only grows. Neither command changes a leader or removes a member. A
-//! replica that leads is never distrusted here.
+//! Invariants: the recorded synced position of an incarnation only grows. Neither command changes a leader or removes a
+//! member. A running leader is never marked as untrusted here.
 
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{PartitionKey, TabletId, Version};
@@ -12,7 +12,8 @@ use crate::object::Key;
 use crate::state::Doubt;
 
 impl Step<'_> {
-    /// The versions of the tablets stay: nobody else needs to be told.
+    /// Records how far each tablet's log is synced. The tablets' versions do not change, because no other server needs
+    /// this information.
     pub(super) fn note_synced(&mut self, logs: &[SyncedLog]) -> Outcome {
         for log in logs {
             let tablet = self.state.tablets.get_mut(&log.tablet);

@@ -1,8 +1,8 @@
-//! Tables that users do not see: dropped ones, and those that are being restored from a backup.
+//! Tables that are hidden from users: dropped tables, and tables that are being restored from a backup.
 //!
-//! Invariants: a dropped table keeps its partitions, which are replicated and repaired like others, until it is brought
-//! back or removed. A table that is being restored has no leaders, and none of its replicas is trusted, before all of
-//! its partitions have their rows: then all get their leaders in one step.
+//! Invariants: a dropped table keeps its partitions, which are replicated and repaired as usual, until it is undropped
+//! or purged. A table that is being restored has no leaders and no trusted replicas until all of its partitions have
+//! their rows. Then all partitions get their leaders atomically.
 
 use std::collections::BTreeMap;
 
@@ -21,10 +21,10 @@ use crate::recovery::UNKNOWN_RUN;
 use crate::state::{Doubt, Leadership, Partition, State};
 
 impl State {
-    /// The dropped table that `undrop` would bring back: of several, the one that was dropped last.
+    /// Returns the dropped table that `undrop` would bring back. If several match, it is the most recently dropped one.
     #[must_use]
     pub fn dropped(&self, table: &TableRef) -> Option<&Table> {
-        let meant = |t: &Table| match table {
+        let is_match = |t: &Table| match table {
             TableRef::Name { db, name } => t.db == *db && t.name == *name,
             TableRef::Id(tid) => t.tid == *tid,
         };
@@ -33,12 +33,12 @@ impl State {
             Some(Hidden::Restoring(at)) if self.may_be_restored(t) => Some((at, t)),
             _ => None,
         });
-        let found = dropped.filter(|(_, t)| meant(t)).max_by_key(|(at, t)| (*at, t.tid));
+        let found = dropped.filter(|(_, t)| is_match(t)).max_by_key(|(at, t)| (*at, t.tid));
         found.map(|(_, table)| table)
     }
 
-    /// Whether the table was being restored in the state with which the nameservers began again. The restoring may have
-    /// ended since, and the table may have been written to.
+    /// Returns whether the table was being restored in the saved state from which the nameservers were recovered. The
+    /// restore may have finished since then, and the table may have been written to.
     #[must_use]
     pub fn may_be_restored(&self, table: &Table) -> bool {
         matches!(table.hidden, Some(Hidden::Restoring(_)))
@@ -47,7 +47,7 @@ impl State {
 }
 
 impl Step<'_> {
-    /// Drops a table such that it can be brought back.
+    /// Drops a table by hiding it, so that it can be undropped.
     pub(super) fn hide(&mut self, tid: TableId) -> Outcome {
         let queues = self.state.partitions_of(tid).flat_map(|(_, p)| p.queue.iter().copied());
         for op in queues.collect::<Vec<_>>() {
@@ -61,8 +61,8 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Brings a dropped table back. If it [may be restored](State::may_be_restored), the proposer has
-    /// made sure that it is.
+    /// Undrops a table. If it [may be restored](State::may_be_restored), the proposer has verified that the restore
+    /// finished.
     pub(super) fn undrop(&mut self, table: &TableRef, name: &str) -> Outcome {
         let Some(found) = self.state.dropped(table) else {
             let text = "no such table was dropped, or its rows are removed already";
@@ -78,7 +78,7 @@ impl Step<'_> {
         Ok(Reply::Created(tid))
     }
 
-    /// Refuses a table whose database is not there.
+    /// Fails if the table's database does not exist.
     fn database_of(&self, table: &Table) -> Result<(), Refusal> {
         if table.db.is_empty() || self.state.databases.contains_key(&table.db) {
             return Ok(());
@@ -87,7 +87,7 @@ impl Step<'_> {
         Err(Refusal::new(Code::DatabaseNotFound, text))
     }
 
-    /// A hidden table as users will see it; `name`, unless it is empty, is its new name.
+    /// Returns the visible form of a hidden table, renamed to `name` unless that is empty.
     fn shown(&self, hidden: &Table, name: &str) -> Result<Table, Refusal> {
         let name = if name.is_empty() { &hidden.name } else { name };
         let table = Table { name: name.to_owned(), hidden: None, ..hidden.clone() };
@@ -104,7 +104,7 @@ impl Step<'_> {
         self.state.tables.insert(table.tid, table);
     }
 
-    /// Removes a hidden table with its rows. If it is gone already, that succeeds without a change.
+    /// Permanently removes a hidden table and its rows. Succeeds without a change if the table is already gone.
     pub(super) fn purge(&mut self, tid: TableId) -> Outcome {
         match self.state.tables.get(&tid) {
             Some(table) if table.hidden.is_none() => Err(Code::TableExists.into()),
@@ -116,9 +116,9 @@ impl Step<'_> {
         }
     }
 
-    /// All partitions of these tables have their rows: the tables are shown, and served. From level 3 on, missing
-    /// databases are created. `restored` are the replicas of each partition that have them, by the run that said so. A
-    /// replica without them gets them from its leader.
+    /// Finishes a restore: the tables become visible and get leaders. From level 3 on, missing databases are created.
+    /// `restored` lists the replicas of each partition that have the rows, with the incarnation that reported it. The
+    /// other replicas get the rows from their leader.
     pub(super) fn end_restore(
         &mut self,
         restored: &BTreeMap<TableId, Vec<Vec<Member>>>,
@@ -177,7 +177,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// The named replicas whose run is still the registered one, in the order of their placement.
+    /// Returns the named replicas whose incarnation is still registered and healthy, in placement order.
     fn restored(&self, partition: &Partition, named: &[Member]) -> Vec<Member> {
         let runs = |tablet: TabletId| self.state.tablets.get(&tablet).filter(|t| t.healthy);
         let has = |tablet: TabletId| {
@@ -191,7 +191,7 @@ impl Step<'_> {
     }
 }
 
-/// A new partition waits for its rows from a backup: nobody leads it, and no copy is trusted.
+/// Makes a new partition wait for its rows from a backup: it has no leader and no trusted replica.
 pub(super) fn waiting(mut partition: Partition) -> Partition {
     partition.leader_incarnation = UNKNOWN_RUN;
     for member in &mut partition.in_sync {

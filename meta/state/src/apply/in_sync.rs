@@ -1,9 +1,9 @@
-//! R7, R8, R20b: proposals of a new in-sync set.
+//! Applies proposals for a new in-sync set (R7, R8, R20b).
 //!
-//! Invariants: a proposal is valid for one epoch and one version. Only the run that leads adds members or marks them as
-//! untrusted. The leader is never removed or marked, so the set is never empty. A new member is the registered run. If
-//! a proposal is refused and not stale, that is definite for every copy of it: any change that could make it acceptable
-//! also changes the version.
+//! Invariants: a proposal is valid for one epoch and one version. Only the leading incarnation adds members or marks
+//! them as untrusted. The leader is never removed or marked, so the set is never empty. A new member must be the
+//! registered incarnation. If a proposal is rejected and not stale, the rejection also holds for every retry, because
+//! any change that could make it acceptable also changes the version.
 
 use std::collections::BTreeSet;
 
@@ -18,54 +18,54 @@ use crate::object::Key;
 use crate::op::{OpKind, OpStatus};
 use crate::state::{Doubt, Partition};
 
-/// R20b: a removal that leaves one member is refused at most once in this time, wall ms.
+/// A proposal that leaves the leader alone in the set is rejected at most once in this many wall-clock milliseconds
+/// (R20b).
 pub const REFUSED_ONCE_IN: u64 = 10_000;
-/// R20b: a refusal lasts this long, so that the nameserver elects another leader before the proposal is repeated, wall
-/// ms.
+/// Retries of a rejected shrink are also rejected for this many wall-clock milliseconds, so that the nameserver can
+/// elect another leader first (R20b).
 pub const REFUSAL_HOLDS: u64 = 1_000;
 
-/// The changes that a proposal asks for.
+/// The difference between the current and the proposed in-sync set.
 struct Asked {
     added: Vec<TabletId>,
     removed: Vec<TabletId>,
-    /// Members that lost entries that they had acknowledged (R6). They cannot be elected from now on.
+    /// Members that lost entries they had acknowledged (R6). They can no longer be elected.
     marked: Vec<TabletId>,
 }
 
 impl Step<'_> {
     pub(super) fn change_in_sync<R: Mutations>(&mut self, change: &ChangeInSync) -> Outcome {
-        let asked = self.may_change::<R>(change)?;
-        self.rather_elect(change, &asked)?;
+        let diff = self.may_change::<R>(change)?;
+        self.rather_elect(change, &diff)?;
         let in_sync = self.bound(change);
         let version = self.version();
         if let Some(partition) = self.state.partitions.get_mut(&change.key) {
-            for replica in partition.replicas.iter_mut().filter(|r| asked.added.contains(&r.tablet))
+            for replica in partition.replicas.iter_mut().filter(|r| diff.added.contains(&r.tablet))
             {
                 replica.was_leader = false;
             }
-            for replica in
-                partition.replicas.iter_mut().filter(|r| asked.marked.contains(&r.tablet))
+            for replica in partition.replicas.iter_mut().filter(|r| diff.marked.contains(&r.tablet))
             {
                 replica.doubt = Some(Doubt::Lost);
             }
             partition.set_in_sync(in_sync);
             partition.version = version;
-            if !(asked.added.is_empty() && asked.removed.is_empty()) {
+            if !(diff.added.is_empty() && diff.removed.is_empty()) {
                 partition.refused_shrink_epoch = Epoch(0);
             }
             self.changed.insert(Key::Partition(change.key));
         }
-        for tablet in asked.removed {
+        for tablet in diff.removed {
             self.record(OpKind::OfflineReplica, change.key, tablet, true);
         }
-        for tablet in asked.added {
+        for tablet in diff.added {
             self.note_addition(change.key, tablet);
         }
         Ok(Reply::Version(version))
     }
 
-    /// Records an operation for a replica that joins the set, unless the partition's current operation is about that:
-    /// tools take the newest operation for the one that they wait for.
+    /// Records an operation for a replica that joins the set, unless the partition's current operation already covers
+    /// it. Tools assume that the newest operation is the one they are waiting for.
     fn note_addition(&mut self, key: PartitionKey, tablet: TabletId) {
         let current = self.state.partitions.get(&key).and_then(|p| self.state.current_op(p));
         match current.map(|(id, op)| (id, op.kind, op.tablet, op.copies_to())) {
@@ -93,11 +93,11 @@ impl Step<'_> {
                 "the proposer is not a registered replica",
             ));
         }
-        let asked = compare(partition, &change.in_sync)?;
-        if asked.removed.contains(&partition.leader) || asked.marked.contains(&partition.leader) {
+        let diff = compare(partition, &change.in_sync)?;
+        if diff.removed.contains(&partition.leader) || diff.marked.contains(&partition.leader) {
             return Err(Refusal::new(Code::TableIsLeader, "can not del leader"));
         }
-        if !(asked.added.is_empty() && asked.marked.is_empty())
+        if !(diff.added.is_empty() && diff.marked.is_empty())
             && (change.by, change.by_incarnation)
                 != (partition.leader, partition.leader_incarnation)
         {
@@ -106,13 +106,13 @@ impl Step<'_> {
                 "only the leader adds to its set or marks in it",
             ));
         }
-        for member in change.in_sync.iter().filter(|m| asked.added.contains(&m.tablet)) {
+        for member in change.in_sync.iter().filter(|m| diff.added.contains(&m.tablet)) {
             self.may_add::<R>(partition, member)?;
         }
-        Ok(asked)
+        Ok(diff)
     }
 
-    /// Checks a new member (R8).
+    /// Checks that a replica may join the in-sync set (R8).
     fn may_add<R: Mutations>(&self, partition: &Partition, member: &Member) -> Result<(), Refusal> {
         let replica = partition.replica(member.tablet).ok_or(Code::PidNotFound)?;
         let tablet = self.tablet_of(member.tablet)?;
@@ -131,8 +131,8 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// The new set. Members that stay keep their run and their marks, or are marked now. New members are trusted and
-    /// have the registered run.
+    /// Returns the new in-sync set. Remaining members keep their incarnation and stay or become untrusted as marked.
+    /// New members are trusted and get the registered incarnation.
     fn bound(&self, change: &ChangeInSync) -> Vec<Member> {
         let partition = self.state.partitions.get(&change.key);
         let bind = |m: &Member| {
@@ -146,19 +146,19 @@ impl Step<'_> {
         change.in_sync.iter().filter_map(bind).collect()
     }
 
-    /// R20b: a leader that removes all others although they are healthy may itself be cut off. The refusal is recorded
-    /// (the version does not change), and the planner elects another replica. With `auto_failover` off it would elect
-    /// none, so the removal is accepted.
-    fn rather_elect(&mut self, change: &ChangeInSync, asked: &Asked) -> Result<(), Refusal> {
+    /// Rejects a proposal that removes all other members although they are healthy, because the leader itself may be
+    /// isolated (R20b). The rejection is recorded without changing the version, and the planner then elects another
+    /// replica. With `auto_failover` off there would be no election, so the proposal is accepted.
+    fn rather_elect(&mut self, change: &ChangeInSync, diff: &Asked) -> Result<(), Refusal> {
         let partition = self.partition(change.key)?;
-        let healthy = asked.removed.iter().all(|t| self.state.is_healthy(*t));
-        let electable = asked.removed.iter().any(|t| self.state.is_electable(partition, *t));
-        let alone = !asked.removed.is_empty() && change.in_sync.len() == 1;
+        let healthy = diff.removed.iter().all(|t| self.state.is_healthy(*t));
+        let electable = diff.removed.iter().any(|t| self.state.is_electable(partition, *t));
+        let alone = !diff.removed.is_empty() && change.in_sync.len() == 1;
         if !alone || !healthy || !electable || !self.state.acts_by_itself() {
             return Ok(());
         }
         let since = self.now.saturating_sub(partition.refused_shrink_at);
-        // A time ahead of this proposer's clock comes from another nameserver and is ignored.
+        // A timestamp ahead of this proposer's clock comes from another nameserver and is ignored.
         let past = (1..=self.now).contains(&partition.refused_shrink_at);
         let noted = past && since < REFUSED_ONCE_IN;
         if noted && (partition.refused_shrink_epoch != change.epoch || since >= REFUSAL_HOLDS) {
@@ -182,7 +182,8 @@ impl Step<'_> {
     }
 }
 
-/// The members that join and leave. A member that stays must be named with the run that is in the set.
+/// Compares a proposed set with the current one. A remaining member must be named with the incarnation that is in the
+/// set.
 fn compare(partition: &Partition, proposed: &[Member]) -> Result<Asked, Refusal> {
     let invalid = |why| Err(Refusal::new(Code::InvalidParameter, why));
     let tablets: BTreeSet<TabletId> = proposed.iter().map(|m| m.tablet).collect();

@@ -1,7 +1,7 @@
-//! Jobs: their start, their operations and their end.
+//! Starts, advances and ends jobs.
 //!
-//! Invariants: at most one job is open. It acts through operations. When it ends, operations that have not begun end
-//! with it, and those that have begun continue to their end. At most [`JOBS`] are remembered.
+//! Invariants: at most one job is open. A job acts through operations. When it ends, its queued operations are canceled
+//! and its running operations continue to completion. At most [`JOBS`] jobs are retained.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,7 +40,7 @@ impl Step<'_> {
         for (id, tablet) in &mut self.state.tablets {
             let leaving = match kind {
                 JobKind::ScaleIn if tablets.contains(id) => true,
-                // These tablets get their share again.
+                // Scaling out makes leaving tablets eligible for replicas again.
                 JobKind::ScaleOut => false,
                 _ => continue,
             };
@@ -72,24 +72,23 @@ impl Step<'_> {
         Ok(Reply::Job(id))
     }
 
-    /// Checks everything that is known before the job begins. Returns the leaders that a `post-upgrade` has to move
-    /// back.
+    /// Checks the preconditions of a job. Returns the leaders that a `post-upgrade` has to move back.
     fn may_start(&self, kind: JobKind, tablets: &[TabletId]) -> Result<Vec<Moved>, Refusal> {
         let refused = |text: String| Err(Refusal::new(Code::InvalidParameter, text));
-        let wants = match kind {
+        let expected = match kind {
             JobKind::RecoverData | JobKind::ScaleOut => 0,
             JobKind::ScaleIn => tablets.len().max(1),
             JobKind::PreUpgrade | JobKind::PostUpgrade => 1,
         };
-        if tablets.len() != wants {
-            return refused(match wants {
+        if tablets.len() != expected {
+            return refused(match expected {
                 0 => format!("{} takes no endpoints", kind.word()),
                 _ => format!("{} takes an endpoint", kind.word()),
             });
         }
-        // From level 2 on, a tablet that is gone can be emptied: its replicas are rebuilt from the others.
-        let may_be_away = kind == JobKind::ScaleIn && self.state.level >= Level(2);
-        let mut away = tablets.iter().filter(|t| !may_be_away && !self.state.is_healthy(**t));
+        // From level 2 on, an offline tablet can be drained: its replicas are rebuilt from the others.
+        let may_be_offline = kind == JobKind::ScaleIn && self.state.level >= Level(2);
+        let mut away = tablets.iter().filter(|t| !may_be_offline && !self.state.is_healthy(**t));
         if let Some(away) = away.next() {
             return Err(Refusal::new(
                 Code::TabletNotHealthy,
@@ -122,38 +121,39 @@ impl Step<'_> {
         }
     }
 
-    /// How many healthy tablets stay without these, and the tables with more replicas than that, with their number.
+    /// Returns the number of healthy tablets that remain without `tablets`, and the tables that need more than that,
+    /// with their replica counts.
     fn without_room(&self, tablets: &[TabletId]) -> (usize, BTreeMap<TableId, usize>) {
         let stays = |(id, t): &(&TabletId, &Tablet)| t.healthy && !tablets.contains(id);
         let stay = self.state.tablets.iter().filter(stays).count();
         let too_many = self.state.partitions.iter().filter(|(key, p)| {
             let here = p.replicas.iter().filter(|r| tablets.contains(&r.tablet));
-            let away = here.clone().filter(|r| !self.state.is_healthy(r.tablet)).count();
+            let offline = here.clone().filter(|r| !self.state.is_healthy(r.tablet)).count();
             let wanted = self.state.tables.get(&key.tid).map_or(0, |t| t.replica_num);
-            // A replica that is gone and that the table does not want is not replaced.
+            // An offline replica beyond the table's replication factor is not replaced.
             let surplus = p.replicas.len().saturating_sub(wanted as usize);
-            here.count() > 0 && p.replicas.len() - away.min(surplus) > stay
+            here.count() > 0 && p.replicas.len() - offline.min(surplus) > stay
         });
         let mut tables = BTreeMap::new();
         for (key, partition) in too_many {
-            // The first partition is named.
+            // Report the replica count of the first such partition.
             tables.entry(key.tid).or_insert(partition.replicas.len());
         }
         (stay, tables)
     }
 
-    /// Whether it is a dropped table: from level 3 on it keeps no tablet.
+    /// Returns whether the table is dropped and may be purged so that it does not block a `scalein` (from level 3 on).
     fn gives_way(&self, tid: TableId) -> bool {
         let hidden = self.state.tables.get(&tid).and_then(|table| table.hidden);
         self.state.level >= Level(3) && matches!(hidden, Some(Hidden::Dropped(_)))
     }
 
-    /// Removes dropped tables for good that would keep the tablets of a `scalein`. Returns which.
+    /// Purges the dropped tables that would block a `scalein`. Returns a message that names them, or an empty string.
     fn make_room(&mut self, kind: JobKind, tablets: &[TabletId]) -> String {
         if kind != JobKind::ScaleIn || self.state.level < Level(3) {
             return String::new();
         }
-        // Nobody could copy a partition whose replicas are all away.
+        // A partition whose in-sync replicas are all offline cannot be copied.
         let is_lost = |p: &Partition| {
             p.replicas.iter().any(|r| tablets.contains(&r.tablet))
                 && p.in_sync.iter().all(|m| !self.state.is_healthy(m.tablet))
@@ -203,7 +203,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// An operation of a job has ended, and is counted.
+    /// Counts a finished operation towards its job's totals.
     pub(super) fn count_for(&mut self, id: JobId, status: OpStatus) {
         if let Some(job) = self.state.jobs.get_mut(&id).filter(|j| !j.status.is_final()) {
             match status {
@@ -222,7 +222,7 @@ impl Step<'_> {
             return Err(Code::OpNotOpen.into());
         };
         job.status = status;
-        // What it had to do stays with it.
+        // Without a new reason, keep the remark from the start of the job.
         if !why.is_empty() || self.state.level < Level(3) {
             why.clone_into(&mut job.why);
         }

@@ -1,6 +1,6 @@
-//! The format level in force.
+//! The active format level.
 //!
-//! Invariants: it only grows; a command of a higher level changes nothing.
+//! Invariants: the level never decreases, and a command that needs a higher level changes nothing.
 
 use stela_types::code::{Code, Refusal};
 use stela_types::level::Level;
@@ -9,7 +9,7 @@ use super::{Outcome, Step};
 use crate::command::Reply;
 
 impl Step<'_> {
-    /// Refuses a command that needs a level which is not in force yet.
+    /// Rejects a command that needs a level which is not active yet.
     pub(super) fn in_force(&self, needed: Level) -> Result<(), Refusal> {
         if needed <= self.state.level {
             return Ok(());
@@ -22,7 +22,7 @@ impl Step<'_> {
         Err(Refusal::new(Code::LevelTooLow, text))
     }
 
-    /// The proposer has to make sure that every process knows the level.
+    /// Activates a level. The proposer must ensure that every process supports it.
     pub(super) fn set_level(&mut self, level: Level) -> Outcome {
         if level < self.state.level {
             let text = format!("level {} is in force, and is never lowered", self.state.level);

@@ -1,11 +1,11 @@
-//! Applies batches of commands. Nothing else changes a state.
+//! Applies batches of commands. This is the only code that changes the state.
 //!
 //! Invariants: applying is a pure function of state, index and batch, and never panics. Each command checks all its
-//! preconditions before it changes anything, so a refused command leaves the state as it was (except for the record
-//! that R20b keeps of its own refusal). Every object that a command changes gets the index as its version, and its key
-//! is reported.
+//! preconditions before it changes anything, so a rejected command leaves the state unchanged. (The exception is a
+//! rejected shrink of the in-sync set, which is recorded; see R20b.) Every object that a command changes gets the Raft
+//! index as its version, and its key is reported to the caller.
 //!
-//! The Raft state machine, the simulation and tests call it. There is one file per family of commands.
+//! The callers are the Raft state machine, the simulation and tests. Each family of commands has its own file.
 
 mod access;
 mod adopt;
@@ -44,13 +44,13 @@ use crate::state::{Partition, State, Tablet};
 /// The result of a command.
 type Outcome = Result<Reply, Refusal>;
 
-/// The application of one command.
+/// The context in which one command is applied.
 struct Step<'a> {
     state: &'a mut State,
     changed: &'a mut Changed,
     /// The Raft index of the batch.
     index: u64,
-    /// The proposer's wall time, ms.
+    /// The proposer's wall-clock time in milliseconds.
     now: u64,
 }
 
@@ -60,7 +60,7 @@ impl State {
         self.apply_tracked(index, batch, &mut Changed::new())
     }
 
-    /// Applies a batch and adds the keys of all objects that it changed, always including [`Key::Meta`].
+    /// Applies a batch and adds the keys of all changed objects to `changed`, always including [`Key::Meta`].
     pub fn apply_tracked(
         &mut self,
         index: u64,
@@ -70,8 +70,8 @@ impl State {
         self.apply_with::<NoMutations>(index, batch, changed)
     }
 
-    /// Applies a batch under rules that may have a planted mistake. A batch at an index that was applied before changes
-    /// nothing, and its replies are no longer known. An empty batch only raises the index.
+    /// Applies a batch with the deliberate bugs that `R` enables. A batch at an already applied index changes nothing,
+    /// and its commands get an "unknown outcome" reply. An empty batch only advances the index.
     pub fn apply_with<R: Mutations>(
         &mut self,
         index: u64,
@@ -150,7 +150,7 @@ impl Step<'_> {
         }
     }
 
-    /// The version that this command gives to what it changes.
+    /// Returns the version for objects that this command changes.
     fn version(&self) -> Version {
         Version(self.index)
     }
@@ -163,8 +163,8 @@ impl Step<'_> {
         self.state.tablets.get(&id).ok_or_else(|| Code::EndpointNotFound.into())
     }
 
-    /// Raises the version of every partition with a replica on that tablet that is not in sync. Proposals from before
-    /// the change of the tablet are stale afterwards.
+    /// Bumps the version of every partition that has an out-of-sync replica on tablet `id`. This invalidates proposals
+    /// that were made before the tablet changed.
     fn renew_outsiders(&mut self, id: TabletId) {
         let version = self.version();
         for (key, partition) in &mut self.state.partitions {
@@ -176,12 +176,12 @@ impl Step<'_> {
     }
 }
 
-/// The refusal of a decision that is out of date.
+/// Returns the error for a decision that is out of date.
 fn stale(what: impl std::fmt::Display) -> Refusal {
     Refusal::new(Code::StaleEpoch, format!("{}: {what}", Code::StaleEpoch.text()))
 }
 
-/// Refuses a decision that was made on another version of the partition.
+/// Rejects a decision that was based on another version of the partition.
 fn same_version(partition: &Partition, expected: Version) -> Result<(), Refusal> {
     if partition.version == expected {
         Ok(())

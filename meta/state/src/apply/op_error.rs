@@ -38,7 +38,7 @@ impl From<Code> for OpError {
     }
 }
 
-/// Why a tablet cannot take over the leadership by a planned switch.
+/// The reason why a tablet cannot become the leader in a planned switch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Ineligible {
     NoReplica,
@@ -47,7 +47,7 @@ pub(super) enum Ineligible {
 }
 
 impl Ineligible {
-    /// As the answer to a command.
+    /// Returns the error with which a command is rejected.
     pub(super) fn refusal(self) -> Refusal {
         match self {
             Self::NoReplica => Code::PidNotFound.into(),
@@ -56,7 +56,7 @@ impl Ineligible {
         }
     }
 
-    /// As the reason of an operation that failed.
+    /// Returns the reason that is stored in a failed operation.
     pub(super) fn why(self) -> &'static str {
         match self {
             Self::NoReplica => "the candidate has no replica",

@@ -1,8 +1,9 @@
-//! Recorded operations: how they are queued, begin and end, and what is undone when one fails.
+//! Queues, starts and ends operations, and rolls back those that fail.
 //!
-//! Invariants: an operation that has ended never changes. An open one is in its partition's queue, and only the first
-//! there has begun. At most [`OPS`] are remembered, and the oldest finished one is deleted first. The conditions of an
-//! operation are checked when it is ordered and again when it begins. One that cannot begin fails.
+//! Invariants: a finished operation never changes. An open operation is in its partition's queue, and only the head of
+//! the queue can be running. At most [`OPS`] operations are retained; the oldest finished one is deleted first.
+//! Preconditions are checked when an operation is ordered and again when it starts. An operation that cannot start
+//! fails.
 
 use std::collections::BTreeSet;
 
@@ -36,12 +37,12 @@ impl About {
 }
 
 impl Step<'_> {
-    /// Records a change that the present command makes itself, as an operation that has begun and ended.
+    /// Records a change that the current command makes directly, as an already finished operation.
     pub(super) fn record(&mut self, kind: OpKind, key: PartitionKey, tablet: TabletId, auto: bool) {
         self.record_as(kind, key, tablet, auto, "");
     }
 
-    /// The same, with a remark.
+    /// Records an already finished operation with a remark.
     pub(super) fn record_as(
         &mut self,
         kind: OpKind,
@@ -55,37 +56,37 @@ impl Step<'_> {
         self.finish(op, OpStatus::Done, why);
     }
 
-    /// Adds an operation to the queue of its partition. It begins at once if the queue is empty and it copies nothing.
-    pub(super) fn enqueue(&mut self, kind: OpKind, key: PartitionKey, about: About) -> OpId {
-        let op = self.note(kind, key, about, false);
+    /// Appends an operation to its partition's queue. It starts immediately if the queue was empty, it copies no data
+    /// and it has no concurrency limit.
+    pub(super) fn enqueue(&mut self, kind: OpKind, key: PartitionKey, params: About) -> OpId {
+        let op = self.note(kind, key, params, false);
         let first = self.state.partitions.get_mut(&key).is_some_and(|partition| {
             partition.queue.push(op);
             partition.queue.len() == 1
         });
         self.changed.insert(Key::Partition(key));
-        if first && !kind.is_transfer() && about.limit == 0 {
+        if first && !kind.is_transfer() && params.limit == 0 {
             self.begin(op);
         }
         op
     }
 
-    /// Adds an operation that another one of the same partition needs. It is put before all that wait, and begins at
-    /// once.
+    /// Inserts a child operation ahead of all waiting operations of the parent's partition, and starts it immediately.
     fn begin_child(&mut self, parent: OpId, kind: OpKind, tablet: TabletId) {
-        let Some(asked) = self.state.ops.get(&parent).cloned() else { return };
-        let about = About {
+        let Some(parent_op) = self.state.ops.get(&parent).cloned() else { return };
+        let params = About {
             tablet,
             to: kind.is_switch().then_some(tablet),
             parent: Some(parent),
-            job: asked.job,
-            limit: asked.limit,
+            job: parent_op.job,
+            limit: parent_op.limit,
             hold: false,
-            maintains: asked.maintains,
+            maintains: parent_op.maintains,
         };
-        let child = self.note(kind, asked.key, about, false);
-        if let Some(partition) = self.state.partitions.get_mut(&asked.key) {
+        let child = self.note(kind, parent_op.key, params, false);
+        if let Some(partition) = self.state.partitions.get_mut(&parent_op.key) {
             partition.queue.insert(1.min(partition.queue.len()), child);
-            self.changed.insert(Key::Partition(asked.key));
+            self.changed.insert(Key::Partition(parent_op.key));
         }
         self.begin(child);
     }
@@ -94,7 +95,7 @@ impl Step<'_> {
         &mut self,
         kind: OpKind,
         key: PartitionKey,
-        about: About,
+        params: About,
         auto: bool,
     ) -> OpId {
         let table = self.state.tables.get(&key.tid);
@@ -106,19 +107,19 @@ impl Step<'_> {
             db,
             name,
             key,
-            tablet: about.tablet,
+            tablet: params.tablet,
             status: OpStatus::Inited,
             auto,
             task: String::new(),
             start: 0,
             end: 0,
             version: self.version(),
-            to: about.to,
-            parent: about.parent,
-            job: about.job,
-            limit: about.limit,
-            hold: about.hold,
-            maintains: about.maintains,
+            to: params.to,
+            parent: params.parent,
+            job: params.job,
+            limit: params.limit,
+            hold: params.hold,
+            maintains: params.maintains,
             why: String::new(),
         };
         self.state.ops.insert(id, op);
@@ -138,7 +139,7 @@ impl Step<'_> {
         }
     }
 
-    /// Starts the first operation of a queue, as the planner decided.
+    /// Starts the operation at the head of a queue, as decided by the planner.
     pub(super) fn start_op(&mut self, id: OpId) -> Outcome {
         let op = self.open_op(id)?;
         let first = self.partition(op.key)?.queue.first() == Some(&id);
@@ -152,7 +153,7 @@ impl Step<'_> {
     fn begin(&mut self, id: OpId) {
         self.mark_begun(id);
         let Some(op) = self.state.ops.get(&id).cloned() else { return };
-        let begun = match op.kind {
+        let started = match op.kind {
             OpKind::ChangeLeader | OpKind::ReLoadTable => self.begin_switch(id, &op),
             OpKind::OfflineReplica | OpKind::UpdatePartitionStatus => {
                 self.hold(op.key, op.tablet);
@@ -169,7 +170,7 @@ impl Step<'_> {
                 Ok(())
             }
         };
-        if let Err(why) = begun {
+        if let Err(why) = started {
             self.end_op(id, OpStatus::Failed, &why.to_string());
         }
     }
@@ -185,7 +186,7 @@ impl Step<'_> {
             })
         };
         if runs(self) {
-            // The target leads already.
+            // The target is already the leader.
             self.end_op(id, OpStatus::Done, "");
             return Ok(());
         }
@@ -200,8 +201,8 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// R22: the replica is released. If its partition has a leader, that takes it back into the set (R8, R21).
-    /// Otherwise it becomes the leader itself, if possible.
+    /// Releases a held replica (R22). If the partition has a leader, that leader adds the replica back to the in-sync
+    /// set (R8, R21). Otherwise the replica becomes the leader, if possible.
     fn begin_recovery(&mut self, id: OpId, op: &Op) -> Result<(), OpError> {
         if !self.state.is_healthy(op.tablet) {
             return Err(Code::TabletNotHealthy.into());
@@ -258,12 +259,12 @@ impl Step<'_> {
         }
     }
 
-    /// The second half of a `Migrate`: the copy is in sync, and the old replica is removed.
+    /// Performs the second half of a `Migrate`: removes the old replica once the new one is in sync.
     pub(super) fn remove_replica(&mut self, id: OpId) -> Outcome {
         let op = self.open_op(id)?.clone();
         let partition = self.partition(op.key)?;
-        let there = op.to.is_some_and(|to| self.state.is_alive(partition, to));
-        if op.kind != OpKind::Migrate || op.status != OpStatus::Doing || !there {
+        let target_in_sync = op.to.is_some_and(|to| self.state.is_alive(partition, to));
+        if op.kind != OpKind::Migrate || op.status != OpStatus::Doing || !target_in_sync {
             return Err(Code::OpNotOpen.into());
         }
         match self.take_replica(op.key, op.tablet) {
@@ -290,7 +291,7 @@ impl Step<'_> {
         open.ok_or_else(|| Code::OpNotOpen.into())
     }
 
-    /// Ends an open operation. A copy that it has not finished is removed.
+    /// Ends an open operation. If it was still copying a replica, the incomplete replica is removed.
     pub(super) fn end_op(&mut self, id: OpId, status: OpStatus, why: &str) {
         let Some(op) = self.state.ops.get(&id).filter(|op| !op.status.is_final()).cloned() else {
             return;
@@ -304,7 +305,8 @@ impl Step<'_> {
         }
         let copy = op.copies_to().filter(|_| op.status == OpStatus::Doing);
         if let Some(to) = copy.filter(|_| status != OpStatus::Done) {
-            // Unless it has become the leader or the partition has none: then it is a replica like the others.
+            // This fails if the new replica has become the leader or the partition has none. The replica is then kept
+            // like any other.
             let _ = self.take_replica(op.key, to);
         }
         self.finish(id, status, why);
@@ -313,7 +315,7 @@ impl Step<'_> {
         }
     }
 
-    /// A new index is complete when all partitions have filled it. If one of them fails, the index is deleted.
+    /// Completes a new index once all partitions have backfilled it. If one of them fails, the index is deleted.
     fn fill(&mut self, tid: TableId, status: OpStatus) {
         let is_open =
             |op: &Op| op.kind == OpKind::AddIndex && op.key.tid == tid && !op.status.is_final();
@@ -358,7 +360,8 @@ impl Step<'_> {
         self.changed.insert(Key::Op(id));
     }
 
-    /// R21: an automatic operation that would continue while `auto_failover` is off is cancelled instead.
+    /// Updates the status or task of a running operation. An automatic operation is canceled instead of continuing
+    /// while `auto_failover` is off (R21).
     pub(super) fn update_op(&mut self, id: OpId, status: OpStatus, task: &str) -> Outcome {
         let op = self.open_op(id)?;
         if op.status == OpStatus::Inited {
@@ -379,16 +382,17 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Queues the next operation of a job, or one that the cluster starts by itself.
+    /// Queues an operation for a job, or a maintenance operation if `job` is `None`.
     pub(super) fn enqueue_work(&mut self, job: Option<JobId>, work: &Work) {
         let maintains = job.is_none() && self.state.level >= Level(3);
-        let about = About { tablet: work.tablet, to: work.to, job, maintains, ..About::default() };
+        let params = About { tablet: work.tablet, to: work.to, job, maintains, ..About::default() };
         if self.state.partitions.contains_key(&work.key) {
-            self.enqueue(work.kind, work.key, about);
+            self.enqueue(work.kind, work.key, params);
         }
     }
 
-    /// Queues operations for partitions that have none, unless `auto_failover` was turned off meanwhile (R21).
+    /// Queues maintenance operations on idle partitions, unless `auto_failover` has been turned off in the meantime
+    /// (R21).
     pub(super) fn maintain(&mut self, work: &[Work]) -> Outcome {
         if !self.state.auto_failover() {
             return Err(Refusal::new(Code::AutoFailoverEnabled, "auto_failover is disabled"));

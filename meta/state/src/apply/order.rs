@@ -1,9 +1,9 @@
-//! Commands of operators. Names are looked up and everything is checked. Then operations are queued, or the state is
-//! changed at once (`updatetablealive`, `settablepartition`, `setttl` and similar commands).
+//! Applies operator commands. Each one resolves its names and checks all preconditions. It then queues operations, or
+//! changes the state immediately (`updatetablealive`, `settablepartition`, `setttl` and similar commands).
 //!
-//! Invariants: a refused order has changed nothing, even if only one of many partitions is wrong. Codes, texts and the
-//! order of the checks are those of OpenMLDB's nameserver. Orders for what the cluster does by itself are refused while
-//! `auto_failover` is on (R21).
+//! Invariants: a rejected order changes nothing, even if only one of many partitions fails a check. Error codes,
+//! messages and the sequence of checks match OpenMLDB's nameserver. Orders for work that the cluster does automatically
+//! are rejected while `auto_failover` is on (R21).
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ use crate::state::Partition;
 
 /// The highest accepted concurrency (`name_server_task_max_concurrency`).
 const CONCURRENCY: u32 = 8;
-/// The most columns that can be added to a table.
+/// The maximum number of columns that can be added to a table after its creation.
 const ADDED_COLUMNS: usize = 63;
 
 impl Step<'_> {
@@ -84,13 +84,13 @@ impl Step<'_> {
         self.state.tablet(endpoint).map(|(id, _)| id).ok_or_else(|| Code::EndpointNotFound.into())
     }
 
-    /// The tablet at that address, which must be healthy.
+    /// Returns the healthy tablet at `endpoint`, or fails with `otherwise`.
     fn healthy_at(&self, endpoint: &str, otherwise: Code) -> Result<TabletId, Refusal> {
         let found = self.state.tablet(endpoint).filter(|(_, t)| t.healthy);
         found.map(|(id, _)| id).ok_or_else(|| otherwise.into())
     }
 
-    /// The tablet at that address, from which a replica is taken away. From level 2 on it may be offline.
+    /// Returns the tablet at `endpoint` from which a replica is to be removed. From level 2 on, it may be offline.
     fn source_at(&self, endpoint: &str, otherwise: Code) -> Result<TabletId, Refusal> {
         if self.state.level < Level(2) {
             return self.healthy_at(endpoint, otherwise);
@@ -110,13 +110,13 @@ impl Step<'_> {
             }
         }
         for key in keys {
-            let about = About { to: Some(to), ..About::tablet(to) };
-            self.enqueue(OpKind::AddReplica, key, about);
+            let params = About { to: Some(to), ..About::tablet(to) };
+            self.enqueue(OpKind::AddReplica, key, params);
         }
         Ok(Reply::Done)
     }
 
-    /// Returns whether an operation is going to add a replica there.
+    /// Returns whether a queued or running operation will add a replica on `to`.
     fn is_coming(&self, partition: &Partition, to: TabletId) -> bool {
         let mut ops = partition.queue.iter().filter_map(|id| self.state.ops.get(id));
         ops.any(|op| op.copies_to() == Some(to))
@@ -175,8 +175,8 @@ impl Step<'_> {
             }
         }
         for key in keys {
-            let about = About { to: Some(destination), ..About::tablet(source) };
-            self.enqueue(OpKind::Migrate, key, about);
+            let params = About { to: Some(destination), ..About::tablet(source) };
+            self.enqueue(OpKind::Migrate, key, params);
         }
         Ok(Reply::Done)
     }
@@ -203,7 +203,7 @@ impl Step<'_> {
         {
             return Err(Code::LeaderIsAlive.into());
         }
-        let able = |id: TabletId| {
+        let is_eligible = |id: TabletId| {
             self.state.is_electable(partition, id) && (!runs || id != partition.leader)
         };
         let to = match candidate {
@@ -212,18 +212,18 @@ impl Step<'_> {
                 // A replica that is not in sync catches up first, if the partition has a leader (R22).
                 let fit = |id: &TabletId| {
                     let led = runs && *id != partition.leader;
-                    able(*id) || (led && self.may_take_over(partition, *id).is_ok())
+                    is_eligible(*id) || (led && self.may_take_over(partition, *id).is_ok())
                 };
                 Some(to.filter(fit).ok_or(Code::CreateOpFailed)?)
             }
-            _ if partition.replicas.iter().any(|r| able(r.tablet)) => None,
+            _ if partition.replicas.iter().any(|r| is_eligible(r.tablet)) => None,
             _ => {
                 let text = Code::NoAliveFollower.text();
                 return Err(Refusal::new(Code::NoAliveFollower, text));
             }
         };
-        let about = About { to, ..About::tablet(to.unwrap_or(partition.leader)) };
-        self.enqueue(OpKind::ChangeLeader, key, about);
+        let params = About { to, ..About::tablet(to.unwrap_or(partition.leader)) };
+        self.enqueue(OpKind::ChangeLeader, key, params);
         Ok(Reply::Done)
     }
 
@@ -300,8 +300,8 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// R22. `yes` never adds a member to the set. If the partition has no leader, the replica becomes it, or another one
-    /// if this one may lack something.
+    /// Applies `updatetablealive`, which holds or releases replicas (R22). `yes` never adds a member to the in-sync
+    /// set. If the partition has no leader, this replica is elected, or another one if this replica may lack writes.
     fn set_alive(
         &mut self,
         table: &TableRef,
@@ -343,7 +343,8 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// The reason why that replica cannot become the leader of a partition without one. Being held is no reason.
+    /// Returns the reason why the replica cannot be elected in a leaderless partition, or `None` if it can. A hold does
+    /// not count as a reason.
     fn unfit(&self, partition: &Partition, tablet: TabletId) -> Option<String> {
         let endpoint = self.state.endpoint(tablet);
         if !self.state.is_healthy(tablet) {
@@ -365,7 +366,8 @@ impl Step<'_> {
         })
     }
 
-    /// A replica that can lead without loss, and brings the one on that tablet up to date. From level 3 on.
+    /// Returns a replica that can lead without loss and bring the one on `tablet` up to date. Returns `None` below
+    /// level 3.
     fn stand_in(&self, partition: &Partition, tablet: TabletId) -> Option<TabletId> {
         if self.state.level < Level(3) || !self.state.is_healthy(tablet) {
             return None;
@@ -381,8 +383,8 @@ impl Step<'_> {
         self.elect::<crate::mutations::NoMutations>(&elect)
     }
 
-    /// Sets which replicas are held and which one leads, as a file says. The file cannot add or remove replicas: a new
-    /// copy must be sent first.
+    /// Applies `settablepartition`, which sets the leader and the held replicas from a file. The file cannot add or
+    /// remove replicas, because a new replica needs its data first.
     fn set_partition(&mut self, table: &TableRef, pid: u32, rows: &[Row]) -> Outcome {
         self.by_hand()?;
         let key = self.key_of(table, pid)?;
@@ -391,8 +393,8 @@ impl Step<'_> {
         for row in rows {
             named.insert(self.tablet_at(&row.endpoint)?);
         }
-        let there: BTreeSet<TabletId> = partition.replicas.iter().map(|r| r.tablet).collect();
-        if named != there || named.len() != rows.len() {
+        let existing: BTreeSet<TabletId> = partition.replicas.iter().map(|r| r.tablet).collect();
+        if named != existing || named.len() != rows.len() {
             let text = "other replicas than there are: use addreplica and delreplica";
             return Err(Refusal::new(Code::InvalidParameter, text));
         }
@@ -433,7 +435,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// Changes a definition. Tablets get it with their next update, and clients when they look the table up.
+    /// Changes a table definition. Tablets receive it with their next update, and clients with their next lookup.
     fn alter(&mut self, table: &TableRef, change: &Alter) -> Outcome {
         let mut table = self.table_of(table)?.clone();
         match change {
@@ -457,7 +459,7 @@ impl Step<'_> {
                 if table.columns.len() >= table.first_columns() + ADDED_COLUMNS {
                     return Err(Code::TooManyColumns.into());
                 }
-                // In logs of earlier versions a table may have any number. They count in the same way.
+                // In logs of earlier versions the counter may have any value, so it must wrap as it did then.
                 table.added_columns = table.added_columns.wrapping_add(1);
                 table.columns.push(column.clone());
             }
@@ -468,16 +470,16 @@ impl Step<'_> {
                 if table.filling().is_some() {
                     return Err(Code::OpExists.into());
                 }
-                // Without a schema the key of a row in the new index is not known.
+                // Without a schema, the new index keys of existing rows are unknown.
                 let added = Added { version: table.version() + 1, filling: table.has_schema() };
                 let mut index = Index { added, escaped: self.escapes(index), ..index.clone() };
-                // The new index can have request times only if all others have them.
+                // The new index can use the request's timestamp only if another index does.
                 let timed = table.live_indexes().all(|(_, i)| i.ts.is_some());
                 if index.ts.is_none() && timed {
                     index.ts = table.first_index().and_then(|at| table.indexes[at].ts.clone());
                 }
-                // At a position that no index had before, so that a server without the new definition does not take its
-                // rows for those of another index.
+                // Append at a position that was never used, so that a server with the old definition does not mistake
+                // the new index's rows for those of another index.
                 table.indexes.push(index);
                 table.share_time_units();
             }
@@ -488,7 +490,7 @@ impl Step<'_> {
                 if at == 0 {
                     return Err(Code::IndexIsNeeded.into());
                 }
-                // Another index may be filled from it at present.
+                // Another index may currently be backfilled from this one.
                 if table.filling().is_some_and(|(filling, _)| filling != at) {
                     return Err(Code::IndexFilling.into());
                 }
@@ -537,10 +539,10 @@ impl Step<'_> {
             Which::Id(id) if self.state.ops.contains_key(id) => vec![*id],
             Which::Id(_) => return Err(Code::OpNotFound.into()),
             Which::Ended { status, db } => {
-                let meant = |op: &crate::op::Op| {
+                let is_match = |op: &crate::op::Op| {
                     op.status == *status && status.is_final() && (db.is_empty() || op.db == *db)
                 };
-                self.state.ops.iter().filter(|(_, op)| meant(op)).map(|(id, _)| *id).collect()
+                self.state.ops.iter().filter(|(_, op)| is_match(op)).map(|(id, _)| *id).collect()
             }
         };
         for id in ids {
@@ -550,14 +552,14 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// The partitions that have a replica on that tablet.
+    /// Returns the partitions that have a replica on `tablet`.
     pub(super) fn keys_on(&self, tablet: TabletId) -> Vec<PartitionKey> {
         let here = self.state.partitions.iter().filter(|(_, p)| p.replica(tablet).is_some());
         here.map(|(key, _)| *key).collect()
     }
 }
 
-/// The named partitions, each once.
+/// Returns the keys of the given partitions, without duplicates.
 fn keys(tid: TableId, pids: &[u32]) -> BTreeSet<PartitionKey> {
     pids.iter().map(|pid| PartitionKey { tid, pid: PartitionId(*pid) }).collect()
 }

@@ -1,8 +1,9 @@
-//! R14: registers one run of a tablet process, with all consequences, in one command.
+//! Registers an incarnation of a tablet process and applies all consequences in one command (R14).
 //!
-//! Invariants: a superseded run never registers again. A trusted member is in its sets as the registered run. A member
-//! that cannot prove its copy stays in the set, marked with the worst reason so far (R15), until it is removed. Nothing
-//! is elected here: the planner notices that the leader's run is gone (R1).
+//! Invariants: a superseded incarnation never registers again. A trusted member is in its in-sync sets under the
+//! registered incarnation. A member that cannot prove its replica intact stays in the set until it is removed, marked
+//! with the worst doubt so far (R15). Registration elects no leader: the planner notices that the leader's incarnation
+//! is gone (R1).
 
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Incarnation, PartitionKey, TableId, TabletId};
@@ -16,22 +17,22 @@ use crate::object::Key;
 use crate::recovery::UNKNOWN_RUN;
 use crate::state::{Doubt, FORMER, PAST, Tablet};
 
-/// A higher table number cannot come from a real catalog, and does not use up the numbers that are left.
+/// A higher table id cannot come from a real catalog. It is ignored so that it does not exhaust the remaining ids.
 const NUMBERS: u32 = u32::MAX / 2;
 
-/// The evidence in a registration about the copies on the tablet's disk.
+/// What a registration proves about the replicas on the tablet's disk.
 struct Proof<'a> {
-    /// It has the same directory, which names the run that registered last, and all of its log that is known to have been
-    /// on disk: the disk was not rolled back, cloned or wiped.
+    /// Whether the disk was neither rolled back, cloned nor wiped: the directory is the same, it names the last
+    /// registered incarnation, and its log reaches the position known to be synced.
     same_disk: bool,
-    /// No data that was only in memory is lost: a clean stop, or the same boot of the machine.
+    /// Whether all unsynced data survived, because the stop was clean or the machine has not rebooted.
     no_tail_lost: bool,
-    /// Partitions with damage that is not proven harmless (R30).
+    /// The partitions with corruption that is not proven harmless (R30).
     damaged: &'a [PartitionKey],
 }
 
 impl Proof<'_> {
-    /// The doubt that remains about the copy of that partition.
+    /// Returns the doubt that remains about the replica of the given partition.
     fn doubt(&self, key: PartitionKey, may_lose_tail: bool) -> Option<Doubt> {
         if !self.same_disk {
             Some(Doubt::Disk)
@@ -53,7 +54,8 @@ impl Step<'_> {
         Ok(outcome)
     }
 
-    /// R37: a catalog that was created again or restored does not assign a number of which copies exist (H26).
+    /// Advances the table id counter, so that a recreated or restored catalog never assigns an id for which replicas
+    /// still exist (R37, H26).
     fn keep_numbers(&mut self, highest: TableId) {
         if highest.0 <= NUMBERS {
             self.state.counters.table = self.state.counters.table.max(highest.0);
@@ -81,7 +83,7 @@ impl Step<'_> {
         if known.starts.contains(&own) || known.past.contains(&own) {
             return Err(stale("late registration of a run that was superseded"));
         }
-        // Before level 3 neither is known.
+        // Below level 3, neither log position is known.
         let older =
             !register.log_end.is_start() && register.log_end < known.synced && !R::TRUST_OLD_DISK;
         let proof = Proof {
@@ -109,7 +111,8 @@ impl Step<'_> {
         Ok(Reply::Registered(id))
     }
 
-    /// A tablet has moved to this address. Another one that was there is gone until it registers from somewhere else.
+    /// Frees an endpoint to which a tablet has moved. The previous tablet at that endpoint is offline until it
+    /// registers from another one.
     fn vacate(&mut self, endpoint: &str) {
         let Some((before, _)) = self.state.tablet(endpoint) else { return };
         self.set_health(before, false);
@@ -125,7 +128,7 @@ impl Step<'_> {
         }
     }
 
-    /// Adds a tablet.
+    /// Adds a tablet that registers for the first time.
     fn welcome(&mut self, register: &Register, own: Incarnation) -> Outcome {
         let number = self.state.counters.tablet.checked_add(1).ok_or(Code::InvalidParameter)?;
         let id = TabletId(number);
@@ -153,9 +156,9 @@ impl Step<'_> {
         }
     }
 
-    /// Updates the memberships of the tablet to its new run, or marks them as untrusted. With `auto_failover` off its
-    /// replicas are held until an operator recovers them (R21). Partitions in which its replica is not in sync get a
-    /// new version, as proposals about the old run are stale.
+    /// Moves the tablet's in-sync memberships to its new incarnation, or marks them as untrusted. With `auto_failover`
+    /// off, its replicas are held until an operator recovers them (R21). Every partition with a replica on the tablet
+    /// gets a new version, because proposals about the old incarnation are stale.
     fn rebind<R: Mutations>(&mut self, id: TabletId, own: Incarnation, proof: &Proof<'_>) {
         let version = self.version();
         let hold = !self.state.acts_by_itself();
@@ -165,7 +168,7 @@ impl Step<'_> {
             };
             replica.held |= hold;
             if let Some(member) = partition.in_sync.iter_mut().find(|m| m.tablet == id) {
-                // If a mark has no known reason, the worst one is assumed.
+                // If an untrusted member has no recorded doubt, assume the worst.
                 let known = member.untrusted.then(|| replica.doubt.unwrap_or(Doubt::Disk));
                 let doubt = known.max(proof.doubt(*key, partition.may_lose_tail));
                 if doubt.is_none() || R::TRUST_ALL {
@@ -181,7 +184,7 @@ impl Step<'_> {
     }
 }
 
-/// The run that registers, which is the last of its list.
+/// Validates a registration and returns its incarnation, which is the last entry of `starts`.
 fn own_run(register: &Register) -> Result<Incarnation, Refusal> {
     let endpoint = &register.endpoint;
     if endpoint.is_empty()

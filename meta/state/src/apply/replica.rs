@@ -1,8 +1,8 @@
-//! The replicas of a partition: adding, removing and holding them (R22).
+//! Adds, removes and holds the replicas of a partition (R22).
 //!
-//! Invariants: a removed replica leaves the set in the same step. It is neither the leader nor the last one. A record
-//! of the removal remains until the tablet has confirmed that the data is deleted, and the tablet gets no new replica
-//! of the partition before. Holding a replica changes no leader.
+//! Invariants: a removed replica leaves the in-sync set in the same step, and is neither the leader nor the last
+//! replica. The removal stays on record until the tablet confirms that the data is deleted. Until then, the tablet gets
+//! no new replica of that partition. Holding a replica never changes the leader.
 
 use stela_types::code::Code;
 use stela_types::ids::{PartitionKey, TabletId};
@@ -37,7 +37,7 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// Removes a replica. The remaining members of the set have everything that was acknowledged.
+    /// Removes a replica. The remaining members of the in-sync set have every acknowledged write.
     pub(super) fn take_replica(
         &mut self,
         key: PartitionKey,
@@ -57,9 +57,10 @@ impl Step<'_> {
         if !self.state.leader_runs(partition) {
             return Err(OpError::NoLeader);
         }
-        let least = self.state.tables.get(&key.tid).map_or(1, |t| t.options.min_insync as usize);
-        if partition.replicas.len() <= least {
-            return Err(OpError::BelowMinInSync { min_insync: least });
+        let min_insync =
+            self.state.tables.get(&key.tid).map_or(1, |t| t.options.min_insync as usize);
+        if partition.replicas.len() <= min_insync {
+            return Err(OpError::BelowMinInSync { min_insync });
         }
         if let Some(partition) = self.state.partitions.get_mut(&key) {
             let stay = partition.in_sync.iter().filter(|m| m.tablet != from).copied().collect();
@@ -74,7 +75,7 @@ impl Step<'_> {
         Ok(())
     }
 
-    /// If nothing waits for the confirmation, it succeeds without a change.
+    /// Records that a tablet has deleted a removed replica. An unexpected confirmation succeeds without a change.
     pub(super) fn confirm_removed(&mut self, key: PartitionKey, tablet: TabletId) -> Outcome {
         if let Some(gone) = self.state.removals.get_mut(&key)
             && gone.remove(&tablet).is_some()
@@ -87,7 +88,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// R22: holds a replica. It leaves the set if another replica leads.
+    /// Holds a replica, which leaves the in-sync set if another replica leads (R22).
     pub(super) fn hold(&mut self, key: PartitionKey, tablet: TabletId) {
         let version = self.version();
         let led = self.state.partitions.get(&key).is_some_and(|p| self.state.leader_runs(p));
@@ -104,7 +105,7 @@ impl Step<'_> {
         self.changed.insert(Key::Partition(key));
     }
 
-    /// Releases a replica. That does not add it to the set.
+    /// Releases a held replica. This does not add it to the in-sync set.
     pub(super) fn release(&mut self, key: PartitionKey, tablet: TabletId) {
         let version = self.version();
         let Some(partition) = self.state.partitions.get_mut(&key) else { return };

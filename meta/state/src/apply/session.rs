@@ -1,7 +1,7 @@
-//! Requests that clients repeat: every copy gets the reply of the first (exactly once).
+//! Deduplicates client requests: a retry gets the reply of the first attempt (exactly-once semantics).
 //!
-//! Invariants: only the last request of each client is remembered. Sessions are evicted in the order of their last use,
-//! counted in requests and not in time, so that every nameserver evicts the same ones.
+//! Invariants: only the last request of each client is retained. The least recently used sessions are evicted first.
+//! Recency is counted in requests, not in time, so that every nameserver evicts the same sessions.
 
 use stela_types::code::{Code, Refusal};
 
@@ -10,11 +10,11 @@ use crate::command::{Reply, RequestId};
 use crate::object::Key;
 use crate::state::{SESSIONS, Session};
 
-/// The number of sessions that are evicted at once, so that the search for the oldest is rare.
+/// The number of sessions evicted together, so that the search for the oldest ones is rare.
 const EVICTED_AT_ONCE: usize = 256;
 
 impl Step<'_> {
-    /// The reply to a request that was applied before; `None`: it is new.
+    /// Returns the reply to an already applied request, or `None` if the request is new.
     pub(super) fn recall(&self, request: RequestId) -> Option<Reply> {
         let session = self.state.sessions.get(&request.client)?;
         match request.seq.cmp(&session.seq) {
@@ -24,7 +24,7 @@ impl Step<'_> {
         }
     }
 
-    /// Remembers the reply to a new request.
+    /// Caches the reply to a new request.
     pub(super) fn remember(&mut self, request: RequestId, reply: &Reply) {
         self.state.counters.session += 1;
         let session =

@@ -1,8 +1,8 @@
-//! R12: planned switches. A switch is recorded as an operation, which stays open until an election completes it or it
-//! is cancelled. In between the leading nameserver drains the leader, which surrenders.
+//! Planned leader switches (R12). A switch is recorded as an operation, which stays open until an election completes it
+//! or it is canceled. Meanwhile the leading nameserver drains the leader, which then surrenders.
 //!
-//! Invariants: a partition has at most one open switch, exactly as long as its operation is open. Any election ends it.
-//! A switch is an operator's command, so it continues while `auto_failover` is off.
+//! Invariants: a partition has at most one open switch, for exactly as long as its operation is open. Any election ends
+//! the switch. A switch is an operator command, so it continues while `auto_failover` is off.
 
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{OpId, PartitionKey, TabletId};
@@ -36,8 +36,8 @@ impl Step<'_> {
     pub(super) fn switch(&mut self, key: PartitionKey, target: Option<TabletId>) -> Outcome {
         let partition = self.partition(key)?;
         self.may_switch(partition, target)?;
-        let about = About { to: target, ..About::tablet(target.unwrap_or(partition.leader)) };
-        self.enqueue(OpKind::ChangeLeader, key, about);
+        let params = About { to: target, ..About::tablet(target.unwrap_or(partition.leader)) };
+        self.enqueue(OpKind::ChangeLeader, key, params);
         Ok(Reply::Done)
     }
 
@@ -52,7 +52,7 @@ impl Step<'_> {
             None if partition.replicas.len() < 2 => return refused("there is no other replica"),
             None => {}
         }
-        // If no leader runs, there is none to drain, and an election is needed instead.
+        // Without a running leader there is nothing to drain, and an election is needed instead.
         if self.state.leader_runs(partition) {
             Ok(())
         } else {
@@ -69,7 +69,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// An election made `leader` the leader. The switch succeeds unless it asked for another replica.
+    /// Ends a switch after `leader` was elected. The switch succeeds unless it targeted another replica.
     pub(super) fn fulfil(&mut self, switch: Switch, leader: TabletId) {
         match switch.target {
             Some(target) if target != leader => {

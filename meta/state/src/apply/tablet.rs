@@ -1,8 +1,7 @@
-//! Tablets that go offline or come back, as the leading nameserver decides.
+//! Marks tablets as offline or online, as decided by the leading nameserver.
 //!
-//! Invariants: a transition names the run that it is about, so a run that registered later is not affected. It changes
-//! no in-sync set and elects no leader. It records a fact and takes no action, so it is accepted with `auto_failover`
-//! off, too.
+//! Invariants: a transition names an incarnation, so an incarnation that registered later is not affected. It changes
+//! no in-sync set and elects no leader. Because it only records a fact, it is also accepted with `auto_failover` off.
 
 use stela_types::code::{Code, Refusal};
 use stela_types::ids::{Incarnation, TabletId};
@@ -30,7 +29,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// A tablet that is gone for good. If it comes back after all, it is a new one.
+    /// Removes a tablet that is permanently gone. If it returns after all, it registers as a new tablet.
     pub(super) fn forget_tablet(&mut self, endpoint: &str) -> Outcome {
         let refused = |text: String| Err(Refusal::new(Code::InvalidParameter, text));
         let Some((id, tablet)) = self.state.tablet(endpoint) else {
@@ -47,7 +46,7 @@ impl Step<'_> {
         }
         self.state.tablets.remove(&id);
         self.changed.insert(Key::Tablet(id));
-        // Nothing waits for it any more.
+        // Stop waiting for this tablet to confirm deletions.
         let removed = self.state.removals.iter().filter(|(_, gone)| gone.contains_key(&id));
         for key in removed.map(|(key, _)| *key).collect::<Vec<_>>() {
             self.confirm_removed(key, id)?;
@@ -59,7 +58,7 @@ impl Step<'_> {
         Ok(Reply::Done)
     }
 
-    /// The tablet, if that is its registered run.
+    /// Returns the tablet, or fails if `incarnation` is not its registered incarnation.
     fn run(&self, id: TabletId, incarnation: Incarnation) -> Result<&Tablet, Refusal> {
         let tablet = self.tablet_of(id)?;
         if tablet.incarnation == incarnation {

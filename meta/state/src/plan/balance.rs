@@ -1,8 +1,8 @@
 //! Balances replicas and leaders over all tablets.
 //!
-//! Invariants: moves that are ordered count as done. No partition has two replicas on one tablet. Nothing moves to a
-//! tablet that is offline or being emptied. Replicas are balanced when no tablet has two more than another. Then
-//! leaders are balanced among the tablets that have a replica.
+//! Invariants: queued moves count as done. No partition has two replicas on one tablet. Nothing moves to a tablet that
+//! is offline or being drained. Replicas are balanced when no tablet has two more than another. Leaders are then
+//! balanced among the tablets that have a replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,10 +12,10 @@ use crate::command::Work;
 use crate::op::OpKind;
 use crate::state::{Partition, State};
 
-/// The load of each tablet, and the replicas on it.
+/// The replicas and leaders of each tablet, updated as moves are planned.
 pub(super) struct Balance<'a> {
     state: &'a State,
-    /// The tablets that take part: healthy ones that are not being emptied.
+    /// The eligible tablets: healthy and not being drained.
     tablets: Vec<TabletId>,
     holders: BTreeMap<PartitionKey, BTreeSet<TabletId>>,
     replicas: BTreeMap<TabletId, usize>,
@@ -66,8 +66,8 @@ impl<'a> Balance<'a> {
         self.tablets.iter().copied().min_by_key(|t| (by(*t), *t))
     }
 
-    /// The number of moves until everything is balanced. Leaders count once the replicas are balanced, as long as one
-    /// can be moved: the new leader needs a replica.
+    /// Returns the number of moves until everything is balanced. Leader moves count only once the replicas are
+    /// balanced, and only while one is possible, since the new leader needs a replica.
     pub(super) fn moves_left(&mut self) -> usize {
         match self.uneven(|t| self.load(t)) {
             0 if self.next_leader(&BTreeSet::new()).is_some() => {
@@ -79,7 +79,7 @@ impl<'a> Balance<'a> {
         }
     }
 
-    /// The number of moves until no tablet has two more than another.
+    /// Returns the number of moves until no tablet has two more than another.
     fn uneven(&self, by: impl Fn(TabletId) -> usize) -> usize {
         let counts: Vec<usize> = self.tablets.iter().map(|t| by(*t)).collect();
         let (sum, tablets) = (counts.iter().sum::<usize>(), counts.len().max(1));
@@ -89,15 +89,15 @@ impl<'a> Balance<'a> {
         over.max(under)
     }
 
-    /// The next moves of replicas, for partitions without other operations, at most `room`.
+    /// Returns the next replica moves for at most `limit` partitions that are not `busy`.
     pub(super) fn replica_moves(
         &mut self,
         busy: &BTreeSet<PartitionKey>,
-        room: usize,
+        limit: usize,
     ) -> Vec<Work> {
         let mut all = Vec::new();
         let mut touched: BTreeSet<PartitionKey> = busy.clone();
-        for _ in 0..room {
+        for _ in 0..limit {
             let Some(moved) = self.next_move(&touched) else { break };
             touched.extend(moved.first().map(|w| w.key));
             all.extend(moved);
@@ -105,13 +105,13 @@ impl<'a> Balance<'a> {
         all
     }
 
-    /// The next moves, for partitions without other operations, at most `room`.
-    pub(super) fn moves(&mut self, busy: &BTreeSet<PartitionKey>, room: usize) -> Vec<Work> {
-        let mut all = self.replica_moves(busy, room);
+    /// Returns the next replica or leader moves for at most `limit` partitions that are not `busy`.
+    pub(super) fn moves(&mut self, busy: &BTreeSet<PartitionKey>, limit: usize) -> Vec<Work> {
+        let mut all = self.replica_moves(busy, limit);
         // Leaders move only when no replica moves.
         if all.is_empty() && busy.is_empty() {
             let (mut touched, mut count) = (busy.clone(), 0);
-            while count < room {
+            while count < limit {
                 let Some(handed) = self.next_leader(&touched) else { break };
                 touched.insert(handed.key);
                 all.push(handed);
@@ -121,7 +121,7 @@ impl<'a> Balance<'a> {
         all
     }
 
-    /// From the fullest tablet to the emptiest.
+    /// Plans one move from the most loaded tablet to the least loaded one.
     fn next_move(&mut self, touched: &BTreeSet<PartitionKey>) -> Option<Vec<Work>> {
         let (from, to) = (self.most(|t| self.load(t))?, self.least(|t| self.load(t))?);
         if self.load(from) < self.load(to) + 2 {
@@ -130,7 +130,7 @@ impl<'a> Balance<'a> {
         let movable = self.holders.iter().filter(|(key, holders)| {
             !touched.contains(key) && holders.contains(&from) && !holders.contains(&to)
         });
-        // Clients do not notice when a follower moves.
+        // Prefer followers, because clients do not notice when they move.
         let key = *movable.min_by_key(|(key, _)| self.leads(**key, from)).map(|(key, _)| key)?;
         let partition = self.state.partitions.get(&key)?;
         Some(self.relocate(key, partition, from, to))
@@ -140,14 +140,14 @@ impl<'a> Balance<'a> {
         self.state.partitions.get(&key).is_some_and(|p| p.leader == tablet)
     }
 
-    /// These tablets get nothing.
+    /// Excludes the given tablets from balancing.
     pub(super) fn leave_out(&mut self, tablets: &BTreeSet<TabletId>) {
         self.tablets.retain(|tablet| !tablets.contains(tablet));
     }
 
-    /// Moves leaders that a failover has brought together, or all that no operator has chosen, to tablets that lead fewer
-    /// partitions.
-    pub(super) fn spread_leaders(&mut self, room: usize) -> Vec<Work> {
+    /// Moves leaders to tablets that lead fewer partitions. With `auto_balance` on, this covers all leaders that no
+    /// operator has chosen. Otherwise it covers only those elected by a failover.
+    pub(super) fn spread_leaders(&mut self, limit: usize) -> Vec<Work> {
         let all = self.state.auto_balance();
         let stays = |p: &Partition| if all { p.is_leader_chosen() } else { !p.failed_over() };
         let chosen = self.state.partitions.iter().filter(|(_, p)| stays(p));
@@ -157,11 +157,11 @@ impl<'a> Balance<'a> {
             touched.insert(moved.key);
             Some(moved)
         });
-        next.take(room).collect()
+        next.take(limit).collect()
     }
 
-    /// Moves the replica on `from` to the tablet with the lowest load that has none. If `from` is offline and the
-    /// partition has more replicas than its table wants, it is only removed.
+    /// Moves the replica on `from` to the least loaded tablet that has none. If `from` is offline and the partition
+    /// exceeds its table's replication factor, the replica is only removed.
     pub(super) fn move_away(
         &mut self,
         key: PartitionKey,
@@ -216,7 +216,7 @@ impl<'a> Balance<'a> {
         }
     }
 
-    /// The next leader instead of `from`: the candidate that leads the fewest partitions.
+    /// Chooses the successor of leader `from`: the candidate that leads the fewest partitions.
     fn successor(&mut self, partition: &Partition, from: TabletId) -> Option<TabletId> {
         let others = partition.replicas.iter().map(|r| r.tablet).filter(|t| *t != from);
         let able = others.filter(|t| self.state.is_electable(partition, *t));
@@ -229,7 +229,7 @@ impl<'a> Balance<'a> {
         Some(next)
     }
 
-    /// Another replica becomes the leader. If there is no other replica, one is added for this time.
+    /// Plans a switch to another replica. If there is none, a temporary replica is added first.
     pub(super) fn hand_over(&mut self, key: PartitionKey, partition: &Partition) -> Vec<Work> {
         let work = |kind, to| Work { kind, key, tablet: to, to: Some(to) };
         if partition.replicas.len() > 1 {

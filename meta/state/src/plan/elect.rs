@@ -1,8 +1,8 @@
-//! R13: finds partitions that need a new leader, and selects it.
+//! Finds the partitions that need a new leader, and selects one (R13).
 //!
-//! Invariant: applying the election accepts the selected replica, so the choice affects the time to recover and not
-//! safety. The exceptions are the longest log after all members lost their tails (R15: `longest`), and replicas whose
-//! older disk only the reports show (R14: `older`).
+//! Invariant: the state machine validates the selected replica, so the choice affects recovery time but not safety.
+//! There are two exceptions: choosing the longest log after all members lost their tails (R15, module `longest`), and
+//! excluding replicas whose stale disk shows only in their reports (R14, module `older`).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -46,14 +46,14 @@ impl Pass<'_> {
         }
     }
 
-    /// The election for a partition without a leader, if one is possible now.
+    /// Returns the election for a leaderless partition, if one is possible now.
     pub(super) fn election<R: Mutations>(
         &self,
         key: PartitionKey,
         partition: &Partition,
         load: &Load,
     ) -> Option<Elect> {
-        // An election for what an operator has ordered takes place with `auto_failover` off, too (R12, R21).
+        // An election that an operator asked for also happens with `auto_failover` off (R12, R21).
         let surrendered = self.has_surrendered(key, partition).then_some(partition.leader);
         let ordered = partition.switch.is_some() || self.is_recovering(partition);
         let auto = surrendered.is_none() && !ordered;
@@ -69,14 +69,15 @@ impl Pass<'_> {
         if let Some(chosen) = self.choose::<R>(key, partition, load) {
             return (!auto || self.state.acts_by_itself()).then(|| elect(chosen, auto, None));
         }
-        // R15.
+        // No trusted member can lead, so fall back to the longest log (R15).
         let longest = self.longest(key, partition)?;
-        let shown = self.logs(key, partition);
-        self.state.acts_by_itself().then(|| elect(longest, true, Some(shown)))
+        let log_ends = self.logs(key, partition);
+        self.state.acts_by_itself().then(|| elect(longest, true, Some(log_ends)))
     }
 
-    /// An operator has ordered that a replica is brought back after the leader was gone, or that another one leads. That
-    /// takes a leader. The order may stand behind an operation that waits for one, too (R45).
+    /// Returns whether an operator has ordered a leader change, or has ordered the recovery of a replica since the
+    /// leader was lost. Both need an election. A leader change also counts while it is queued after an operation that
+    /// is waiting for a leader (R45).
     pub(super) fn is_recovering(&self, partition: &Partition) -> bool {
         let mut queue = partition.queue.iter().filter_map(|id| self.state.ops.get(id));
         if queue.any(|op| op.kind == OpKind::ChangeLeader && !op.auto) {
@@ -88,41 +89,41 @@ impl Pass<'_> {
             .is_some_and(|(_, op)| op.kind == OpKind::ReAddReplica && !op.auto && op.version > gone)
     }
 
-    /// The index at which the tablet of a leader that is gone was recorded as offline, or as another run.
+    /// Returns the Raft index at which a lost leader's tablet was marked offline or registered a new incarnation.
     pub(super) fn gone_since(&self, partition: &Partition) -> Version {
         self.state.tablets.get(&partition.leader).map_or(Version(0), |t| t.version)
     }
 
-    /// R12: its leader has surrendered, and does not lead again in this epoch.
+    /// Returns whether the leader has surrendered, and so will not lead again in this epoch (R12).
     pub(super) fn has_surrendered(&self, key: PartitionKey, partition: &Partition) -> bool {
         self.report(key, partition.leader).is_some_and(|r| {
             r.incarnation == partition.leader_incarnation && r.surrendered == partition.epoch
         })
     }
 
-    /// R20b, R23: another replica must lead if there is one. The leader was refused a removal of all others, or does
-    /// not begin to serve.
+    /// Returns whether another replica should take over if possible, because the leader's proposal to remove all other
+    /// members was rejected (R20b) or the leader has not started serving (R23).
     fn is_to_be_replaced(&self, key: PartitionKey, partition: &Partition) -> bool {
         partition.refused_shrink_epoch == partition.epoch || self.is_stalled(key, partition)
     }
 
-    /// The leader does not begin to serve in time (R23).
+    /// Returns whether the leader has failed to start serving in time (R23).
     pub(super) fn is_stalled(&self, key: PartitionKey, partition: &Partition) -> bool {
         self.observed.stalled.contains(&(key, partition.epoch))
     }
 
-    /// Returns whether its leader leads and need not be replaced.
+    /// Returns whether the partition has a leader that does not need to be replaced.
     pub(super) fn is_led(&self, key: PartitionKey, partition: &Partition) -> bool {
         self.has_leader(key, partition) && !self.is_to_be_replaced(key, partition)
     }
 
-    /// Returns whether it has a leader: the elected run (R1) is registered and not known to be gone, and its copy is
-    /// whole.
+    /// Returns whether the partition has a leader: the elected incarnation (R1) is registered and not known to be down,
+    /// and its replica is intact.
     pub(super) fn has_leader(&self, key: PartitionKey, partition: &Partition) -> bool {
         self.runs(partition, self.observed.replicas.get(&(key, partition.leader)))
     }
 
-    /// The same, with the report of the leader's tablet.
+    /// Like `has_leader`, for a caller that already has the leader's report.
     fn runs(&self, partition: &Partition, report: Option<&Report>) -> bool {
         let leader = self.state.tablets.get(&partition.leader);
         let runs = leader.is_some_and(|t| t.incarnation == partition.leader_incarnation)
@@ -135,8 +136,8 @@ impl Pass<'_> {
         })
     }
 
-    /// Returns whether a replica outside the set comes back online with this batch. That changes the version, so the
-    /// next pass decides.
+    /// Returns whether a replica outside the in-sync set comes back online in this batch. That changes the partition's
+    /// version, so the election must wait for the next pass.
     fn moves_with_this_batch(&self, partition: &Partition) -> bool {
         partition
             .replicas
@@ -166,10 +167,9 @@ impl Pass<'_> {
             })
     }
 
-    /// Selects a candidate: one that need not be replaced, then the one that an operator wants, then the one that was
-    /// passed over longest ago (R23), then the one with the longest known log, then the one that leads the fewest
-    /// partitions, or the most if leaders are kept together, then the first in placement order. Any candidate is safe
-    /// (R13).
+    /// Selects the best candidate. Any candidate is safe (R13). The criteria, in order: it does not need to be
+    /// replaced; an operator wants it; it was passed over least recently (R23); it has the longest known log; it leads
+    /// the fewest partitions (the most if leaders are kept together); it comes first in placement order.
     fn choose<R: Mutations>(
         &self,
         key: PartitionKey,
@@ -180,7 +180,8 @@ impl Pass<'_> {
         let rank = |(at, tablet, incarnation): &(usize, TabletId, Incarnation)| {
             let log =
                 self.report(key, *tablet).map(|r| (r.last_epoch, r.offset)).unwrap_or_default();
-            // The target of a switch, or any replica that did not lead. Both are as safe as any other candidate (R13).
+            // A switch prefers its target or, without one, any replica but the old leader. Both are as safe as any
+            // other candidate (R13).
             let wanted = match partition.switch {
                 Some(switch) => switch.target.map_or(*tablet != partition.leader, |t| t == *tablet),
                 None => false,
@@ -199,9 +200,9 @@ impl Pass<'_> {
         candidates.min_by_key(rank).map(|(_, tablet, incarnation)| (tablet, incarnation))
     }
 
-    /// R13: a candidate is a member of the set as the registered run, trusted, not held, alive, and whole. It has what is
-    /// known to be committed. A leader that must be replaced is none, unless it has surrendered: then it may be the only
-    /// one left.
+    /// Returns the replica's incarnation if it can be elected (R13). A candidate is in the in-sync set under its
+    /// registered incarnation, is trusted, alive, intact and not held, and has every entry known to be committed. A
+    /// leader that must be replaced is not a candidate unless it has surrendered, when it may be the only one left.
     pub(super) fn candidate<R: Mutations>(
         &self,
         key: PartitionKey,
@@ -209,15 +210,15 @@ impl Pass<'_> {
         id: TabletId,
     ) -> Option<Incarnation> {
         let tablet = self.state.tablets.get(&id)?;
-        // R20b is about the run that leads. A later run of the same tablet does not lead, and may be the only candidate
-        // left (R1).
+        // R20b applies only to the leading incarnation. A later incarnation of the same tablet does not lead, and may
+        // be the only candidate left (R1).
         let leads = (id, tablet.incarnation) == (partition.leader, partition.leader_incarnation);
         let contested = leads
             && self.is_to_be_replaced(key, partition)
             && !self.has_surrendered(key, partition);
-        let out =
+        let excluded =
             contested || self.is_quarantined(key, id) || self.is_behind::<R>(key, partition, id);
-        if !self.is_alive(id) || out {
+        if !self.is_alive(id) || excluded {
             return None;
         }
         let trusted = partition
@@ -227,8 +228,8 @@ impl Pass<'_> {
     }
 }
 
-/// Its leader is in this epoch and does not lead: the replica was rebuilt from its log while the process ran on. To
-/// lead again it needs a new epoch (R1).
+/// Returns whether the leader is in this epoch but no longer leads, because its replica was rebuilt from the log while
+/// the process kept running. It needs a new epoch to lead again (R1).
 fn has_stopped(report: &Report, partition: &Partition) -> bool {
     report.incarnation == partition.leader_incarnation
         && report.epoch == partition.epoch

@@ -1,5 +1,5 @@
-//! Removes dropped tables for good: when they were kept long enough, when their tablets need the space, or when there
-//! are too many.
+//! Purges dropped tables when their retention has expired, when their tablets need the space, or when there are too
+//! many of them.
 
 use std::collections::BTreeSet;
 
@@ -10,14 +10,14 @@ use super::Pass;
 use crate::command::Command;
 use crate::state::State;
 
-/// The most partitions of dropped tables that are kept.
+/// The maximum total number of partitions of retained dropped tables.
 const PARTITIONS: usize = 1_000;
-/// A table that was not restored after this time is given up, ms.
+/// A restore that has not finished after this time is abandoned.
 const RESTORE: u64 = 24 * 3_600_000;
 
-/// The hidden tables that are not kept any longer. `time` is the present time, `keep` how long a dropped table is kept,
-/// both in ms. `short` are tablets that lack memory or disk space: of the tables that they have, the one that was dropped
-/// first goes, and the next one when that is removed.
+/// Returns the hidden tables to purge. `time` is the current time and `keep` the retention of dropped tables, both in
+/// milliseconds. `short` lists the tablets that are low on memory or disk space. Their dropped tables are purged oldest
+/// first, each only after the previous one has been deleted.
 #[must_use]
 pub fn expired(
     state: &State,
@@ -39,8 +39,8 @@ pub fn expired(
     }
     dropped.sort_unstable();
     let mut left: usize = dropped.iter().map(|(.., partitions)| partitions).sum();
-    let going = state.tombstones.values().flat_map(|t| &t.waiting);
-    let mut short: BTreeSet<TabletId> = short - &going.copied().collect();
+    let deleting = state.tombstones.values().flat_map(|t| &t.waiting);
+    let mut short: BTreeSet<TabletId> = short - &deleting.copied().collect();
     for (_, tid, partitions) in dropped {
         let on = state.partitions_of(tid).flat_map(|(_, p)| p.replicas.iter().map(|r| r.tablet));
         let relieved: BTreeSet<TabletId> = on.filter(|t| short.contains(t)).collect();
@@ -61,7 +61,7 @@ impl Pass<'_> {
         self.commands.extend(expired.map(|tid| Command::Purge { tid: *tid }));
     }
 
-    /// Tables whose rows are being restored: their partitions wait for that, and have no leaders.
+    /// Returns the tables that are being restored. Their partitions have no leaders until the restore finishes.
     pub(super) fn restoring(&self) -> BTreeSet<TableId> {
         let restoring =
             |t: &&stela_types::schema::Table| matches!(t.hidden, Some(Hidden::Restoring(_)));

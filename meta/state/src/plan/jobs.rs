@@ -1,8 +1,8 @@
-//! The next operations of a job, and its end.
+//! Plans the next operations of a job and decides when it ends.
 //!
-//! Invariants: both follow from the state alone, so that a job continues under the next controller. Only a few
-//! partitions are worked on at a time, each with one operation after the other. A job ends when its purpose is reached,
-//! when nothing more can be done, or when too many operations have failed.
+//! Invariants: both decisions follow from the state alone, so a job continues under the next controller. Only a few
+//! partitions are worked on concurrently, each with one operation at a time. A job ends when it reaches its goal, when
+//! no further progress is possible, or when too many operations have failed.
 
 use std::collections::BTreeSet;
 
@@ -15,9 +15,9 @@ use crate::job::{Job, JobKind, Moved};
 use crate::op::{OpKind, OpStatus};
 use crate::state::{Partition, State};
 
-/// The number of partitions of a job that are worked on at a time.
+/// The number of partitions that a job works on concurrently.
 pub(super) const AT_A_TIME: usize = 8;
-/// A job is cancelled when more operations than this have failed, and more than have succeeded.
+/// A job fails when its failed operations exceed both this number and its successful operations.
 const FAILURES: u32 = 20;
 
 /// The progress of a job. A job is stalled if this value does not change.
@@ -29,13 +29,13 @@ pub struct JobProgress {
     pub finished_ops: u32,
 }
 
-/// The number of steps that a job has left.
+/// Returns the number of steps that a job has left.
 #[must_use]
 pub fn remaining(state: &State, observed: &super::Observed, job: &Job) -> usize {
     Pass::new(state, observed).remaining(job)
 }
 
-/// A value that changes with every progress of a job, by which a stalled one is detected.
+/// Returns a value that changes whenever the job makes progress, for detecting stalled jobs.
 #[must_use]
 pub fn progress(state: &State, observed: &super::Observed, job: &Job) -> JobProgress {
     let left = match job.kind {
@@ -46,13 +46,12 @@ pub fn progress(state: &State, observed: &super::Observed, job: &Job) -> JobProg
     JobProgress { remaining_steps: left, finished_ops: job.done + job.failed }
 }
 
-/// What an open job waits for, in words.
+/// Describes what an open job is waiting for.
 #[must_use]
 pub fn waits_for(state: &State, observed: &super::Observed, job: &Job) -> String {
     Pass::new(state, observed).what_is_left(job)
 }
 
-/// One operation of a job.
 fn work(kind: OpKind, key: PartitionKey, tablet: TabletId, to: Option<TabletId>) -> Work {
     Work { kind, key, tablet, to }
 }
@@ -105,13 +104,13 @@ impl Pass<'_> {
         None
     }
 
-    /// The number of steps that are missing for the job's purpose.
+    /// Returns the number of steps that remain until the job reaches its goal.
     fn remaining(&self, job: &Job) -> usize {
         let restoring = self.restoring();
         let partitions = self.state.partitions.iter();
         let partitions = partitions.filter(|(key, _)| !restoring.contains(&key.tid));
         match job.kind {
-            // Nobody waits for dropped tables.
+            // Recovery does not wait for dropped tables.
             JobKind::RecoverData => partitions
                 .filter(|(key, _)| self.is_shown(key.tid))
                 .map(|(key, p)| self.lacks(*key, p))
@@ -139,7 +138,8 @@ impl Pass<'_> {
         }
     }
 
-    /// The number of replicas of a partition that are not in the desired state. Without a leader it is all of them.
+    /// Returns the number of the partition's replicas that are not in the desired state. Without a serving leader, all
+    /// of them count.
     fn lacks(&self, key: PartitionKey, partition: &Partition) -> usize {
         let serves = self.report(key, partition.leader).is_some_and(|r| {
             r.serving && r.epoch == partition.epoch && r.incarnation == partition.leader_incarnation
@@ -166,12 +166,12 @@ impl Pass<'_> {
                 || moved.extra.is_some_and(|extra| partition.replica(extra).is_some()))
     }
 
-    fn next_work(&self, job: &Job, busy: &BTreeSet<PartitionKey>, room: usize) -> Vec<Work> {
+    fn next_work(&self, job: &Job, busy: &BTreeSet<PartitionKey>, limit: usize) -> Vec<Work> {
         let mut balance = Balance::new(self.state);
         match job.kind {
-            // The cluster does this by itself. Held replicas were released when the job began.
+            // The cluster recovers automatically. Held replicas were released when the job started.
             JobKind::RecoverData => Vec::new(),
-            JobKind::ScaleOut => balance.moves(busy, room),
+            JobKind::ScaleOut => balance.moves(busy, limit),
             JobKind::ScaleIn => {
                 let free = self.state.partitions.iter().filter(|(key, _)| !busy.contains(key));
                 let mut all = Vec::new();
@@ -179,7 +179,7 @@ impl Pass<'_> {
                 for (key, partition) in free {
                     let here = partition.replicas.iter().map(|r| r.tablet);
                     let mut here = here.filter(|t| job.tablets.contains(t));
-                    if let Some(from) = here.next().filter(|_| partitions < room) {
+                    if let Some(from) = here.next().filter(|_| partitions < limit) {
                         let moved = balance.move_away(*key, partition, from);
                         let moved = Some(moved).filter(|moved| self.may_begin(moved));
                         let moved = moved.unwrap_or_default();
@@ -191,7 +191,7 @@ impl Pass<'_> {
             }
             JobKind::PreUpgrade => {
                 let free = self.state.partitions.iter().filter(|(key, _)| !busy.contains(key));
-                let leaving = free.filter(|(_, p)| self.is_to_leave(job, p)).take(room);
+                let leaving = free.filter(|(_, p)| self.is_to_leave(job, p)).take(limit);
                 let handed = leaving.flat_map(|(key, p)| balance.hand_over(*key, p));
                 handed.collect()
             }
@@ -209,12 +209,12 @@ impl Pass<'_> {
                     })
                 });
                 let back = back.filter(|work| self.may_begin(work));
-                back.take(room).flatten().collect()
+                back.take(limit).flatten().collect()
             }
         }
     }
 
-    /// What is left to do, for whoever looks at a job that goes on.
+    /// Describes the remaining work of a running job.
     fn what_is_left(&self, job: &Job) -> String {
         match (self.remaining(job), job.kind) {
             (0, _) => "the last operations end".into(),
@@ -226,7 +226,7 @@ impl Pass<'_> {
         }
     }
 
-    /// Why nothing more can be done, and the cure.
+    /// Describes why a job cannot make progress, and the remedy.
     fn why_not(&self, job: &Job) -> String {
         match (self.remaining(job), job.kind) {
             (0, _) => "the last operations end".into(),
@@ -251,10 +251,10 @@ impl Pass<'_> {
         if let Some((key, first)) = why.first() {
             text += &format!(", {} partitions have no leader ({key} {first})", why.len());
         }
-        let away = self.state.tablets.values().filter(|t| !t.healthy);
-        let away: Vec<&str> = away.map(|t| t.endpoint.as_str()).collect();
-        if !away.is_empty() {
-            text += &format!("; offline: {}", away.join(", "));
+        let offline = self.state.tablets.values().filter(|t| !t.healthy);
+        let offline: Vec<&str> = offline.map(|t| t.endpoint.as_str()).collect();
+        if !offline.is_empty() {
+            text += &format!("; offline: {}", offline.join(", "));
         }
         text
     }

@@ -1,10 +1,13 @@
-//! R15: power was lost everywhere, and every member of a set may lack writes that `sync=interval` had not synced.
+//! Elects the longest log after a cluster-wide power loss, when every member of an in-sync set may lack writes that
+//! `sync=interval` had not synced (R15).
 //!
-//! Invariant: a leader is elected only after all members are back and have reported their logs. A member that is
-//! untrusted for another reason, or not at all, is never elected here: a damaged or exchanged disk needs an operator
-//! (R16), and a member that may come back whole is waited for. After the nameservers were lost, the members themselves
-//! are not known before `stela cluster adopt`. A report counts from the moment at which its tablet knows this version of
-//! the partition: before, the replica may still follow a leader of an earlier epoch, and get more entries.
+//! Invariant: a leader is elected only after all members are back and have reported their logs, and only if each of
+//! them may lack its tail and nothing else. A corrupt or replaced disk needs an operator (R16), and a member that may
+//! come back intact is waited for. After the nameservers were lost, the members are unknown until `stela cluster adopt`
+//! has run.
+//!
+//! A report counts only once its tablet knows the current version of the partition. Until then, the replica may still
+//! follow a leader of an earlier epoch and receive more entries.
 
 use stela_types::ids::{Incarnation, PartitionKey, TabletId};
 
@@ -12,7 +15,7 @@ use super::{Pass, Report};
 use crate::state::{Doubt, Partition};
 
 impl Pass<'_> {
-    /// What a replica has, if no leader of an earlier epoch can add to it any more.
+    /// Returns a replica's report, provided that no leader of an earlier epoch can still extend its log.
     pub(super) fn final_report(
         &self,
         key: PartitionKey,
@@ -24,8 +27,8 @@ impl Pass<'_> {
         self.report(key, tablet).filter(|report| knows && report.incarnation == *run)
     }
 
-    /// The member with the longest log, once all are known to lack at most their tails. If that member is held or
-    /// cannot be reached, the partition waits, as a member with a shorter log must not be elected instead.
+    /// Returns the member with the longest log, once all members are known to lack at most their tails. If that member
+    /// is held or unreachable, the partition waits, because a member with a shorter log must not be elected instead.
     pub(super) fn longest(
         &self,
         key: PartitionKey,
@@ -47,9 +50,9 @@ impl Pass<'_> {
             }
             logs.push((report.last_epoch, report.offset, member.tablet, report.incarnation));
         }
-        let most = logs.iter().map(|(epoch, offset, ..)| (*epoch, *offset)).max()?;
+        let max_end = logs.iter().map(|(epoch, offset, ..)| (*epoch, *offset)).max()?;
         let fit = |tablet: &TabletId| !partition.is_held(*tablet) && self.is_alive(*tablet);
-        let longest = logs.iter().filter(|(epoch, offset, ..)| (*epoch, *offset) == most);
+        let longest = logs.iter().filter(|(epoch, offset, ..)| (*epoch, *offset) == max_end);
         longest
             .map(|(.., tablet, incarnation)| (*tablet, *incarnation))
             .find(|(tablet, _)| fit(tablet))

@@ -1,15 +1,14 @@
-//! Operations that the cluster starts by itself: the replicas of a tablet that is gone are rebuilt on others, a tablet that
-//! has fewer replicas than others gets its share, and leaders are spread again.
+//! Automatic maintenance: rebuilds the replicas of a lost tablet on other tablets, and rebalances replicas and leaders.
 //!
-//! A tablet with a slow disk leads nothing, as long as others can. Leaders are not spread if the cluster keeps them
-//! [together](super::together).
+//! A tablet with a slow disk gives up its leaders whenever other tablets can take them. Leaders are not rebalanced if
+//! the cluster keeps them [together](super::together).
 //!
-//! Invariants: only with `auto_failover` on, and while no job is open. Only a few partitions are worked on at a time,
-//! and none that has other operations. Nothing is spread before no tablet has come or gone, and no operation has failed,
-//! for some time. Leaders move last. A leader that an operator chose stays where it is.
+//! Invariants: maintenance runs only with `auto_failover` on and while no job is open. It works on only a few
+//! partitions at a time, and skips those with other operations. Rebalancing waits until no tablet has come or gone, and
+//! no operation has failed, for some time. Leaders move last. Rebalancing never moves a leader that an operator chose.
 //!
-//! Replicas and leaders are spread, with `auto_balance` on, when a tablet has 10 % less of them than another, and at least
-//! two less. Each move makes the difference smaller, so nothing moves back.
+//! With `auto_balance` on, replicas and leaders are rebalanced when two tablets differ by more than 10% of the average
+//! and by at least two. Each move reduces the difference, so nothing moves back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,24 +23,24 @@ use crate::job::{Job, JobKind};
 use crate::op::{OpKind, OpStatus};
 use crate::state::State;
 
-/// The number of partitions that are moved at a time to spread them. Nothing is at risk meanwhile.
+/// The number of partitions that are moved concurrently for rebalancing. It is low because no data is at risk.
 const SLOWLY: usize = 2;
-/// The number of leaders that leave a tablet with a slow disk at a time.
+/// The number of leaders that are moved off slow disks in one pass.
 const RELIEVED: usize = 100;
 
 impl Pass<'_> {
     pub(super) fn maintain(&mut self) {
-        let goes_on = |job: &Job| !job.status.is_final();
+        let is_open = |job: &Job| !job.status.is_final();
         if self.state.level < Level(2)
             || !self.state.auto_failover()
             || !self.commands.is_empty()
-            || self.state.jobs.values().any(goes_on)
+            || self.state.jobs.values().any(is_open)
         {
             return;
         }
-        let mut spared = without_leaders(self.state);
-        spared.extend(&self.observed.slow);
-        let work = self.relieve(&spared);
+        let mut excluded = without_leaders(self.state);
+        excluded.extend(&self.observed.slow);
+        let work = self.relieve(&excluded);
         if !work.is_empty() {
             self.commands.push(Command::Maintain { work });
             return;
@@ -50,7 +49,7 @@ impl Pass<'_> {
             return;
         }
         if self.observed.settled && self.state.leaders_together() {
-            let work = self.gather_leaders(&spared);
+            let work = self.gather_leaders(&excluded);
             if !work.is_empty() {
                 self.commands.push(Command::Maintain { work });
                 return;
@@ -65,12 +64,12 @@ impl Pass<'_> {
         }
         let queued = self.state.partitions.iter().filter(|(_, p)| !p.queue.is_empty());
         let busy: BTreeSet<PartitionKey> = queued.map(|(key, _)| *key).collect();
-        let room = AT_A_TIME.saturating_sub(busy.len());
+        let limit = AT_A_TIME.saturating_sub(busy.len());
         let mut balance = Balance::new(self.state);
         let mut work = Vec::new();
         for (key, partition) in self.state.partitions.iter().filter(|(key, _)| !busy.contains(key))
         {
-            if work.len() >= room {
+            if work.len() >= limit {
                 break;
             }
             let gone = partition.replicas.iter().map(|r| r.tablet);
@@ -80,25 +79,25 @@ impl Pass<'_> {
                 work.extend(Some(moved).filter(|moved| self.may_begin(moved)).unwrap_or_default());
             }
         }
-        balance.leave_out(&spared);
+        balance.leave_out(&excluded);
         if uneven.replicas && work.is_empty() {
-            let room = SLOWLY.saturating_sub(busy.len());
+            let limit = SLOWLY.saturating_sub(busy.len());
             let restoring = self.restoring();
             let waiting = self.state.partitions.keys().filter(|key| restoring.contains(&key.tid));
             let untouched = busy.iter().chain(waiting).copied().collect();
-            work = balance.replica_moves(&untouched, room);
+            work = balance.replica_moves(&untouched, limit);
         }
         if uneven.leaders && work.is_empty() && busy.is_empty() {
-            work = balance.spread_leaders(room);
+            work = balance.spread_leaders(limit);
         }
         if !work.is_empty() {
             self.commands.push(Command::Maintain { work });
         }
     }
 
-    /// Lets others, except those that are `spared`, lead what a tablet with a slow disk leads: each of its writes waits for
-    /// that disk.
-    fn relieve(&self, spared: &BTreeSet<TabletId>) -> Vec<Work> {
+    /// Moves leaders off tablets with slow disks, because each of their writes waits for that disk. Tablets in
+    /// `excluded` receive no leaders.
+    fn relieve(&self, excluded: &BTreeSet<TabletId>) -> Vec<Work> {
         let slow = &self.observed.slow;
         if slow.is_empty() || self.observed.failed {
             return Vec::new();
@@ -111,7 +110,7 @@ impl Pass<'_> {
         let waiting = free.filter(|(_, p)| slow.contains(&p.leader));
         let handed = waiting.filter_map(|(key, partition)| {
             let able = partition.replicas.iter().map(|r| r.tablet).filter(|tablet| {
-                !spared.contains(tablet) && self.state.is_electable(partition, *tablet)
+                !excluded.contains(tablet) && self.state.is_electable(partition, *tablet)
             });
             let to = able.min_by_key(|tablet| (led.get(tablet).copied().unwrap_or(0), *tablet))?;
             *led.entry(to).or_default() += 1;
@@ -120,7 +119,7 @@ impl Pass<'_> {
         handed.take(RELIEVED).collect()
     }
 
-    /// Cheap: it is asked in every pass.
+    /// Returns what is out of balance. This must be cheap, because it runs in every pass.
     fn unevenness(&self) -> Unevenness {
         let taking_part = self.state.tablets.iter().filter(|(_, t)| t.healthy && !t.leaving);
         let mut led: BTreeMap<TabletId, usize> = taking_part.map(|(id, _)| (*id, 0)).collect();
@@ -146,7 +145,7 @@ impl Pass<'_> {
     }
 }
 
-/// What the tablets have too different numbers of.
+/// Whether replicas and leaders are unevenly distributed across the tablets.
 #[derive(Default)]
 struct Unevenness {
     replicas: bool,
@@ -163,7 +162,7 @@ fn is_noticeable(counts: &BTreeMap<TabletId, usize>) -> bool {
     difference(counts) > 1.max(average / 10)
 }
 
-/// Tablets from which a `pre-upgrade` has moved all leaders, until the `post-upgrade`.
+/// Returns the tablets that have had a `pre-upgrade` but no `post-upgrade` yet, and so must not receive leaders.
 fn without_leaders(state: &State) -> BTreeSet<TabletId> {
     let mut without = BTreeSet::new();
     for job in state.jobs.values().filter(|job| job.status != OpStatus::Canceled) {

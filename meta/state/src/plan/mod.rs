@@ -1,13 +1,13 @@
-//! The planner of the leading nameserver: from the state and the observations of tablets it derives commands.
+//! The planner of the leading nameserver, which derives commands from the state and from observations of the tablets.
 //!
 //! **Invariants**
-//! * Level-triggered: nothing depends on having seen an event. As long as the state needs a step and the step is
-//!   possible, each call returns it again. If there is nothing to do, it returns nothing.
-//! * A suspicion is enough to start an election (R18). Elections are safe because only a trusted member of the in-sync
-//!   set is elected (R13) and no leader reads or acknowledges without the permits of R11.
-//! * A command carries the version or the run on which it was decided. It is refused if that has changed.
-//! * A leader that does not begin to serve is passed over (R23). That, too, only selects among safe candidates.
-//! * With `auto_failover` off no role changes by itself (R21). Tablets are still recorded as offline or online.
+//! * The planner is level-triggered: nothing depends on having seen an event. As long as a step is needed and possible,
+//!   each call returns it again. If there is nothing to do, the plan is empty.
+//! * Suspecting a leader is enough to start an election (R18). Elections are safe because only a trusted member of the
+//!   in-sync set is elected (R13), and no leader reads or acknowledges without the permits of the other members (R11).
+//! * A command carries the version or incarnation on which it was based, and is rejected if that has changed.
+//! * A leader that does not start serving is passed over (R23). This too only chooses among safe candidates.
+//! * With `auto_failover` off, no role changes automatically (R21). Tablets are still recorded as offline or online.
 
 mod balance;
 mod elect;
@@ -37,20 +37,20 @@ use crate::command::Command;
 use crate::mutations::{Mutations, NoMutations};
 use crate::state::{State, Tablet};
 
-/// The next safe commands, to be proposed as one batch in this order. Empty: everything is in the desired state, or has
-/// to wait.
+/// Returns the next safe commands, to be proposed as one batch in this order. The result is empty if everything is in
+/// the desired state or has to wait.
 #[must_use]
 pub fn plan(state: &State, observed: &Observed) -> Vec<Command> {
     plan_with::<NoMutations>(state, observed)
 }
 
-/// [`plan`] under rules that may have a planted mistake.
+/// Like [`plan`], but with the deliberate bugs that `R` enables.
 #[must_use]
 pub fn plan_with<R: Mutations>(state: &State, observed: &Observed) -> Vec<Command> {
     plan_and_explain::<R>(state, observed).0
 }
 
-/// The next safe commands, and the reason for each partition for which no leader can be elected.
+/// Returns the next safe commands, and a reason for each partition in which no leader can be elected.
 #[must_use]
 pub fn plan_and_explain<R: Mutations>(
     state: &State,
@@ -71,15 +71,15 @@ pub fn plan_and_explain<R: Mutations>(
     (pass.commands, wait::obstacles_of(state, observed, &open))
 }
 
-/// One pass over the state.
+/// One pass of the planner over the state.
 struct Pass<'a> {
     state: &'a State,
     observed: &'a Observed,
-    /// The tablets that are healthy once the commands so far are applied.
+    /// The tablets that will be healthy once the commands planned so far are applied.
     healthy: BTreeSet<TabletId>,
     /// The tablets that come back online with this batch.
     risen: BTreeSet<TabletId>,
-    /// The partitions that no replica leads, or whose leader must be replaced.
+    /// The partitions that have no leader, or whose leader must be replaced.
     open: Vec<PartitionKey>,
     commands: Vec<Command>,
 }
@@ -97,12 +97,12 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// The observations of the registered run. Those of another run do not count.
+    /// Returns the observations of the registered incarnation. Those of other incarnations are ignored.
     fn seen(&self, id: TabletId, tablet: &Tablet) -> Option<&'a Seen> {
         self.observed.tablets.get(&id).filter(|seen| seen.incarnation == tablet.incarnation)
     }
 
-    /// Returns whether that tablet is healthy and its registered run was heard recently.
+    /// Returns whether the tablet is healthy and its registered incarnation sent a heartbeat recently.
     fn is_alive(&self, id: TabletId) -> bool {
         let registered = self.state.tablets.get(&id);
         self.healthy.contains(&id)
@@ -135,7 +135,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// The report of the run that is registered.
+    /// Returns the replica's report, if it comes from the registered incarnation.
     fn report(&self, key: PartitionKey, id: TabletId) -> Option<&'a Report> {
         let tablet = self.state.tablets.get(&id)?;
         self.observed.replicas.get(&(key, id)).filter(|r| r.incarnation == tablet.incarnation)
@@ -145,7 +145,7 @@ impl<'a> Pass<'a> {
         self.report(key, id).is_some_and(|r| r.quarantined)
     }
 
-    /// R10: records where an epoch began, once its leader serves. For display.
+    /// Records, for display, where an epoch started once its leader serves (R10).
     fn note_serving(&mut self) {
         for (key, partition) in &self.state.partitions {
             if partition.history.last().is_none_or(|l| l.start.is_some()) {
@@ -165,8 +165,9 @@ impl<'a> Pass<'a> {
     /// Confirms dropped tables that tablets have deleted (R37).
     fn confirm_dropped(&mut self) {
         for (tid, tombstone) in &self.state.tombstones {
-            let said = |tablet: &&TabletId| self.observed.dropped.contains(&(**tablet, *tid));
-            let confirmed = tombstone.waiting.iter().filter(said);
+            let has_deleted =
+                |tablet: &&TabletId| self.observed.dropped.contains(&(**tablet, *tid));
+            let confirmed = tombstone.waiting.iter().filter(has_deleted);
             self.commands.extend(
                 confirmed.map(|tablet| Command::ConfirmDropped { tid: *tid, tablet: *tablet }),
             );

@@ -1,9 +1,11 @@
-//! Whether a copy may be deleted, or leave the in-sync set: only if its leader serves, as that has everything (R45).
+//! Decides whether a replica may be deleted or leave the in-sync set. This is allowed only while the partition's leader
+//! serves, because a serving leader has all the data (R45).
 //!
-//! Invariant: this is the one condition for every way in which a copy goes. Applying a command knows whether the
-//! leader's tablet runs, and refuses if not. It does not know whether its copy is damaged: only reports say that, which
-//! are not replicated. So the leading nameserver asks here right before it proposes, for operators' commands and for its
-//! own. The tablet asks the leader once more before it deletes anything.
+//! Invariant: this single condition guards every way of removing a replica. The state machine knows whether the
+//! leader's tablet is running, and rejects the command otherwise. It cannot know whether the leader's replica is
+//! corrupt, because only reports show that and they are not replicated. The leading nameserver therefore checks here
+//! right before it proposes, both for operator commands and for its own. The tablet asks the leader once more before it
+//! deletes anything.
 
 use stela_types::ids::{PartitionKey, TabletId};
 
@@ -13,7 +15,7 @@ use crate::op::OpKind;
 use crate::order::{Order, TableRef};
 use crate::state::{Partition, State};
 
-/// Returns whether an order may take copies away. The leading nameserver must ask [`needed`] then.
+/// Returns whether an order may remove or hold replicas. If so, the leading nameserver must call [`needed`] first.
 #[must_use]
 pub fn takes_copies(order: &Order) -> bool {
     matches!(
@@ -25,11 +27,11 @@ pub fn takes_copies(order: &Order) -> bool {
     )
 }
 
-/// The reason why a copy that the order would take away must stay, and what to do.
+/// Returns the reason and the remedy if the order would remove or hold a replica that is still needed.
 #[must_use]
 pub fn needed(state: &State, observed: &Observed, order: &Order) -> Option<String> {
     let pass = Pass::new(state, observed);
-    // Replicas are held by hand only, which applying checks.
+    // With `auto_failover` on, the state machine rejects orders that hold a replica anyway.
     if state.auto_failover() && !matches!(order, Order::DelReplica { .. }) {
         return None;
     }
@@ -80,7 +82,8 @@ pub fn needed(state: &State, observed: &Observed, order: &Order) -> Option<Strin
 }
 
 impl Pass<'_> {
-    /// The reason why the copy on that tablet must stay for now. `None` also where applying refuses to take it.
+    /// Returns the reason why the replica on `tablet` must stay for now. Returns `None` if it may go, or if the state
+    /// machine would reject its removal anyway.
     pub(super) fn needs(
         &self,
         key: PartitionKey,
@@ -94,17 +97,17 @@ impl Pass<'_> {
         let leader = self.endpoint(partition.leader);
         match self.report(key, partition.leader) {
             Some(report) if report.quarantined && !report.loading => Some(format!(
-                "the copy of its leader {leader} is damaged, and this one may be the only whole one: let another replica lead first (changeleader)"
+                "the replica on its leader {leader} is corrupt, and this replica may be the only intact one: let another replica lead first (changeleader)"
             )),
             Some(report) if report.serving && report.epoch == partition.epoch => None,
             _ => Some(format!(
-                "its leader {leader} does not serve yet, so this copy may be needed: try again when it does"
+                "its leader {leader} does not serve yet, so this replica may be needed: try again when it does"
             )),
         }
     }
 
-    /// Returns whether the first of these operations of one partition, which begins at once, takes no copy that is
-    /// needed.
+    /// Returns whether these operations of one partition may be queued: the first one starts immediately, so it must
+    /// not remove a replica that is still needed.
     pub(super) fn may_begin(&self, work: &[Work]) -> bool {
         work.first().is_none_or(|first| {
             let partition = self.state.partitions.get(&first.key);

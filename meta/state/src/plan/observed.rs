@@ -1,7 +1,7 @@
 //! The inputs of the planner that are not part of the state.
 //!
-//! Invariant: none of it is replicated, and none of it can make an election unsafe. It selects among replicas that may
-//! be elected, rules some of them out, and makes the planner wait.
+//! Invariant: these inputs are not replicated, and cannot make an election unsafe. They only choose among electable
+//! replicas, rule some of them out, or make the planner wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,45 +12,46 @@ use crate::state::{Partition, State};
 /// The observations of all tablets, which are volatile state of the leading nameserver.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Observed {
-    /// Signs of life. A tablet that is missing here is not judged.
+    /// The liveness of each tablet. The planner does not change the health of a tablet that is missing from this map.
     pub tablets: BTreeMap<TabletId, Seen>,
     /// The reports of replicas.
     pub replicas: BTreeMap<(PartitionKey, TabletId), Report>,
-    /// The last entry of each partition that any replica has reported as committed, also one that is gone since.
+    /// The last entry of each partition that any replica has reported as committed, even if that replica has since
+    /// gone.
     pub committed: BTreeMap<PartitionKey, (Epoch, Offset)>,
-    /// The run of each tablet that was heard last, and the index up to which it has carried out all decisions.
+    /// For each tablet, the most recently seen incarnation and the Raft index up to which it has applied all decisions.
     pub known: BTreeMap<TabletId, (Incarnation, u64)>,
-    /// Tablets that have deleted everything of a dropped table.
+    /// The tablets that have deleted all data of a dropped table.
     pub dropped: BTreeSet<(TabletId, TableId)>,
-    /// Tablets that have deleted everything of a removed replica.
+    /// The tablets that have deleted all data of a removed replica.
     pub removed: BTreeSet<(PartitionKey, TabletId)>,
-    /// Operations that have taken too long by the local clock.
+    /// The operations that have timed out, by the local clock.
     pub overdue: BTreeSet<OpId>,
-    /// Jobs without progress for some time by the local clock.
+    /// The jobs that have made no progress for some time, by the local clock.
     pub standing: BTreeSet<JobId>,
     /// Tablets that have been offline for so long that their replicas must be rebuilt on others.
     pub gone: BTreeSet<TabletId>,
-    /// Hidden tables that are not kept any longer.
+    /// The hidden tables that are to be purged.
     pub expired: BTreeSet<TableId>,
-    /// Tablets for whose disks the writes of others wait.
+    /// The tablets whose slow disks delay writes.
     pub slow: BTreeSet<TabletId>,
-    /// The load of each tablet since the last leader moved, in percent of the time of its threads.
+    /// The load of each tablet since the last leader move, as a percentage of its threads' time.
     pub loads: BTreeMap<TabletId, u32>,
-    /// The number of these threads.
+    /// The number of threads on which each tablet's load is measured.
     pub threads: BTreeMap<TabletId, u32>,
-    /// An operation has failed recently.
+    /// Whether an operation has failed recently.
     pub failed: bool,
-    /// No tablet has come or gone, and no operation has failed, for some time.
+    /// Whether the cluster is stable: for some time, no tablet has come or gone and no operation has failed.
     pub settled: bool,
-    /// Epochs whose leader has not begun to serve in time (R23).
+    /// The epochs whose leader has not started serving in time (R23).
     pub stalled: BTreeSet<(PartitionKey, Epoch)>,
     /// Replicas that were elected and have not served since (R23).
     pub passed_over: BTreeMap<(PartitionKey, TabletId), PassedOver>,
 }
 
 impl Observed {
-    /// Each partition with the report of its leader's tablet. Both maps are walked once, as a lookup for each partition
-    /// would take most of the time of a pass.
+    /// Iterates over the partitions with their leaders' reports. It walks both maps once, because a lookup per
+    /// partition would dominate the time of a pass.
     pub fn with_leaders<'o, 's>(
         &'o self,
         state: &'s State,
@@ -65,65 +66,67 @@ impl Observed {
     }
 }
 
-/// R23: a replica that was elected and did not begin to serve.
+/// A replica that was elected but did not start serving (R23).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PassedOver {
-    /// The run of its tablet.
+    /// The incarnation of the replica's tablet.
     pub incarnation: Incarnation,
-    /// The last epoch in which that happened.
+    /// The last epoch in which the replica was passed over.
     pub epoch: Epoch,
-    /// Grows with each replica that is passed over. The one with the lowest number is tried next.
+    /// A sequence number that increases with each replica that is passed over. The replica with the lowest number is
+    /// tried next.
     pub turn: u64,
-    /// How often that happened.
+    /// How often the replica was passed over.
     pub times: u32,
 }
 
-/// The observations of one run of a tablet. If it is neither alive nor silent nor refused, nothing is known yet.
+/// The liveness of one tablet incarnation. If no flag is set, nothing is known yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Seen {
-    /// The run.
+    /// The incarnation.
     pub incarnation: Incarnation,
-    /// Its stream is open and it was heard recently, so it can be given a role. This outweighs the other two.
+    /// Whether the tablet's stream is open and it sent a heartbeat recently, so that it can be given a role. This
+    /// overrides the other two flags.
     pub alive: bool,
-    /// Its lease and a tenth have passed by the local clock (R17).
+    /// Whether the tablet has been silent for its lease plus 10%, by the local clock (R17).
     pub silent: bool,
-    /// Its stream ended, and its port refuses or belongs to another run (R18).
+    /// Whether the tablet's stream has ended, and its port refuses connections or belongs to another incarnation (R18).
     pub refused: bool,
 }
 
-/// The report of a replica. Only the last one is kept.
+/// The status that a replica reports. Only the latest report is kept.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Report {
-    /// The run of the tablet that reports.
+    /// The incarnation of the reporting tablet.
     pub incarnation: Incarnation,
     /// The epoch of the replica.
     pub epoch: Epoch,
-    /// It leads in that epoch.
+    /// Whether the replica leads in that epoch.
     pub leading: bool,
-    /// It serves in that epoch (R10).
+    /// Whether the replica serves in that epoch (R10).
     pub serving: bool,
-    /// It leads and does not serve yet. It has done its own part and waits for other replicas (R10, R11, R23).
+    /// Whether the replica leads but does not serve yet, only because it is waiting for other replicas (R10, R11, R23).
     pub waits_for_others: bool,
-    /// It cannot prove that its copy is whole, and so cannot be elected.
+    /// Whether the replica cannot prove that it is intact, and so cannot be elected.
     pub quarantined: bool,
-    /// Its leader lacks what it knows as committed (R4), so it does not take part in this epoch. Its copy is whole, and
-    /// it can lead in the next one.
+    /// Whether the replica has diverged: its leader lacks entries that it knows to be committed (R4). It takes no part
+    /// in this epoch, but is intact and can lead in the next one.
     pub set_aside: bool,
-    /// Its copy is being loaded. It is quarantined until then.
+    /// Whether the replica is still loading. It is quarantined until loading completes.
     pub loading: bool,
-    /// The epoch in which it led and surrendered (R12); 0: none.
+    /// The epoch in which the replica surrendered its leadership (R12), or 0 if it has not.
     pub surrendered: Epoch,
-    /// The epoch of its last entry.
+    /// The epoch of the last entry.
     pub last_epoch: Epoch,
-    /// The offset of its last entry.
+    /// The offset of the last entry.
     pub offset: Offset,
-    /// Its commit offset.
+    /// The commit offset.
     pub commit: Offset,
-    /// The epoch of that entry; 0: there is none, or the tablet does not report it.
+    /// The epoch of the entry at the commit offset, or 0 if there is none or the tablet does not report it.
     pub commit_epoch: Epoch,
-    /// Since its tablet started, it has neither led nor had all that its leader had committed.
+    /// Whether the replica has neither led nor caught up with a leader's commit offset since its tablet started.
     pub unproven: bool,
-    /// The leader's log end when its epoch began, if it reports that (R10).
+    /// The leader's log end at the start of its epoch, if reported (R10).
     pub start: Option<Offset>,
     /// Entries of the first index; for display.
     pub records: u64,

@@ -1,8 +1,8 @@
-//! R14: replicas that lack what is known to be committed. Their tablet has returned on an older image of its disk, made
-//! shortly before it stopped: one that is older than about a second is recognised when the tablet registers.
+//! Detects replicas that lack entries known to be committed (R14). This happens when a tablet restarts from a disk
+//! snapshot taken shortly before it stopped. A snapshot older than about a second is already detected at registration.
 //!
-//! Invariants: only a replica that has followed no leader since its tablet started is judged. Its log stands still, so a
-//! late report says nothing wrong about it. What an unclean election has made void counts for nothing.
+//! Invariants: only a replica that has followed no leader since its tablet started is checked. Its log is not growing,
+//! so even a delayed report is accurate. Entries that an unclean election has discarded are ignored.
 
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::level::Level;
@@ -12,11 +12,11 @@ use crate::command::Command;
 use crate::mutations::Mutations;
 use crate::state::Partition;
 
-/// Before this level, a replica cannot be marked for this.
+/// The format level from which such a replica can be marked as untrusted.
 const MARKS: Level = Level(3);
 
 impl Pass<'_> {
-    /// Whether the replica is not known to have everything that is committed. It is no candidate meanwhile.
+    /// Returns whether the replica may lack committed entries. Such a replica is not a candidate.
     pub(super) fn is_behind<R: Mutations>(
         &self,
         key: PartitionKey,
@@ -33,8 +33,8 @@ impl Pass<'_> {
             })
     }
 
-    /// Marks a member of a partition without a leader that certainly lacks committed entries: its report was made after
-    /// it had learned that the last leader was gone.
+    /// Marks a member of a leaderless partition as untrusted if it certainly lacks committed entries. This is certain
+    /// if it reported after learning that the last leader was gone.
     pub(super) fn distrust<R: Mutations>(&mut self, key: PartitionKey, partition: &Partition) {
         let certain = |id: &TabletId| {
             let report = self.final_report(key, partition, *id);

@@ -1,8 +1,8 @@
-//! The next step of each open operation.
+//! Plans the next step of each open operation.
 //!
-//! Invariants: only the first operation of a partition's queue is considered, so that nothing else changes its replicas
-//! meanwhile, and a slow operation does not delay other partitions. A tablet gets only a few copies at a time. An
-//! operation ends if its tablets are gone or it takes too long.
+//! Invariants: only the head of each partition's queue is considered, so nothing else changes the partition's replicas
+//! meanwhile, and a slow operation does not delay other partitions. A tablet receives only a few transfers at a time.
+//! An operation ends if its tablets are gone or it times out.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +15,10 @@ use crate::mutations::NoMutations;
 use crate::op::{Op, OpKind, OpStatus, Task};
 use crate::state::{Partition, State};
 
-/// The number of copies that a tablet receives at a time.
+/// The number of replicas that a tablet receives concurrently.
 const TRANSFERS: usize = 2;
 
-/// The operations in progress, by their tablet.
+/// The number of running operations per tablet.
 struct Busy {
     copies: BTreeMap<TabletId, usize>,
     recoveries: BTreeMap<TabletId, usize>,
@@ -57,12 +57,12 @@ impl Pass<'_> {
         for (key, partition) in &self.state.partitions {
             let Some((id, op)) = self.state.current_op(partition) else { continue };
             if op.status == OpStatus::Inited {
-                // The old copy must be deleted first. An offline tablet is not waited for, as the operation cannot
-                // begin.
+                // A former replica on the target must be deleted first. There is no need to wait for an offline target,
+                // because the operation will fail anyway.
                 let free = op.copies_to().is_none_or(|to| {
                     !self.is_being_dropped(*key, to) || !self.state.is_healthy(to)
                 });
-                // A copy is not deleted while it may be the only whole one.
+                // A replica is not deleted while it may be the only intact one.
                 let free = free
                     && (op.kind != OpKind::DelReplica
                         || self.needs(*key, partition, op.tablet).is_none());
@@ -90,21 +90,21 @@ impl Pass<'_> {
         let end = |status, why: &str| Some(Command::EndOp { op: id, status, why: why.into() });
         let failed = |why| end(OpStatus::Failed, why);
         let done = || end(OpStatus::Done, "");
-        let late = self.observed.overdue.contains(&id);
-        // The tablet has deleted everything, or will report when it is back.
+        let timed_out = self.observed.overdue.contains(&id);
+        // The tablet has deleted the replica, or is offline and will confirm when it returns.
         let gone = |tablet| !self.is_being_dropped(key, tablet) || !self.state.is_healthy(tablet);
-        let arrives = |tablet: TabletId, first: Task| {
+        let await_catch_up = |tablet: TabletId, first: Task| {
             if partition.replica(tablet).is_none() {
                 return failed("the replica was taken away");
             }
-            // An operation that fails takes its copy back.
+            // A failed operation removes its new replica, so it must not fail while that replica is needed.
             if partition.member(tablet).is_some() && self.needs(key, partition, tablet).is_some() {
                 return None;
             }
             if !self.state.is_healthy(tablet) {
                 return failed("the tablet is offline");
             }
-            if late {
+            if timed_out {
                 return failed("it did not catch up in time");
             }
             let joined = self.report(key, tablet).is_some_and(|r| r.epoch == partition.epoch);
@@ -118,7 +118,7 @@ impl Pass<'_> {
         match op.kind {
             OpKind::AddReplica => match op.to {
                 Some(to) if self.state.is_alive(partition, to) => done(),
-                Some(to) => arrives(to, Task::SendSnapshot),
+                Some(to) => await_catch_up(to, Task::SendSnapshot),
                 None => failed("it names no tablet"),
             },
             OpKind::Migrate => {
@@ -134,7 +134,7 @@ impl Pass<'_> {
                 if self.state.is_alive(partition, to) && led() && !needed() {
                     return Some(Command::RemoveReplica { op: id });
                 }
-                arrives(to, Task::SendSnapshot)
+                await_catch_up(to, Task::SendSnapshot)
             }
             OpKind::DelReplica => gone(op.tablet).then(done).flatten(),
             OpKind::ReAddReplica => {
@@ -145,26 +145,26 @@ impl Pass<'_> {
                 if partition.is_held(op.tablet) {
                     return failed("the replica is held back again");
                 }
-                // The next one may recover a replica that can lead.
+                // Make way for the next operation, which may recover a replica that can lead.
                 let led = self.has_leader(key, partition)
                     || self.election::<NoMutations>(key, partition, &Load::new()).is_some();
                 if partition.queue.len() > 1 && !led {
                     return failed("the partition has no leader that could bring it up to date");
                 }
-                arrives(op.tablet, Task::LoadTable)
+                await_catch_up(op.tablet, Task::LoadTable)
             }
             OpKind::MakeSnapshot if partition.leader != op.tablet => {
                 failed("another replica leads now")
             }
-            OpKind::MakeSnapshot if late => failed("it took too long"),
+            OpKind::MakeSnapshot if timed_out => failed("it took too long"),
             OpKind::AddIndex if !self.state.is_filling(key.tid) => failed("the index was deleted"),
-            // A switch ends with an election, or is cancelled in `switch`.
+            // A switch ends with an election, or is canceled by the `switch` module.
             OpKind::MakeSnapshot
             | OpKind::AddIndex
             | OpKind::Backup
             | OpKind::ChangeLeader
             | OpKind::ReLoadTable => None,
-            // These end when they begin.
+            // These operations finish as soon as they start.
             OpKind::OfflineReplica | OpKind::RecoverTable | OpKind::UpdatePartitionStatus => done(),
         }
     }
@@ -172,10 +172,11 @@ impl Pass<'_> {
     /// Confirms removed replicas that tablets have deleted (R37).
     pub(super) fn confirm_removed(&mut self) {
         for (key, gone) in &self.state.removals {
-            let said =
+            let deleted =
                 gone.keys().filter(|tablet| self.observed.removed.contains(&(*key, **tablet)));
-            self.commands
-                .extend(said.map(|tablet| Command::ConfirmRemoved { key: *key, tablet: *tablet }));
+            self.commands.extend(
+                deleted.map(|tablet| Command::ConfirmRemoved { key: *key, tablet: *tablet }),
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! R12: planned switches: drains leaders, and cancels switches that take too long.
+//! Planned switches (R12): drains leaders, and cancels switches that time out.
 
 use stela_types::ids::{Epoch, PartitionKey, TabletId};
 
@@ -7,19 +7,19 @@ use crate::command::Command;
 use crate::mutations::NoMutations;
 use crate::state::State;
 
-/// R12: the leader must stop accepting writes, let its tail commit, and surrender.
+/// An instruction to a leader to stop accepting writes, commit its tail and surrender (R12).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Drain {
     /// The partition.
     pub key: PartitionKey,
-    /// Its leader.
+    /// The partition's leader.
     pub leader: TabletId,
     /// The epoch of the leader.
     pub epoch: Epoch,
 }
 
-/// The leaders to drain now for planned switches: those for which a successor is ready. Level-triggered like commands,
-/// so a repeated order does no harm.
+/// Returns the leaders to drain now: those with a planned switch whose successor is ready. Like commands, drains are
+/// level-triggered, so repeating one is harmless.
 #[must_use]
 pub fn drains(state: &State, observed: &Observed) -> Vec<Drain> {
     let pass = Pass::new(state, observed);
@@ -38,7 +38,7 @@ pub fn drains(state: &State, observed: &Observed) -> Vec<Drain> {
 }
 
 impl Pass<'_> {
-    /// Cancels switches that took too long, unless only the election is missing.
+    /// Cancels switches that have timed out, unless only the election remains.
     pub(super) fn end_switches(&mut self) {
         for (key, partition) in &self.state.partitions {
             let Some(switch) = partition.switch else { continue };

@@ -1,11 +1,11 @@
-//! Keeps leaders together on as few tablets as can carry them, if the cluster is set to that.
+//! Consolidates leaders on as few tablets as can carry the load, if `leaders_together` is on.
 //!
-//! Each tablet that leads writes, syncs and sends in batches of its own. A tablet that leads everything needs fewer and
-//! larger ones for the same rows.
+//! Each leading tablet writes, syncs and sends its own batches. A single tablet that leads everything handles the same
+//! rows with fewer and larger batches.
 //!
-//! Invariants: nothing moves before the load of all tablets is known, as it is since the last move. Two tablets are
-//! joined only if both have much less load together than what parts them, so nothing moves back and forth. A leader
-//! that an operator chose stays where it is.
+//! Invariants: nothing moves until every tablet's load has been measured since the last move. Two tablets are
+//! consolidated only if their combined load is well below the threshold for splitting, so leaders do not move back and
+//! forth. A leader that an operator chose is never moved.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,18 +17,19 @@ use crate::command::Work;
 use crate::op::OpKind;
 use crate::state::Partition;
 
-/// With this load, a tablet gives leaders to another one until both lead as many. In percent of the time of its threads.
+/// The load, as a percentage of thread time, at which a tablet hands leaders to another tablet until both lead equally
+/// many.
 const FULL: u32 = 70;
-/// That other tablet has so much less load at least.
+/// The receiving tablet's load must be lower by at least this many percentage points.
 const NOTICEABLE: u32 = 10;
-/// Up to this load of both, one of two tablets gets all leaders.
+/// The combined load up to which the leaders of two tablets are consolidated on one.
 const ROOM: u64 = 50;
-/// The number of leaders that move at a time.
+/// The number of leaders that move in one pass.
 const AT_A_TIME: usize = 100;
 
 impl Pass<'_> {
-    /// The leaders to move next. Tablets that are `spared` get none.
-    pub(super) fn gather_leaders(&self, spared: &BTreeSet<TabletId>) -> Vec<Work> {
+    /// Returns the next leader moves. Tablets in `excluded` receive no leaders.
+    pub(super) fn gather_leaders(&self, excluded: &BTreeSet<TabletId>) -> Vec<Work> {
         let mut loads = BTreeMap::new();
         for (id, _) in self.state.tablets.iter().filter(|(_, t)| t.healthy) {
             let Some(load) = self.observed.loads.get(id) else { return Vec::new() };
@@ -41,7 +42,7 @@ impl Pass<'_> {
         let takes = |partition: &Partition, tablet: TabletId| {
             let leaves = self.state.tablets.get(&tablet).is_none_or(|t| t.leaving);
             !leaves
-                && !spared.contains(&tablet)
+                && !excluded.contains(&tablet)
                 && tablet != partition.leader
                 && self.state.is_electable(partition, tablet)
         };
@@ -60,7 +61,7 @@ impl Pass<'_> {
             };
             return hand_over(*from, to, count(*from).saturating_sub(count(to)) / 2);
         }
-        // Who leads most gets more, from who leads least.
+        // Move leaders from the tablet that leads the fewest to the one that leads the most.
         let rank = |tablet: TabletId| (Reverse(count(tablet)), tablet);
         let threads = |tablet| u64::from(*self.observed.threads.get(&tablet).unwrap_or(&1)).max(1);
         let mut pairs = BTreeSet::new();
@@ -68,7 +69,7 @@ impl Pass<'_> {
             let from = partition.leader;
             let Some(load) = loads.get(&from) else { continue };
             for to in partition.replicas.iter().map(|r| r.tablet) {
-                // The same work is a larger part of the time of fewer threads.
+                // The same work is a higher load for a tablet with fewer threads.
                 let moved = u64::from(*load) * threads(from) / threads(to);
                 let fits = loads.get(&to).is_some_and(|own| moved + u64::from(*own) <= ROOM);
                 if fits && rank(to) < rank(from) && takes(partition, to) {
@@ -80,7 +81,7 @@ impl Pass<'_> {
         hand_over(from, to, AT_A_TIME)
     }
 
-    /// The partitions that a tablet leads and can hand over.
+    /// Returns the partitions that a tablet leads and can hand over.
     fn led_by(&self, tablet: TabletId) -> impl Iterator<Item = (PartitionKey, &Partition)> {
         let led = self.state.partitions.iter().filter(move |(_, p)| p.leader == tablet);
         led.filter(|(_, p)| is_free(p)).map(|(key, partition)| (*key, partition))

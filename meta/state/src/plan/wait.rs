@@ -1,7 +1,7 @@
-//! The reasons why partitions have no leader, for display.
+//! Explains to operators why partitions have no leader.
 //!
-//! Invariant: whenever a partition has no leader and the planner elects none, there is a reason here that names what it
-//! waits for, or what to do.
+//! Invariant: whenever a partition has no leader and the planner elects none, this module gives a reason that names
+//! what the partition is waiting for, or the remedy.
 
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::wire::Member;
@@ -11,14 +11,14 @@ use super::{Observed, Pass};
 use crate::mutations::NoMutations;
 use crate::state::{Doubt, Partition, State};
 
-/// The reason for each partition without a leader. Partitions for which the next pass elects one are left out.
+/// Returns the reason for each leaderless partition, except those for which the next pass elects a leader.
 #[must_use]
 pub fn obstacles(state: &State, observed: &Observed) -> Vec<(PartitionKey, String)> {
     let all: Vec<PartitionKey> = state.partitions.keys().copied().collect();
     obstacles_of(state, observed, &all)
 }
 
-/// The same for some partitions.
+/// Like [`obstacles`], but only for the given partitions.
 pub(super) fn obstacles_of(
     state: &State,
     observed: &Observed,
@@ -27,7 +27,8 @@ pub(super) fn obstacles_of(
     let pass = Pass::new(state, observed);
     let blocked = |key: &PartitionKey| {
         let partition = state.partitions.get(key)?;
-        // A leader that was refused a removal of all others continues to lead if no other replica can (R20b).
+        // A leader whose proposal to remove all other members was rejected keeps leading if no other replica can
+        // (R20b).
         let free = (pass.has_leader(*key, partition) && !pass.is_stalled(*key, partition))
             || pass.election::<NoMutations>(*key, partition, &Load::new()).is_some();
         (!free).then(|| (*key, pass.obstacle(*key, partition)))
@@ -35,7 +36,7 @@ pub(super) fn obstacles_of(
     keys.iter().filter_map(blocked).collect()
 }
 
-/// The known log end of each replica, recorded with an election that may lose writes (R15, R16).
+/// Describes the known log end of each replica. The text is recorded with an election that may lose writes (R15, R16).
 #[must_use]
 pub fn logs(state: &State, observed: &Observed, key: PartitionKey) -> String {
     let pass = Pass::new(state, observed);
@@ -44,11 +45,11 @@ pub fn logs(state: &State, observed: &Observed, key: PartitionKey) -> String {
 
 impl Pass<'_> {
     fn obstacle(&self, key: PartitionKey, partition: &Partition) -> String {
-        let whole = |m: &Member| !m.untrusted && self.healthy.contains(&m.tablet);
+        let intact = |m: &Member| !m.untrusted && self.healthy.contains(&m.tablet);
         let lost = |m: &Member| partition.doubt(m.tablet).is_some_and(|doubt| doubt > Doubt::Tail);
         let set = &partition.in_sync;
         let ordered =
-            self.is_recovering(partition) || (!set.iter().any(whole) && set.iter().any(lost));
+            self.is_recovering(partition) || (!set.iter().any(intact) && set.iter().any(lost));
         if !self.state.acts_by_itself() && !ordered {
             return "auto_failover is off: changeleader elects a leader".into();
         }
@@ -89,7 +90,7 @@ impl Pass<'_> {
         format!("{leader} does not come to serve, and no other replica can lead")
     }
 
-    /// The known log end of each replica.
+    /// Describes the known log end of each replica.
     pub(super) fn logs(&self, key: PartitionKey, partition: &Partition) -> String {
         let log = |tablet: TabletId| {
             let endpoint = self.endpoint(tablet);

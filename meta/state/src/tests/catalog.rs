@@ -1,4 +1,4 @@
-//! Databases, tables, settings, and repeated requests.
+//! Databases, tables, settings and retried requests.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +47,7 @@ fn a_dropped_table_is_remembered_until_all_of_its_tablets_have_confirmed() {
     }
     assert_eq!(w.state.tombstones[&key.tid].waiting, BTreeSet::from([t[1]]));
     let before = State { applied: w.state.applied + 1, ..w.state.clone() };
-    // The last one: the step has no tombstone any more.
+    // The last confirmation removes the tombstone.
     w.apply(Command::ConfirmDropped { tid: key.tid, tablet: t[1] });
     assert!(w.state.tombstones.is_empty() && !before.tombstones.is_empty());
     assert_eq!(w.create("t", &[&t]), TableId(key.tid.0 + 1), "a number is never used twice");
@@ -101,7 +101,7 @@ fn a_request_that_is_repeated_gets_the_first_answer_and_is_applied_once() {
     let create = Command::CreateDatabase { name: "new".into() };
     assert_eq!(w.request(7, 1, create.clone()), Reply::Done);
     assert_eq!(w.request(7, 1, create.clone()), Reply::Done);
-    // A refusal is an answer, too.
+    // Rejections are cached too.
     let refused = w.request(7, 2, create.clone());
     assert_eq!(refused.refusal().map(|r| r.code), Some(Code::DatabaseExists));
     w.done(Command::DropDatabase { name: "new".into() });

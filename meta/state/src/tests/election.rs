@@ -1,4 +1,4 @@
-//! R1, R13, R21: which replica is elected, which ones stay in the in-sync set, and what clients are shown.
+//! Elections: which replica is elected, which replicas stay in the in-sync set, and what clients see (R1, R13, R21).
 
 use stela_types::code::Code;
 use stela_types::ids::{Epoch, Offset, Version};
@@ -19,7 +19,7 @@ fn the_next_epoch_drops_the_offline_and_the_untrusted_and_marks_the_former_leade
     assert_eq!(w.in_sync(key), [b, c]);
     assert!(p.replica(a).unwrap().was_leader && !w.state.is_alive(p, a));
     assert_eq!(w.ops(), [("kChangeLeaderOP", b)]);
-    // Back in sync, it is a follower like any other.
+    // Once back in sync, the former leader is an ordinary follower.
     w.online(a);
     let change = w.change(key, &[], &[a]);
     w.done(Command::ChangeInSync(change));
@@ -62,14 +62,14 @@ fn nobody_is_elected_who_might_lack_something() {
     w.shrink(key, &[c]);
     let elect = w.elect(key, c);
     w.refused(Command::Elect(elect), Code::InvalidParameter);
-    // The command names another run than the one that is registered.
+    // The command names an incarnation that is no longer registered.
     let late = w.elect(key, b);
     w.restart(b);
     w.refused(Command::Elect(Elect { expected: w.of(key).version, ..late }), Code::StaleEpoch);
     w.offline(b);
     let elect = w.elect(key, b);
     w.refused(Command::Elect(elect), Code::TabletNotHealthy);
-    // Not proven whole.
+    // The replica is not proven intact.
     let mut registration = w.registration("a:1");
     registration.dir_uuid = "a new disk".into();
     w.register_as(registration);
@@ -101,7 +101,7 @@ fn automatic_elections_stop_with_auto_failover() {
     let elect = w.elect(key, b);
     w.refused(Command::Elect(elect.clone()), Code::AutoFailoverEnabled);
     w.done(Command::Elect(Elect { auto: false, ..elect }));
-    // A run that starts while `auto_failover` is off is held, and can neither lead nor join the set.
+    // An incarnation that starts while `auto_failover` is off is held, and can neither lead nor join the set.
     w.restart(c);
     assert!(w.of(key).is_held(c) && !w.state.is_alive(w.of(key), c));
     let elect = Elect { auto: false, ..w.elect(key, c) };
@@ -109,7 +109,7 @@ fn automatic_elections_stop_with_auto_failover() {
     w.restart(a);
     let change = w.change(key, &[], &[a]);
     w.refused(Command::ChangeInSync(change), Code::InvalidParameter);
-    // Turning it on releases all of them, and makes earlier proposals about them stale.
+    // Turning `auto_failover` on releases all replicas, and makes earlier proposals about them stale.
     let before = w.of(key).version;
     w.done(set("auto_failover", "TRUE"));
     assert!(w.of(key).replicas.iter().all(|r| !r.held) && w.of(key).version > before);
@@ -160,7 +160,7 @@ fn a_tablet_goes_offline_as_the_run_that_was_judged() {
     w.refused(Command::Online { tablet: b, incarnation: w.incarnation(b) }, Code::InvalidParameter);
 }
 
-/// The check can fail: it detects an election by the longest log outside the set.
+/// Proves that the invariant check works: it detects the election of a replica outside the in-sync set.
 #[test]
 fn the_check_notices_who_is_elected_outside_the_set() {
     struct Outside;

@@ -1,4 +1,4 @@
-//! Dropped tables come back, and restored ones appear when they are complete.
+//! Dropped tables can be undropped, and restored tables become visible only when complete.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use crate::plan::{self, Observed, Seen, expired};
 
 const DAY: u64 = 24 * 3_600_000;
 
-/// Three tablets, and a cluster at level 2.
+/// Returns a cluster at level 2 with three tablets.
 fn world() -> (World, [TabletId; 3]) {
     let mut w = World::new();
     w.done(Command::SetLevel { level: Level(2) });
@@ -45,7 +45,7 @@ fn a_dropped_table_keeps_its_replicas_and_comes_back() {
     assert!(w.state.ops.values().all(|op| op.status == OpStatus::Canceled));
     w.refused(drop_table("t"), Code::TableNotFound);
 
-    // It is repaired like others meanwhile.
+    // The dropped table still fails over like any other.
     w.offline(t[0]);
     w.done(Command::Elect(w.elect(key, t[1])));
     w.online(t[0]);
@@ -154,7 +154,7 @@ fn a_restored_table_is_led_and_shown_when_every_partition_has_its_rows() {
     w.refused(end(std::slice::from_ref(&all)), Code::InvalidParameter);
     w.refused(end(&[all.clone(), vec![]]), Code::TabletNotHealthy);
 
-    // A tablet that was restarted since has to say again that it has them. The rest goes without it.
+    // A restarted tablet must confirm the rows again. The restore finishes without it.
     w.restart(t[0]);
     w.refused(end(&[all[..1].to_vec(), all.clone()]), Code::TabletNotHealthy);
     w.done(end(&[all.clone(), all.clone()]));

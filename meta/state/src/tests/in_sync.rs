@@ -1,4 +1,4 @@
-//! R7, R8, R20b: the result of a leader's proposal of a new in-sync set, and what the leader may conclude from it.
+//! The outcome of a leader's proposal for a new in-sync set, and what the leader may conclude from it (R7, R8, R20b).
 
 use stela_types::code::Code;
 use stela_types::ids::{Incarnation, PartitionKey, TabletId};
@@ -39,7 +39,7 @@ fn an_addition_that_is_refused_stays_refused_whatever_happens_later() {
     assert_eq!(w.apply(Command::ChangeInSync(change)).verdict(), Verdict::Rejected);
     w.online(c);
     w.refused(Command::ChangeInSync(copy), Code::StaleEpoch);
-    // The same with a run that has ended.
+    // This also holds for an incarnation that has exited.
     let mut change = w.change(key, &[], &[c]);
     w.restart(c);
     w.refused(Command::ChangeInSync(change.clone()), Code::StaleEpoch);
@@ -98,7 +98,7 @@ fn a_mark_of_distrust_goes_with_the_membership() {
     clean.in_sync[1].untrusted = false;
     w.done(Command::ChangeInSync(clean));
     assert_eq!(w.of(key).member(c), Some(&marked), "saying so does not make it trusted");
-    // The only other member does not count any more, so its removal is no gain for the leader.
+    // The only other member is untrusted and cannot be elected, so the shrink is accepted.
     w.shrink(key, &[c]);
     let change = w.change(key, &[], &[c]);
     w.done(Command::ChangeInSync(change));
@@ -149,14 +149,14 @@ fn a_leader_shrinks_to_itself_at_once_when_the_others_are_offline_or_nobody_woul
     assert_eq!(w.in_sync(key), [a]);
 }
 
-/// The leader's proposal to mark that member as one that lost what it had acknowledged (R6).
+/// Returns the leader's proposal to mark a member that has lost acknowledged writes (R6).
 fn mark(w: &World, key: PartitionKey, lost: TabletId) -> ChangeInSync {
     let mut change = w.change(key, &[], &[]);
     change.in_sync.iter_mut().filter(|m| m.tablet == lost).for_each(|m| m.untrusted = true);
     change
 }
 
-/// R20b would have elected the very replica that lost acknowledged writes.
+/// Without the mark, a rejected shrink (R20b) would elect the very replica that lost acknowledged writes.
 #[test]
 fn r20b_a_follower_that_lost_acknowledged_writes_is_not_elected_in_place_of_who_removes_it() {
     let (mut w, key, [a, b, c]) = three();
@@ -167,7 +167,7 @@ fn r20b_a_follower_that_lost_acknowledged_writes_is_not_elected_in_place_of_who_
     assert_eq!(w.of(key).doubt(b), Some(Doubt::Lost));
     let elect = w.elect(key, b);
     w.refused(Command::Elect(elect), Code::InvalidParameter);
-    // It is healthy and not protected by R20b, and joins again like any other replica.
+    // The follower is healthy but R20b does not protect it. It rejoins like any other replica.
     w.shrink(key, &[b]);
     assert_eq!(w.in_sync(key), [a]);
     let back = w.change(key, &[], &[b]);
@@ -175,7 +175,7 @@ fn r20b_a_follower_that_lost_acknowledged_writes_is_not_elected_in_place_of_who_
     assert_eq!((w.of(key).doubt(b), w.in_sync(key)), (None, vec![a, b]));
 }
 
-/// R20b with a complete replica and one that lost something: the complete one must lead, even if the other has more.
+/// After a rejected shrink (R20b), the intact replica must lead, even if the one that lost writes has a longer log.
 #[test]
 fn r20b_the_whole_one_of_the_removed_is_elected() {
     let (mut w, key, [_, b, c]) = three();

@@ -1,5 +1,5 @@
-//! Interleavings in which other systems lose data or stop, as far as the metadata prevents them. The names are those of
-//! docs/interleavings.md. Those that the tests of a rule cover are not repeated here.
+//! Interleavings in which other systems lose data or stall, to the extent that the metadata prevents them. The names
+//! come from docs/interleavings.md. Interleavings that a rule's own tests cover are not repeated here.
 
 use stela_types::code::Code;
 use stela_types::ids::{PartitionKey, TabletId};
@@ -10,13 +10,13 @@ use super::{World, three};
 use crate::command::{ChangeInSync, Command, Elect, Register};
 use crate::plan::plan;
 
-/// Another directory under the same endpoint.
+/// Registers an empty directory under the same endpoint.
 fn on_an_empty_disk(w: &mut World, endpoint: &str) {
     let registration = w.registration(endpoint);
     w.register_as(Register { dir_uuid: "empty".into(), ..registration });
 }
 
-/// H4b: the follower that was wiped is in the set under its old endpoint, and the leader, which has everything, fails.
+/// H4b: a wiped follower is still in the set under its old endpoint when the leader, which has all the data, fails.
 #[test]
 fn h4_a_wiped_member_is_not_elected_when_the_last_whole_one_dies() {
     let (mut w, key, [a, b, c]) = three();
@@ -28,14 +28,14 @@ fn h4_a_wiped_member_is_not_elected_when_the_last_whole_one_dies() {
     assert_eq!(elected(&carry_out(&mut w, &o)), []);
     let elect = w.elect(key, b);
     w.refused(Command::Elect(elect), Code::InvalidParameter);
-    // The whole replica is back: it leads, and the wiped one thereby leaves the set.
+    // The intact replica returns and is elected, which removes the wiped one from the set.
     w.restart(a);
     let o = all_alive(&w);
     assert_eq!(elected(&carry_out(&mut w, &o)), [(key, a)]);
     assert_eq!(w.in_sync(key), [a]);
 }
 
-/// H15: two of three tablets are more than half, and still the third one must take over by itself.
+/// H15: the third tablet must take over automatically, even though a majority of the tablets has failed.
 #[test]
 fn h15_two_of_three_tablets_die_and_the_third_leads_everything() {
     let mut w = World::new();
@@ -53,8 +53,8 @@ fn h15_two_of_three_tablets_die_and_the_third_leads_everything() {
     assert_eq!(plan(&w.state, &o), []);
 }
 
-/// H18: the set of a new epoch loses its offline members, so that the new leader can commit at once. It keeps slow
-/// members, so that a candidate is left if the new leader fails before it has begun.
+/// H18: a new epoch drops offline members from the set, so that the new leader can commit immediately. It keeps slow
+/// members, so that a candidate remains if the new leader fails before it serves.
 #[test]
 fn h18_the_next_set_drops_the_dead_and_keeps_the_slow() {
     let (mut w, key, [a, b, c]) = three();
@@ -69,7 +69,7 @@ fn h18_the_next_set_drops_the_dead_and_keeps_the_slow() {
     assert_eq!(elected(&carry_out(&mut w, &o)), [(key, c)]);
 }
 
-/// H19: whatever is tried, a partition keeps a replica that has everything.
+/// H19: no sequence of commands removes the last replica that has all the data.
 #[test]
 fn h19_the_last_member_stays_whatever_happens_to_it() {
     let (mut w, key, [a, b, c]) = three();
@@ -102,8 +102,8 @@ fn h19_the_last_member_stays_whatever_happens_to_it() {
     assert_eq!(elected(&carry_out(&mut w, &o)), []);
 }
 
-/// H20: with `auto_failover` off, the leader can still remove members, and the same run can return. Otherwise every
-/// short failure of a follower would stop all writes until an operator acts.
+/// H20: with `auto_failover` off, the leader can still remove members, and the same incarnation can rejoin. Otherwise
+/// every brief follower outage would stop all writes until an operator acts.
 #[test]
 fn h20_with_auto_failover_off_a_leader_still_removes_and_takes_back() {
     let (mut w, key, [a, b, c]) = three();
@@ -113,14 +113,14 @@ fn h20_with_auto_failover_off_a_leader_still_removes_and_takes_back() {
     let back = w.change(key, &[], &[c]);
     w.done(Command::ChangeInSync(back));
     assert_eq!(w.in_sync(key), [a, b, c]);
-    // Another run of it waits for an operator (R22).
+    // A new incarnation has to wait for an operator (R22).
     w.restart(c);
     w.shrink(key, &[c]);
     let back = w.change(key, &[], &[c]);
     w.refused(Command::ChangeInSync(back), Code::InvalidParameter);
 }
 
-/// H21: an automatic decision is applied after the operator's `false` was acknowledged.
+/// H21: an automatic decision is applied after turning `auto_failover` off was acknowledged.
 #[test]
 fn h21_an_election_that_was_decided_before_the_switch_and_comes_behind_it_is_refused() {
     let (mut w, key, [a, b, _]) = three();
@@ -134,8 +134,8 @@ fn h21_an_election_that_was_decided_before_the_switch_and_comes_behind_it_is_ref
     assert_eq!(w.of(key).epoch, epoch);
 }
 
-/// L5, L8: a replica outside the set is not elected, however long its log is and even if no other is left. Every member
-/// of the set has everything that was acknowledged, so the entries that are dropped with the others were not.
+/// L5, L8: a replica outside the set is never elected, even if it has the longest log or is the only one left. Every
+/// member of the set has all acknowledged writes, so the extra entries of other replicas were never acknowledged.
 #[test]
 fn l8_the_longest_log_outside_the_set_leads_nothing() {
     let (mut w, key, [a, b, c]) = three();
@@ -155,7 +155,7 @@ fn l8_the_longest_log_outside_the_set_leads_nothing() {
     w.refused(Command::Elect(elect), Code::InvalidParameter);
 }
 
-/// L11: the disk of the only copy is not mounted, and the tablet starts on an empty directory.
+/// L11: the disk of the only replica is not mounted, so the tablet starts on an empty directory.
 #[test]
 fn l11_the_only_copy_is_not_led_from_an_empty_directory() {
     let mut w = World::new();
@@ -165,8 +165,8 @@ fn l11_the_only_copy_is_not_led_from_an_empty_directory() {
     let mut o = all_alive(&w);
     report(&w, &mut o, key, a, 0, 0);
     assert_eq!(elected(&carry_out(&mut w, &o)), []);
-    // Mounted again, it is another directory than the one that registered last. It proves nothing either, since it,
-    // too, might be an older image. An operator decides (R16).
+    // The remounted directory differs from the one that registered last and might be a stale snapshot, so it proves
+    // nothing either. An operator must decide (R16).
     w.restart(a);
     let o = all_alive(&w);
     assert_eq!(elected(&carry_out(&mut w, &o)), []);

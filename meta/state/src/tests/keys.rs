@@ -1,4 +1,4 @@
-//! Which indexes have escapes in their keys.
+//! Tests which indexes get escaped keys.
 
 use stela_types::level::Level;
 use stela_types::schema::{Added, Column, ColumnType, Hidden, Index, Table};
@@ -29,7 +29,7 @@ fn only_new_indexes_get_escapes_and_only_from_level_3_on() {
     w.done(Command::SetLevel { level: Level(2) });
     let t = w.register("a:1");
     let rows: &[&[_]] = &[&[t]];
-    // What a client says has no effect: it may be the definition of another table.
+    // The client's value is ignored, because it may be copied from another table's definition.
     w.create_as(wide("old", true), rows);
     assert_eq!(marks(&w, "old"), [false]);
     w.done(Command::SetLevel { level: Level(3) });
@@ -48,7 +48,7 @@ fn only_new_indexes_get_escapes_and_only_from_level_3_on() {
     }
 }
 
-/// Their rows have the keys that they had.
+/// Restored and adopted rows must keep their existing keys.
 #[test]
 fn tables_that_come_with_their_rows_keep_their_escapes() {
     let mut w = World::new();

@@ -1,5 +1,4 @@
-//! The format level: what belongs to a higher level is refused before that is in force, and leaves no trace in what is
-//! stored.
+//! Format levels: a feature of a higher level is rejected until that level is active, and leaves no trace in storage.
 
 use stela_types::code::Code;
 use stela_types::level::Level;
@@ -52,7 +51,7 @@ fn a_table_whose_rows_replace_each_other_needs_the_third_level() {
     assert_eq!(w.state.tables[&tid].options.replace, Replace::Time);
 }
 
-/// The first version reads these bytes, and must write the same ones.
+/// The first release reads these bytes, and must write the same ones.
 #[test]
 fn what_is_stored_at_the_first_level_does_not_name_it() {
     let mut w = World::new();

@@ -1,5 +1,5 @@
-//! R15: all replicas lost power, and none is known to have every entry. Why an election then needs all members, and why
-//! damage beyond a lost tail needs the operator (R16).
+//! All replicas lost power, and none is known to have every entry (R15). An election then needs all members, and any
+//! loss beyond the tail needs an operator (R16).
 
 use stela_types::code::Code;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TabletId};
@@ -12,7 +12,7 @@ use crate::op::OpStatus;
 use crate::plan::{Observed, Report, obstacles, plan};
 use crate::state::Doubt;
 
-/// Three replicas on `sync=interval`, led by the first.
+/// Returns three replicas with `sync=interval`, led by the first.
 fn on_interval() -> (World, PartitionKey, [TabletId; 3]) {
     let mut w = World::new();
     let t = ["a:1", "b:1", "c:1"].map(|e| w.register(e));
@@ -21,7 +21,7 @@ fn on_interval() -> (World, PartitionKey, [TabletId; 3]) {
     (w, PartitionKey { tid, pid: 0.into() }, t)
 }
 
-/// The tablet is back after its machine lost power.
+/// Restarts the tablet after its machine lost power.
 fn lose_power(w: &mut World, tablet: TabletId) {
     let endpoint = w.state.tablets[&tablet].endpoint.clone();
     let registration = w.registration(&endpoint);
@@ -35,7 +35,7 @@ fn has(w: &World, o: &mut Observed, key: PartitionKey, t: TabletId, log: (u64, u
     o.replicas.insert((key, t), Report { incarnation, last_epoch, offset, ..Report::default() });
 }
 
-/// All lost power, are back, and report.
+/// Returns a cluster in which all replicas lost power, restarted and reported their logs.
 fn all_back(logs: [(u64, u64); 3]) -> (World, PartitionKey, [TabletId; 3], Observed) {
     let (mut w, key, t) = on_interval();
     for t in t {
@@ -90,7 +90,7 @@ fn h17_nobody_is_elected_before_all_are_back_and_have_reported() {
     }
     assert_eq!(plan(&w.state, &o), []);
     assert_eq!(why(&w, &o), "waits for c:1");
-    // Applying refuses the election, too: a member may still come back whole.
+    // The state machine also rejects the election, because a member may still return intact.
     let early = Elect { unclean: Some(String::new()), ..w.elect(key, a) };
     w.refused(Command::Elect(early), Code::InvalidParameter);
     lose_power(&mut w, c);
@@ -102,7 +102,7 @@ fn h17_nobody_is_elected_before_all_are_back_and_have_reported() {
     assert_eq!(w.of(key).leader, c);
 }
 
-/// A replica that does not know yet that its epoch is over may still get entries from the leader of that epoch, or write
+/// A replica that does not yet know that its epoch is over may still receive entries from that epoch's leader, or write
 /// them itself.
 #[test]
 fn r15_a_report_counts_when_its_tablet_knows_that_the_last_epoch_is_over() {
@@ -147,7 +147,7 @@ fn r15_a_single_replica_that_lost_power_leads_again_by_itself() {
     assert_eq!((w.of(key).epoch, w.of(key).uncleans), (Epoch(2), 1));
 }
 
-/// A wiped or damaged member needs an operator, whatever the others have lost.
+/// A wiped or corrupt member needs an operator, regardless of what the others have lost.
 #[test]
 fn r15_a_wiped_or_damaged_member_is_never_elected_without_an_operator() {
     for (damaged, what) in [
@@ -196,13 +196,13 @@ fn r15_a_doubt_never_becomes_smaller_while_the_membership_lasts() {
     assert_eq!(doubt(&w), Some(Doubt::Damage));
     lose_power(&mut w, a);
     assert_eq!(doubt(&w), Some(Doubt::Damage));
-    // An old mark without a recorded reason may have any reason.
+    // An old mark without a recorded reason counts as the worst doubt.
     let p = w.state.partitions.get_mut(&key).expect("there");
     p.replicas[0].doubt = None;
     assert_eq!(doubt(&w), Some(Doubt::Disk));
 }
 
-/// A member with a shorter log is not elected instead of one that is held, unreachable, or damaged since.
+/// A member with a shorter log is not elected in place of one that is held, unreachable or corrupt.
 #[test]
 fn r15_the_longest_is_waited_for() {
     let (w, key, [_, _, c], o) = all_back([(1, 90), (1, 90), (1, 100)]);

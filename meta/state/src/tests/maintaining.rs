@@ -1,4 +1,4 @@
-//! What the cluster starts by itself, and how a tablet that is gone is forgotten.
+//! Automatic maintenance, and the removal of a lost tablet.
 
 use stela_types::code::Code;
 use stela_types::ids::{PartitionKey, TabletId};
@@ -13,14 +13,14 @@ use crate::op::{OpKind, OpStatus};
 use crate::order::{Order, TableRef};
 use crate::plan::{Observed, plan};
 
-/// All registered runs are alive, except that of one tablet, which is not heard.
+/// Returns observations in which every tablet is alive except one, about which nothing is known.
 fn all_but(w: &World, away: TabletId) -> Observed {
     let mut observed = all_alive(w);
     observed.tablets.remove(&away);
     observed
 }
 
-/// Three tablets with a table of two replicas on the first two, at level 2.
+/// Returns three tablets at level 2, with a two-replica table on the first two.
 fn spare() -> (World, PartitionKey, [TabletId; 3]) {
     let mut w = World::new();
     let t = ["a:1", "b:1", "c:1"].map(|e| w.register(e));
@@ -105,7 +105,7 @@ fn a_tablet_that_is_gone_is_emptied_and_forgotten() {
     w.offline(b);
     w.shrink(key, &[b]);
     w.refused(forget(), Code::InvalidParameter);
-    // An operator has added a replica, so the table has one more than it wants.
+    // An operator adds a replica, so the partition exceeds its replication factor.
     w.done(Command::Order(Order::AddReplica {
         table: TableRef::Id(key.tid),
         pids: vec![0],
@@ -130,7 +130,7 @@ fn a_tablet_that_is_gone_is_emptied_and_forgotten() {
     assert!(w.state.removals.is_empty() && w.state.tablet("b:1").is_none());
 }
 
-/// Tablets a and b with six partitions of two replicas each, and c, which is new. `level`: the format level.
+/// Returns a cluster at `level` in which tablets a and b hold six two-replica partitions, and tablet c is new.
 fn grown(level: u32) -> (World, [TabletId; 3]) {
     let mut w = World::new();
     let [a, b] = ["a:1", "b:1"].map(|e| w.register(e));
@@ -140,7 +140,7 @@ fn grown(level: u32) -> (World, [TabletId; 3]) {
     (w, [a, b, c])
 }
 
-/// Passes until nothing happens any more. Returns the numbers of replicas and leaders of each tablet.
+/// Runs the planner until it is idle. Returns the replica and leader counts of each tablet.
 fn settle(w: &mut World, tablets: [TabletId; 3]) -> [(usize, usize); 3] {
     let mut passes = 0;
     while pass_as(w, &Observed { settled: true, ..reports(w) }) {
@@ -207,6 +207,6 @@ fn a_tablet_with_a_slow_disk_leads_nothing_as_long_as_others_can() {
         }
     }
     assert!(w.state.partitions.values().all(|p| p.leader == b), "it gets none back");
-    // Where all are slow, nobody is better.
+    // If all tablets are slow, no leader moves.
     assert_eq!(maintained(&w, &Observed { slow: [a, b, c].into(), ..reports(&w) }), []);
 }

@@ -1,4 +1,4 @@
-//! Applying commands: scenarios for what each rule requires, and random commands against the invariants.
+//! Tests of the state machine: scenarios for each rule, and random commands checked against the invariants.
 
 mod catalog;
 mod election;
@@ -30,7 +30,7 @@ use crate::command::{Batch, ChangeInSync, Command, Elect, Proposal, Register, Re
 use crate::object::Changed;
 use crate::state::{Partition, State};
 
-/// A state with its history, checked at every step.
+/// A state and its history, with the invariants checked after every batch.
 pub(crate) struct World {
     pub(crate) state: State,
     pub(crate) now: u64,
@@ -40,7 +40,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// A cluster with a name and one database, `db`.
+    /// Returns a named cluster with one database, `db`.
     pub(crate) fn new() -> Self {
         let mut world = Self { state: State::default(), now: 1_000_000, runs: 0, log: Vec::new() };
         world.done(Command::Bootstrap { cluster: "c".into() });
@@ -48,7 +48,7 @@ impl World {
         world
     }
 
-    /// Applies one batch. Checks the state, the step, and that the reported changes are enough to rebuild the state.
+    /// Applies one batch. Checks the state, the transition, and that the reported changes suffice to rebuild the state.
     pub(crate) fn batch(&mut self, batch: &Batch) -> Vec<Reply> {
         let before = self.state.clone();
         self.log.push(batch.clone());
@@ -86,7 +86,7 @@ impl World {
         reply
     }
 
-    /// Applies a command that must be refused with that code and change nothing but the index.
+    /// Applies a command that must be rejected with `code` and change nothing but the index.
     pub(crate) fn refused(&mut self, command: Command, code: Code) {
         let before = State { applied: self.state.applied + 1, ..self.state.clone() };
         let refusal = self.apply(command).refusal().expect("it was not refused");
@@ -94,13 +94,13 @@ impl World {
         assert_eq!(self.state, before, "a refused command changed something");
     }
 
-    /// A new run that is not registered yet.
+    /// Returns a new, unregistered incarnation.
     pub(crate) fn run(&mut self) -> Incarnation {
         self.runs += 1;
         Incarnation(1000 + self.runs)
     }
 
-    /// The registration of a tablet's next run after a kill -9: same directory, same boot.
+    /// Returns the registration of a tablet's next incarnation after a `kill -9`: same directory, same boot.
     pub(crate) fn registration(&mut self, endpoint: &str) -> Register {
         let known = self.state.tablet(endpoint).map(|(_, t)| t.incarnation);
         let log_end = self.state.tablet(endpoint).map(|(_, t)| t.synced).unwrap_or_default();
@@ -149,7 +149,7 @@ impl World {
         self.done(set("auto_failover", value));
     }
 
-    /// A table of one partition per row.
+    /// Creates a table with one partition per row.
     pub(crate) fn create(&mut self, name: &str, rows: &[&[TabletId]]) -> TableId {
         self.create_as(table(name, rows.len(), rows[0].len()), rows)
     }
@@ -170,12 +170,12 @@ impl World {
         &self.state.partitions[&key]
     }
 
-    /// The members of the in-sync set.
+    /// Returns the members of the in-sync set.
     pub(crate) fn in_sync(&self, key: PartitionKey) -> Vec<TabletId> {
         self.of(key).in_sync.iter().map(|m| m.tablet).collect()
     }
 
-    /// The kinds of the recorded operations, with their tablets.
+    /// Returns the kind and the tablet of each recorded operation.
     pub(crate) fn ops(&self) -> Vec<(&'static str, TabletId)> {
         self.state.ops.values().map(|op| (op.kind.word(), op.tablet)).collect()
     }
@@ -184,7 +184,7 @@ impl World {
         Elect::automatic(key, self.of(key).version, (leader, self.incarnation(leader)))
     }
 
-    /// A proposal of the partition's leader: the present set without `removed` and with `added`.
+    /// Returns the leader's proposal for the current in-sync set minus `removed` plus `added`.
     pub(crate) fn change(
         &self,
         key: PartitionKey,
@@ -218,7 +218,7 @@ impl World {
     }
 }
 
-/// The state in a storage that had `before` and wrote the objects of `changed`.
+/// Returns the state of a store that held `before` and then wrote the objects in `changed`.
 fn patched(mut before: State, after: &State, changed: &Changed) -> State {
     for key in changed {
         match after.get(key) {
@@ -233,13 +233,13 @@ pub(crate) fn set(key: &str, value: &str) -> Command {
     Command::SetConfig { key: key.into(), value: value.into(), by: "somebody".into() }
 }
 
-/// A definition of a table without a schema in database `db`.
+/// Returns the definition of a schemaless table in database `db`.
 pub(crate) fn table(name: &str, partitions: usize, replicas: usize) -> Table {
     let (partitions, replicas) = (partitions.try_into().unwrap(), replicas.try_into().unwrap());
     Table { db: "db".into(), ..Table::new(name, partitions, replicas) }
 }
 
-/// Three tablets and a table of one partition on them, led by the first.
+/// Returns three tablets and a single-partition table on them, led by the first.
 pub(crate) fn three() -> (World, PartitionKey, [TabletId; 3]) {
     let mut world = World::new();
     let t = ["a:1", "b:1", "c:1"].map(|e| world.register(e));

@@ -1,4 +1,4 @@
-//! R45: a copy is deleted, and a replica held, only while the partition's leader serves.
+//! A replica is deleted or held only while the partition's leader serves (R45).
 
 use stela_types::ids::{PartitionKey, TabletId};
 use stela_types::level::Level;
@@ -10,7 +10,7 @@ use crate::op::{OpKind, OpStatus};
 use crate::order::{Order, Row};
 use crate::plan::{Observed, needed, plan};
 
-/// The copy of the leader is damaged, which only its reports say.
+/// Returns observations in which the leader's replica is corrupt, which only its report shows.
 fn damaged(w: &World, key: PartitionKey) -> Observed {
     let mut observed = reports(w);
     let leader = w.of(key).leader;
@@ -35,16 +35,16 @@ fn r45_an_order_that_takes_a_copy_away_waits_for_a_leader_that_serves() {
     for order in [del("b:1"), hold, off, file] {
         assert_eq!(needed(&w.state, &reports(&w), &order), None, "{order:?}");
         let why = needed(&w.state, &damaged(&w, key), &order).unwrap();
-        assert!(why.contains("the copy of its leader a:1 is damaged"), "{why}");
+        assert!(why.contains("the replica on its leader a:1 is corrupt"), "{why}");
         let why = needed(&w.state, &Observed::default(), &order).unwrap();
         assert!(why.contains("a:1 does not serve yet"), "{why}");
     }
-    // What applying refuses with a reason of its own.
+    // The state machine rejects these orders with its own reasons.
     assert_eq!(needed(&w.state, &damaged(&w, key), &del("a:1")), None);
     assert_eq!(needed(&w.state, &damaged(&w, key), &del("x:1")), None);
 }
 
-/// The operation that is open, and whether it has begun.
+/// Returns the kind and status of each open operation.
 fn open(w: &World) -> Vec<(OpKind, OpStatus)> {
     let open = w.state.ops.values().filter(|op| !op.status.is_final());
     open.map(|op| (op.kind, op.status)).collect()
@@ -56,7 +56,7 @@ fn r45_the_planner_deletes_no_copy_while_the_leader_s_is_damaged() {
     w.auto_failover("false");
     let d = w.register("d:1");
     let holders = |w: &World| w.of(key).replicas.iter().map(|r| r.tablet).collect::<Vec<_>>();
-    // The new copy of a migration is in sync, and the old one stays; also when the time for it is over.
+    // The new replica of a migration is in sync, but the old one stays, even after the timeout.
     let (from, to) = ("b:1".into(), "d:1".into());
     w.done(Command::Order(Order::Migrate { from, table: t(), pids: vec![0], to }));
     let begin = plan(&w.state, &reports(&w));
@@ -70,7 +70,7 @@ fn r45_the_planner_deletes_no_copy_while_the_leader_s_is_damaged() {
     settle(&mut w);
     assert_eq!((holders(&w), open(&w)), (vec![a, c, d], vec![]));
 
-    // An operation that waited for another one.
+    // A removal that was queued after another operation also waits.
     w.done(Command::Order(Order::MakeSnapshot { table: t(), pid: 0 }));
     w.done(Command::Order(del("c:1")));
     let snapshot = *w.of(key).queue.first().unwrap();
@@ -99,7 +99,7 @@ fn r45_a_replica_that_is_one_too_many_stays_while_the_leader_s_copy_is_damaged()
         let commands = plan(&w.state, &gone);
         commands.iter().any(|c| matches!(c, Command::Maintain { work } if gone_from(work) == [b]))
     };
-    // The cluster would elect another leader now, and that is all.
+    // The planner only elects another leader now.
     assert!(!planned(damaged(&w, key), &w));
     assert!(!planned(Observed { replicas: Default::default(), ..reports(&w) }, &w));
     assert!(planned(reports(&w), &w));

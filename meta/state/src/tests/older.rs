@@ -1,4 +1,4 @@
-//! R14: a tablet returns on an older image of its disk, which was made while its last run was going on.
+//! A tablet restarts from a stale disk snapshot that was taken during its last incarnation (R14).
 
 use stela_types::code::Code;
 use stela_types::ids::{Epoch, Offset, PartitionKey, TabletId};
@@ -14,7 +14,7 @@ use crate::order::Order;
 use crate::plan::{Observed, Report, obstacles, plan};
 use crate::state::Doubt;
 
-/// [`three`], of which each has synced its log up to 100.
+/// Like [`three`], with every log synced up to position 100.
 fn three_synced() -> (World, PartitionKey, [TabletId; 3]) {
     let (mut w, key, t) = three();
     w.done(Command::SetLevel { level: Level(3) });
@@ -32,7 +32,7 @@ fn note(w: &mut World, tablets: &[TabletId], upto: u64) {
     w.done(Command::NoteSynced { logs });
 }
 
-/// The tablet returns on a disk whose log ends there.
+/// Restarts the tablet on a disk whose log ends at `log_end`.
 fn return_with(w: &mut World, endpoint: &str, log_end: u64) {
     let registration = w.registration(endpoint);
     w.register_as(Register { log_end: Position(log_end), ..registration });
@@ -54,7 +54,7 @@ fn a_log_that_ends_before_what_was_synced_is_an_older_disk_and_any_other_is_not(
     assert_eq!(w.state.tablets[&c].synced, Position(99), "what it has now is what it must have");
     return_with(&mut w, "c:1", 99);
     assert_eq!(w.of(key).doubt(c), Some(Doubt::Disk), "it still lacks what it lacked");
-    // In its next set it is as good as the others.
+    // After rejoining the set, the replica is trusted again.
     w.shrink(key, &[c]);
     w.done(Command::ChangeInSync(w.change(key, &[], &[c])));
     return_with(&mut w, "c:1", 99);
@@ -89,7 +89,7 @@ fn before_level_3_nothing_is_noted_and_nobody_is_doubted_for_it() {
     assert_eq!(w.of(key).doubt(a), None);
 }
 
-/// All replicas stop, and the one on the older disk returns first.
+/// All replicas stop, and the one with the stale disk returns first.
 #[test]
 fn the_older_copy_waits_for_a_whole_one_and_names_it() {
     let (mut w, key, [a, b, c]) = three_synced();
@@ -126,7 +126,7 @@ fn if_all_copies_are_older_an_operator_decides() {
     assert!(why.contains("older image") && why.contains("stela ops elect"), "{why}");
 }
 
-/// With `auto_failover` off, an operator brings back the tablet on the older disk, while whole replicas run.
+/// With `auto_failover` off, an operator recovers the tablet with the stale disk while intact replicas are running.
 #[test]
 fn whoever_brings_an_older_copy_back_by_hand_gets_a_whole_leader() {
     let endpoint = || "a:1".to_owned();
@@ -146,7 +146,7 @@ fn whoever_brings_an_older_copy_back_by_hand_gets_a_whole_leader() {
     }
 }
 
-/// All were restarted with `auto_failover` off, and the one on the older disk is recovered first.
+/// All tablets were restarted with `auto_failover` off, and the one with the stale disk is recovered first.
 #[test]
 fn the_recovery_of_an_older_copy_gives_way_to_that_of_a_whole_one() {
     let (mut w, key, [a, b, c]) = three_synced();
@@ -165,7 +165,7 @@ fn the_recovery_of_an_older_copy_gives_way_to_that_of_a_whole_one() {
     assert!([a, b].iter().all(|t| w.state.is_alive(w.of(key), *t)) && w.of(key).is_held(c));
 }
 
-/// The report of a replica, and how far its tablet has carried out decisions.
+/// Adds a replica's report, and records that its tablet has applied all decisions.
 fn report(w: &World, o: &mut Observed, t: TabletId, log: (u64, u64), unproven: bool) {
     let key = *w.state.partitions.keys().next().unwrap();
     let report = Report {
@@ -179,7 +179,7 @@ fn report(w: &World, o: &mut Observed, t: TabletId, log: (u64, u64), unproven: b
     o.known.insert(t, (w.incarnation(t), w.state.applied));
 }
 
-/// The image is so young that its log was not noted since: reports show it.
+/// The snapshot is so recent that no later synced position was recorded. Only the reports reveal it.
 #[test]
 fn a_copy_that_lacks_what_another_one_has_committed_is_not_elected_but_marked() {
     let (mut w, key, [a, b, c]) = three_synced();
@@ -202,7 +202,7 @@ fn a_copy_that_lacks_what_another_one_has_committed_is_not_elected_but_marked() 
     let commands = carry_out(&mut w, &o);
     assert!(matches!(commands[..], [Command::Distrust { tablet, .. }] if tablet == a));
     assert_eq!(w.of(key).doubt(a), Some(Doubt::Lost));
-    // It has heard of that, too.
+    // The tablet has applied this decision too.
     o.known.insert(a, (w.incarnation(a), w.state.applied));
     assert_eq!(plan(&w.state, &o), []);
     assert_eq!(why(&w, &o), "waits for b:1, c:1");
@@ -251,7 +251,7 @@ fn what_an_unclean_election_has_made_void_counts_for_nothing() {
     assert_eq!(w.in_sync(key), [b]);
     return_with(&mut w, "b:1", 50);
     let mut o = all_alive(&w);
-    // The last leader's copy has more, of an epoch before that election.
+    // The former leader has more entries, but from an epoch before the unclean election.
     o.committed.insert(key, (Epoch(1), Offset(15)));
     report(&w, &mut o, a, (1, 15), true);
     report(&w, &mut o, b, (1, 5), true);

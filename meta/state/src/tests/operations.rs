@@ -1,5 +1,4 @@
-//! Orders, operations and jobs, with tablets that do what they are told: from the order to the end of the last
-//! operation.
+//! Orders, operations and jobs from start to finish, with simulated tablets that follow every instruction.
 
 use stela_types::code::Code;
 use stela_types::ids::{JobId, Offset, OpId, PartitionKey, TabletId};
@@ -12,13 +11,13 @@ use crate::op::{OpKind, OpStatus};
 use crate::order::{Alter, Candidate, Order, Row, TableRef, Which};
 use crate::plan::{Observed, Report, drains, plan};
 
-/// The table of [`three`].
+/// Returns a reference to the table of [`three`].
 pub(super) fn t() -> TableRef {
     TableRef::Name { db: "db".into(), name: "t".into() }
 }
 
-/// The reports of working tablets: a leader serves, or has surrendered if it was drained, and removed replicas are
-/// deleted.
+/// Returns the reports of working tablets: a leader serves, or has surrendered if it was drained, and removed replicas
+/// are deleted.
 pub(super) fn reports(w: &World) -> Observed {
     let mut o = all_alive(w);
     for (id, seen) in &mut o.tablets {
@@ -49,7 +48,7 @@ pub(super) fn reports(w: &World) -> Observed {
     o
 }
 
-/// Leaders add every replica that may join the in-sync set (R8).
+/// Makes the leaders add every replica that may join the in-sync set (R8).
 fn take_in(w: &mut World) -> bool {
     let wanted: Vec<(PartitionKey, TabletId)> = w
         .state
@@ -69,7 +68,7 @@ fn take_in(w: &mut World) -> bool {
     !wanted.is_empty()
 }
 
-/// One pass of the planner and of the tablets. Returns whether anything happened.
+/// Runs one pass of the planner and the tablets. Returns whether anything happened.
 fn pass(w: &mut World) -> bool {
     let observed = reports(w);
     pass_as(w, &observed)
@@ -84,7 +83,7 @@ pub(super) fn pass_as(w: &mut World, observed: &Observed) -> bool {
     take_in(w) | planned
 }
 
-/// Runs until nothing happens any more. What is still open then has taken too long.
+/// Runs until nothing happens any more, timing out the operations that are still open.
 pub(super) fn settle_in_time(w: &mut World) {
     for _ in 0..500 {
         settle(w);
@@ -159,7 +158,7 @@ fn a_replica_is_added_when_it_is_in_sync_and_taken_away_when_nothing_is_left() {
     assert_eq!((holders(&w, key), w.in_sync(key)), (vec![a, b, c], vec![a, b, c]));
     assert_eq!(w.state.ops.values().next_back().unwrap().task, "kDropTable");
     assert!(w.state.removals[&key].contains_key(&d));
-    // The new copy is not made before the old one is deleted.
+    // The new replica is not created before the old one is deleted.
     w.done(add("d:1"));
     assert!(plan(&w.state, &all_alive(&w)).is_empty());
     settle(&mut w);
@@ -216,7 +215,7 @@ fn a_replica_moves_and_a_failover_wins() {
     settle(&mut w);
     assert_eq!((holders(&w, key), w.in_sync(key)), (vec![a, c, d], vec![a, c, d]));
     assert_eq!(ended(&w), [("kMigrateOP", "kDone")]);
-    // The leader fails while another replica moves, and that one is elected.
+    // The leader fails during a migration, and the source replica is elected.
     w.done(migrate("c:1", "b:1"));
     let commands = plan(&w.state, &all_alive(&w));
     w.propose(commands);
@@ -295,7 +294,7 @@ fn an_endpoint_is_taken_off_and_brought_back() {
     assert_ne!(p.leader, a);
     assert_eq!((w.in_sync(key), p.replica(a).unwrap().was_leader), (vec![b, c], true));
     assert!(p.is_held(a) && ended(&w).contains(&("kChangeLeaderOP", "kDone")));
-    // A new run of it is held, too, and nothing happens automatically.
+    // A new incarnation is held too, and nothing happens automatically.
     w.restart(a);
     settle(&mut w);
     assert_eq!(w.in_sync(key), [b, c]);
@@ -323,7 +322,7 @@ fn a_live_leader_that_is_taken_off_hands_over_and_leaves_the_set() {
     assert!(w.of(key).is_held(c) && !w.state.is_alive(w.of(key), c));
 }
 
-/// The last section of the operators' document, with every replica down.
+/// Follows the last section of the operations guide, with every replica down.
 #[test]
 fn a_partition_of_which_all_replicas_were_down_comes_back_by_hand() {
     let (mut w, key, [a, b, c]) = three();
@@ -381,7 +380,7 @@ fn a_leader_is_changed_and_changed_again() {
     let nowhere =
         Order::ChangeLeader { table: t(), pid: 9, candidate: Candidate::Auto, always: false };
     w.refused(order(nowhere), Code::PidNotFound);
-    // OpenMLDB refuses the third change in a row, because it loses the former leader.
+    // OpenMLDB rejects the third change in a row, because it loses the former leader.
     for leader in [b, c, a, b] {
         let endpoint = w.state.endpoint(leader);
         w.done(change_leader(Candidate::Endpoint(endpoint)));
@@ -499,7 +498,7 @@ fn a_partition_is_set_as_a_file_says() {
     assert!(w.of(key).is_held(a) && w.state.is_alive(w.of(key), c));
 }
 
-/// Found while the fuzz target `wire` was written: nameservers that check for overflows ended here.
+/// Regression test, found while writing the fuzz target `wire`: nameservers built with overflow checks panicked here.
 #[test]
 fn a_column_is_added_to_a_table_with_an_impossible_number_of_added_ones() {
     use stela_types::schema::{Column, ColumnType, Index, Table};
@@ -543,12 +542,12 @@ fn a_definition_changes() {
     w.refused(alter(Alter::DeleteIndex("card".into())), Code::IndexIsNeeded);
     w.done(alter(Alter::DeleteIndex("mcc".into())));
     w.refused(alter(Alter::DeleteIndex("mcc".into())), Code::IndexNotFound);
-    // A position is not reused by another index: a client that does not know of the change would mix up their rows.
+    // An index position is never reused, because a client that is unaware of the change would mix up the rows.
     w.done(alter(Alter::AddIndex(index("mcc"))));
     let deleted =
         |w: &World| w.state.tables[&tid].indexes.iter().map(|i| i.deleted).collect::<Vec<_>>();
     assert_eq!(deleted(&w), [false, true, false]);
-    // If all indexes have a ts column, the times of requests are not known any more.
+    // If all indexes have a ts column, request timestamps are not available.
     let at = |name: &str| Index { ts: Some("at".into()), ..index(name) };
     let timed = stela_types::schema::Table {
         columns: vec![column("card", ColumnType::Varchar), column("at", ColumnType::BigInt)],
@@ -562,7 +561,7 @@ fn a_definition_changes() {
     assert_eq!(w.state.tables[&tid].indexes[1].ts.as_deref(), Some("at"));
 }
 
-/// A new index exists when every partition has filled it, and is deleted if one fails.
+/// A new index is complete once every partition has backfilled it, and is deleted if one fails.
 #[test]
 fn an_index_is_filled_by_all_partitions_or_taken_back() {
     use stela_types::schema::{Added, Column, ColumnType, Index};
@@ -597,14 +596,14 @@ fn an_index_is_filled_by_all_partitions_or_taken_back() {
     w.done(end(open[1], OpStatus::Done));
     assert_eq!(mcc(&w), (Added { version: 1, filling: false }, false));
 
-    // Once more after a deletion: a server that knows the deleted index does not know this one.
+    // Re-adding a deleted index gives it a new version, so a server cannot mistake it for the old one.
     w.done(order(Order::Alter { table: t(), change: Alter::DeleteIndex("mcc".into()) }));
     w.done(add());
     assert_eq!(mcc(&w), (Added { version: 2, filling: true }, false));
     let open = ops(&w);
     w.done(end(open[0], OpStatus::Canceled));
     assert_eq!(mcc(&w), (Added { version: 2, filling: false }, true));
-    // The remaining operations end by themselves.
+    // The remaining operations end automatically.
     settle(&mut w);
     assert_eq!(ops(&w), []);
     assert_eq!(w.state.ops[&open[1]].status, OpStatus::Failed);
@@ -714,7 +713,7 @@ fn all_is_recovered_whatever_the_switch_says() {
     settle(&mut w);
     assert_eq!((w.state.jobs[&id].status, w.in_sync(key).len()), (OpStatus::Done, 3));
     assert!(!w.state.auto_failover(), "the switch is as it was");
-    // A job that fails ends with the reason.
+    // A failed job records the reason.
     w.offline(c);
     let id = job(&mut w, JobKind::RecoverData, &[]);
     settle(&mut w);

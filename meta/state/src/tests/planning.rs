@@ -1,4 +1,4 @@
-//! What the planner proposes in each case, and that it proposes nothing when there is nothing to do.
+//! Tests what the planner proposes in each case, and that it proposes nothing when there is nothing to do.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use super::{World, three};
 use crate::command::Command;
 use crate::plan::{Observed, PassedOver, Report, Seen, obstacles, plan};
 
-/// All registered runs are alive.
+/// Returns observations in which all registered incarnations are alive.
 pub(super) fn all_alive(w: &World) -> Observed {
     let tablets = w.state.tablets.iter();
     let tablets = tablets
@@ -44,14 +44,14 @@ pub(super) fn report(
     o.replicas.insert((key, t), report);
 }
 
-/// The elected leader of each partition.
+/// Returns the partition and the leader of each planned election.
 pub(super) fn elected(commands: &[Command]) -> Vec<(PartitionKey, TabletId)> {
     let elect =
         |c: &Command| if let Command::Elect(e) = c { Some((e.key, e.leader)) } else { None };
     commands.iter().filter_map(elect).collect()
 }
 
-/// Applies the planned commands, none of which may be refused.
+/// Applies the planned commands, none of which may be rejected.
 pub(super) fn carry_out(w: &mut World, o: &Observed) -> Vec<Command> {
     let commands = plan(&w.state, o);
     for (command, reply) in commands.iter().zip(w.propose(commands.clone())) {
@@ -60,7 +60,7 @@ pub(super) fn carry_out(w: &mut World, o: &Observed) -> Vec<Command> {
     commands
 }
 
-/// Applies what is planned while all tablets are alive.
+/// Applies the plan for a cluster in which all tablets are alive.
 fn mend(w: &mut World) -> Vec<Command> {
     let observed = all_alive(w);
     carry_out(w, &observed)
@@ -122,7 +122,7 @@ fn the_longest_log_is_preferred_and_a_later_epoch_counts_more_than_length() {
     assert_eq!(elected(&plan(&w.state, &o)), [(key, c)]);
     report(&w, &mut o, key, b, 2, 3);
     assert_eq!(elected(&plan(&w.state, &o)), [(key, b)]);
-    // Reports of an earlier run do not count.
+    // Reports from an earlier incarnation are ignored.
     o.replicas.get_mut(&(key, b)).unwrap().incarnation = Incarnation(1);
     assert_eq!(elected(&plan(&w.state, &o)), [(key, c)]);
 }
@@ -224,7 +224,7 @@ fn a_leader_that_may_be_cut_off_is_replaced_by_one_that_it_wanted_to_remove() {
 
 #[test]
 fn a_leader_that_was_refused_to_shrink_is_a_candidate_again_as_another_run() {
-    // Found by the simulation: no other replica was left to be elected, and none ever was (R1, R20b).
+    // Found by the simulation: no other replica could be elected, so the partition stayed leaderless (R1, R20b).
     let (mut w, key, [a, b, c]) = three();
     let alone = w.change(key, &[b, c], &[]);
     w.apply(Command::ChangeInSync(alone));
@@ -255,13 +255,13 @@ fn with_auto_failover_off_findings_are_recorded_and_no_role_changes() {
     assert!(matches!(commands[..], [Command::Offline { .. }]), "{commands:?}");
     w.restart(a);
     assert_eq!(plan(&w.state, &all_alive(&w)), [], "a leader that came back is held");
-    // After `auto_failover` is turned on, everything that was left is done.
+    // Turning `auto_failover` on triggers the pending election.
     w.auto_failover("true");
     assert_eq!(elected(&mend(&mut w)), [(key, a)]);
     assert_eq!(w.in_sync(key), [a, b, c]);
 }
 
-/// H16: the replica with the longest log was elected again and again, although it never began to serve.
+/// H16: the replica with the longest log must not be re-elected forever if it never starts serving.
 #[test]
 fn h16_a_leader_that_does_not_come_to_serve_is_passed_over_in_turn() {
     let (mut w, key, [a, b, c]) = three();
@@ -281,7 +281,7 @@ fn h16_a_leader_that_does_not_come_to_serve_is_passed_over_in_turn() {
         turns.push(w.of(key).leader);
     }
     assert_eq!(turns, [c, b, a, c]);
-    // The next run of its process starts from the beginning.
+    // A new incarnation no longer counts as passed over.
     w.restart(a);
     report(&w, &mut o, key, a, 1, 100);
     o.tablets = all_alive(&w).tablets;

@@ -1,4 +1,4 @@
-//! Random commands keep the invariants, report what they change, and leave nothing that the planner cannot repair.
+//! Random commands preserve the invariants, report what they change, and leave nothing that the planner cannot repair.
 
 use proptest::prelude::*;
 use stela_types::ids::{
@@ -18,13 +18,14 @@ use crate::placement;
 use crate::plan::{Observed, Report, obstacles, plan};
 use crate::state::Doubt;
 
-/// The outline of a command. Its numbers are taken modulo the number of objects, so that most commands fit the state.
+/// The seed of a random command. Its numbers are taken modulo the number of objects, so that most commands fit the
+/// state.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Outline {
     kind: u8,
     at: u8,
     who: u8,
-    /// Sometimes makes a field wrong.
+    /// Selects a variation, which sometimes makes a field invalid.
     twist: u8,
     client: u8,
     later: u16,
@@ -279,7 +280,7 @@ pub(super) fn world_after(batches: &[Vec<Outline>]) -> World {
     w
 }
 
-/// Applies one batch that is given in outline.
+/// Builds one batch from outlines and applies it.
 pub(super) fn step(w: &mut World, batch: &[Outline]) {
     let mut commands = Vec::new();
     for outline in batch {
@@ -294,7 +295,7 @@ pub(super) fn step(w: &mut World, batch: &[Outline]) {
     w.batch(&Batch { commands });
 }
 
-/// All tablets are alive, and every replica reports some data.
+/// Returns observations in which all tablets are alive and every replica reports some data.
 pub(super) fn all_reported(w: &World) -> Observed {
     let mut o = all_alive(w);
     for (key, p) in &w.state.partitions {
@@ -316,9 +317,9 @@ proptest! {
         world_after(&batches);
     }
 
-    /// Whatever happened before: with all tablets alive and `auto_failover` on, a partition that has a trusted member
-    /// gets it as leader within a few passes, and so does a partition whose members lack at most their tails (R15).
-    /// Then nothing is left to do, and every partition without a leader has a reason.
+    /// After any history, with all tablets alive and `auto_failover` on, a partition gets a leader within a few passes
+    /// if it has a trusted member, or if its members lack at most their tails (R15). The planner is then idle, and
+    /// gives a reason for every leaderless partition.
     #[test]
     fn what_can_be_led_is_led_in_the_end(batches in prop::collection::vec(prop::collection::vec(outline(), 1..3), 1..60)) {
         let mut w = world_after(&batches);

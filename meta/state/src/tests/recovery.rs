@@ -1,4 +1,4 @@
-//! One nameserver goes on alone with the state that it has.
+//! Recovery from loss of quorum: one nameserver continues alone from its own state.
 
 use stela_types::code::Code;
 use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId, TabletId};
@@ -12,7 +12,7 @@ use crate::command::{Command, Elect, Register};
 use crate::order::{Adopted, Order, TableRef};
 use crate::plan::{Observed, Report, obstacles, plan};
 
-/// These tablets run and have told how long the logs of their copies are.
+/// Returns observations in which the given tablets are alive and have reported their log ends.
 fn reported(w: &World, key: PartitionKey, logs: &[(TabletId, u64)]) -> Observed {
     let mut observed = all_alive(w);
     for (tablet, offset) in logs {
@@ -24,14 +24,14 @@ fn reported(w: &World, key: PartitionKey, logs: &[(TabletId, u64)]) -> Observed 
     observed
 }
 
-/// `stela cluster adopt`, which found copies of the partition on these tablets.
+/// Returns the command that `stela cluster adopt` sends after finding replicas on these tablets.
 fn adopt(w: &World, key: PartitionKey, endpoints: &[&str]) -> Command {
     let endpoints = endpoints.iter().map(|&endpoint| endpoint.into()).collect();
     let table = w.state.tables[&key.tid].clone();
     Command::Order(Order::Adopt { table, partitions: vec![Adopted { epoch: Epoch(7), endpoints }] })
 }
 
-/// The tablet registers as the run that it was.
+/// Re-registers the tablet under its existing incarnation.
 fn comes_back(w: &mut World, tablet: TabletId, run: Incarnation) {
     let endpoint = w.state.endpoint(tablet);
     let again = Register { starts: vec![run], ..w.registration(&endpoint) };
@@ -43,7 +43,7 @@ fn the_longest_log_leads_once_all_replicas_are_back() {
     let (mut w, key, [a, b, c]) = three();
     w.done(Command::SetLevel { level: Level(2) });
     let known = w.state.clone();
-    // These changes are lost: another leader, and a restart of it.
+    // These changes will be lost: the election of another leader, and its restart.
     w.offline(a);
     let elect = w.elect(key, b);
     w.done(Command::Elect(elect));
@@ -69,7 +69,7 @@ fn the_longest_log_leads_once_all_replicas_are_back() {
     w.done(Command::Elect(elect.clone()));
 }
 
-/// The nameservers know three replicas, but all had moved to other tablets, one of which they do not know.
+/// The metadata lists three replicas, but all of them have moved to other tablets, one of which is unknown.
 #[test]
 fn a_copy_that_the_metadata_does_not_name_is_found_before_an_empty_one_leads() {
     let (mut w, key, [a, b, c]) = three();
@@ -100,7 +100,7 @@ fn a_copy_that_the_metadata_does_not_name_is_found_before_an_empty_one_leads() {
     let elect = commands.iter().find(|c| elects(c)).expect("an election");
     assert!(matches!(elect, Command::Elect(elect) if elect.leader == e));
     w.done(elect.clone());
-    // It is served: what is found later changes nothing.
+    // Once the partition is served, later adoptions change nothing.
     let before = w.of(key).clone();
     w.done(adopt(&w, key, &["a:1"]));
     assert_eq!(*w.of(key), before);
@@ -124,8 +124,8 @@ fn open_operations_end_and_numbers_are_not_given_twice() {
     assert!(w.register("c:1").0 > b.0 + 1000);
 }
 
-/// R35: a client or a watch that names a number of unclean elections must not be taken for one that knows the present
-/// log.
+/// A client or watch that presents an unclean election count from before the recovery must not be mistaken for one that
+/// knows the current log (R35).
 #[test]
 fn a_number_of_unclean_elections_is_never_told_twice() {
     let (mut w, key, [a, b, c]) = three();
@@ -133,7 +133,7 @@ fn a_number_of_unclean_elections_is_never_told_twice() {
     w.auto_failover("false");
     w.shrink(key, &[b, c]);
     let known = w.state.clone();
-    let told = |w: &World| w.state.view(key).unwrap().uncleans;
+    let visible_count = |w: &World| w.state.view(key).unwrap().uncleans;
     let unclean = |w: &World, leader| {
         let unclean = Some("shown".into());
         Command::Elect(Elect { auto: false, unclean, ..w.elect(key, leader) })
@@ -143,26 +143,26 @@ fn a_number_of_unclean_elections_is_never_told_twice() {
         w.offline(before);
         w.done(unclean(&w, next));
     }
-    assert_eq!(told(&w), 2);
+    assert_eq!(visible_count(&w), 2);
 
     w.state = known.recovered(1 << 30, 5);
     check::state(&w.state).unwrap();
-    let begun = told(&w);
-    assert!(begun > 2);
+    let initial = visible_count(&w);
+    assert!(initial > 2);
     w.register("a:1");
     w.done(adopt(&w, key, &[]));
     w.done(unclean(&w, a));
-    assert_eq!((told(&w), w.of(key).uncleans), (begun + 1, 1));
+    assert_eq!((visible_count(&w), w.of(key).uncleans), (initial + 1, 1));
 
-    // Nor by a table that the metadata did not know.
+    // This also holds for an adopted table that the metadata did not know.
     let table = Table { tid: TableId(9_000), created_index: 300, ..table("found", 1, 1) };
     let partitions = vec![Adopted { epoch: Epoch(7), endpoints: vec!["a:1".into()] }];
     w.done(Command::Order(Order::Adopt { table, partitions }));
     assert!(w.state.view(PartitionKey::new(9_000, 0)).unwrap().uncleans > 1 << 30);
 }
 
-/// A restoring that was interrupted left a part of the rows. One that has ended since left a table that may have been
-/// written to.
+/// An interrupted restore leaves only some of the rows. A restore that has finished since leaves a table that may have
+/// been written to.
 #[test]
 fn a_table_that_was_being_restored_is_in_doubt_and_is_not_led_until_it_is_brought_back() {
     let mut w = World::new();

@@ -1,4 +1,4 @@
-//! R14: which run of a tablet is registered, and what its registration proves.
+//! Tests which incarnation of a tablet is registered, and what its registration proves (R14).
 
 use stela_types::code::Code;
 use stela_types::level::Level;
@@ -21,19 +21,19 @@ fn a_restart_after_a_kill_keeps_its_place_as_the_new_run() {
 #[test]
 fn a_run_that_was_tried_and_never_answered_counts_as_known() {
     let (mut w, key, [_, b, _]) = three();
-    // The registrations of two starts were lost, and the third arrives: its list names them all.
+    // The registrations of two starts were lost. The third one arrives and lists them all.
     let (known, lost) = (w.incarnation(b), [w.run(), w.run()]);
     let mut registration = w.registration("b:1");
     registration.starts.splice(1..1, lost);
     assert_eq!(registration.starts[0], known);
     w.register_as(registration.clone());
     assert!(!w.of(key).member(b).unwrap().untrusted);
-    // The lost ones arrive late.
+    // The lost registrations arrive late.
     for n in 1..=2 {
         let late = Register { starts: registration.starts[..=n].to_vec(), ..registration.clone() };
         w.refused(Command::Register(late), Code::StaleEpoch);
     }
-    // Its own registration, repeated.
+    // A retry of the current registration succeeds.
     w.done(Command::Register(registration));
 }
 
@@ -53,12 +53,12 @@ fn a_disk_that_does_not_know_the_last_run_is_not_trusted() {
     let (mut w, key, [_, b, _]) = three();
     let image = w.registration("b:1");
     w.restart(b);
-    // The disk is rolled back to what it was before that run (H4d).
+    // The disk is rolled back to its state before that incarnation (H4d).
     let own = w.run();
     w.register_as(Register { starts: vec![image.starts[0], own], ..image });
     let member = *w.of(key).member(b).unwrap();
     assert!(member.untrusted && member.incarnation != own);
-    // Registering once more does not help it.
+    // Registering again does not restore trust.
     w.restart(b);
     assert!(w.of(key).member(b).unwrap().untrusted);
 }
@@ -136,7 +136,7 @@ fn tablets_can_exchange_their_addresses() {
     assert!(w.state.is_healthy(c) && w.in_sync(key).len() == 3);
 }
 
-/// Found by the simulation: the registration of a process from before the exchange arrived after it.
+/// Found by the simulation: a registration from before the address swap arrived after it.
 #[test]
 fn a_tablet_whose_address_was_taken_by_a_late_registration_takes_it_back() {
     let (mut w, _, [_, b, c]) = three();
@@ -180,7 +180,7 @@ fn an_offline_tablet_that_repeats_its_registration_is_healthy() {
     assert!(w.state.is_healthy(b) && w.of(key).version > before);
 }
 
-/// H26: a new catalog assigns no table number of which a replica exists.
+/// H26: a new catalog never assigns a table id for which a replica exists.
 #[test]
 fn h26_no_number_is_given_out_of_which_a_tablet_has_a_copy() {
     let mut w = World::new();

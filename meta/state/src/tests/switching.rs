@@ -1,4 +1,4 @@
-//! R12: planned switches, from the request to the election that completes them. R16: unclean elections.
+//! Planned switches, from the request to the election that completes them (R12), and unclean elections (R16).
 
 use stela_types::code::Code;
 use stela_types::ids::{Epoch, OpId, PartitionKey, TabletId};
@@ -14,7 +14,7 @@ fn switch(key: PartitionKey, target: Option<TabletId>) -> Command {
     Command::Switch { key, target }
 }
 
-/// The leader reports.
+/// Adds the leader's report.
 fn leads(w: &World, o: &mut Observed, key: PartitionKey, surrendered: bool) {
     let p = w.of(key);
     let report = Report {
@@ -64,7 +64,7 @@ fn h11_a_surrendered_leader_is_replaced_or_elected_again_without_any_wish() {
     leads(&w, &mut o, key, true);
     let commands = plan(&w.state, &o);
     assert!(matches!(&commands[..], [Command::Elect(e)] if e.surrendered == Some(a)));
-    // As the only member of its set, it is elected itself.
+    // As the only member of the set, the old leader is re-elected.
     for t in [b, c] {
         w.offline(t);
     }
@@ -78,8 +78,8 @@ fn h11_a_surrendered_leader_is_replaced_or_elected_again_without_any_wish() {
     assert!(matches!(&commands[..], [Command::Elect(e)] if e.leader == a), "{commands:?}");
 }
 
-/// Found by the simulation: the leader had wanted to remove the others, was refused that, and was drained. Then the others
-/// lost power, and nobody was elected (R12, R20b).
+/// Found by the simulation: the leader's proposal to remove the others was rejected, and it was drained. The others
+/// then lost power, and no leader was elected (R12, R20b).
 #[test]
 fn a_surrendered_leader_that_should_be_replaced_is_elected_again_if_nobody_else_can_be() {
     let (mut w, key, [a, b, c]) = three();
@@ -129,7 +129,7 @@ fn what_no_switch_can_be() {
     w.refused(switch(key, None), Code::InvalidParameter);
 }
 
-/// A replica that was rebuilt from its log no longer leads in its epoch (R1), while its process continues.
+/// A replica that was rebuilt from its log no longer leads in its epoch (R1), although its process keeps running.
 #[test]
 fn a_leader_that_was_made_anew_gets_a_new_epoch() {
     let (mut w, key, [a, ..]) = three();
@@ -145,7 +145,8 @@ fn unclean(w: &World, key: PartitionKey, leader: TabletId) -> Elect {
     Elect { auto: false, unclean: Some("b 7 of epoch 1".into()), ..w.elect(key, leader) }
 }
 
-/// H31, L5, L6: a leader from outside the set needs an operator's decision, and only if no other candidate is left.
+/// H31, L5, L6: electing a leader from outside the set needs an operator, and is allowed only if no other candidate is
+/// left.
 #[test]
 fn r16_an_unclean_election_needs_an_operator_and_a_partition_that_nobody_can_lead() {
     let (mut w, key, [a, b, c]) = three();
@@ -177,7 +178,7 @@ fn r16_an_unclean_election_needs_an_operator_and_a_partition_that_nobody_can_lea
     assert_eq!(w.state.view(key).map(|v| v.last_unclean), Some(Epoch(2)));
 }
 
-/// The leader lacks what another copy knows as committed. It runs, and has surrendered.
+/// The leader lacks entries that another replica knows to be committed. It is running and has surrendered.
 #[test]
 fn r16_a_leader_that_surrendered_is_replaced_by_hand_from_level_3_on() {
     let (mut w, key, [a, b, c]) = three();

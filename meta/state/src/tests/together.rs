@@ -1,4 +1,4 @@
-//! Leaders that are kept together on few tablets.
+//! Consolidation of leaders on few tablets (`leaders_together`).
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::placement::place;
 use crate::plan::Observed;
 use crate::state::LEADERS_TOGETHER;
 
-/// Three tablets and a table with as many partitions, each led by the next tablet.
+/// Returns three tablets and a table whose leaders are assigned round-robin.
 fn spread(partitions: usize) -> (World, [TabletId; 3]) {
     let mut w = World::new();
     let t = ["a:1", "b:1", "c:1"].map(|e| w.register(e));
@@ -34,7 +34,7 @@ fn led(w: &World) -> BTreeMap<TabletId, usize> {
     led
 }
 
-/// Passes until nothing happens any more. `load`: that of a tablet, by the number of partitions that it leads.
+/// Runs the planner until it is idle. `load` maps a tablet's leader count to its load.
 fn settle(w: &mut World, tablets: [TabletId; 3], load: impl Fn(usize) -> u32) -> Vec<usize> {
     for passes in 0.. {
         assert!(passes < 500, "it does not come to rest");
@@ -52,7 +52,7 @@ fn settle(w: &mut World, tablets: [TabletId; 3], load: impl Fn(usize) -> u32) ->
 #[test]
 fn one_tablet_leads_everything_until_that_is_too_much_for_it() {
     let (mut w, tablets) = spread(12);
-    // What each partition takes of its leader, in percent.
+    // `each` is the load that one partition adds to its leader, in percent.
     for (each, expected) in
         [(1, [0, 0, 12]), (7, [0, 6, 6]), (12, [3, 4, 5]), (30, [4, 4, 4]), (0, [0, 0, 12])]
     {
@@ -71,7 +71,7 @@ fn leaders_stay_while_a_load_is_unknown_and_where_an_operator_put_them() {
     assert_eq!(maintained(&w, &unknown), []);
     let unsettled = Observed { settled: false, ..calm.clone() };
     assert_eq!(maintained(&w, &unsettled), []);
-    // Together they would be too much for one, and each of them can carry what it has.
+    // The combined load would be too high for one tablet, and no tablet is overloaded.
     assert_eq!(maintained(&w, &observed(&w, [(a, 30), (b, 30), (c, 30)])), []);
     w.done(set(LEADERS_TOGETHER, "false"));
     assert_eq!(maintained(&w, &calm), []);

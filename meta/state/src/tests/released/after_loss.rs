@@ -1,4 +1,4 @@
-//! Everything that is carried out from level 2 on, by a nameserver that went on alone after the others were lost.
+//! A history with every command of level 2, applied by a nameserver that was recovered after a loss of quorum.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::op::{OpKind, OpStatus};
 use crate::order::{Adopted, Order, TableRef};
 use crate::state::State;
 
-/// The state with which the nameserver begins, and what it has applied since.
+/// Returns the recovered state, and the world with the batches applied since.
 pub(super) fn history(level: u32) -> (State, World) {
     let mut world = super::history::world_at(level);
     let tablets = ["a:1", "b:1", "c:1"].map(|endpoint| world.register(endpoint));
@@ -29,7 +29,7 @@ pub(super) fn history(level: u32) -> (State, World) {
     (start, world)
 }
 
-/// The tablet with the directory of `known`, now at `endpoint`.
+/// Registers the tablet that has the directory of `known` at `endpoint`.
 fn register_at(world: &mut World, known: &str, endpoint: &str) -> TabletId {
     let registration = world.registration(known);
     world.register_as(Register {
@@ -60,7 +60,7 @@ fn adopt(world: &mut World, tid: TableId) {
 }
 
 fn move_and_forget(world: &mut World) {
-    // It takes the address of another one, which then comes back at a new address.
+    // One tablet takes the address of another, which then returns at a new address.
     register_at(world, "b:1", "c:1");
     let displaced = Register { dir_uuid: "dir of c:1".into(), ..world.registration("c:2") };
     world.register_as(Register { level: world.state.level, ..displaced });

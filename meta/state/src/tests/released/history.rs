@@ -1,4 +1,5 @@
-//! A recorded history: a later version that applies the batches of a release reaches the same state after each of them.
+//! Replays recorded histories: a later version that applies the batches of a release must reach the same state after
+//! each batch.
 //!
 //! ```text
 //! <index>-<hash of the encoded state after it> <batch>
@@ -23,14 +24,14 @@ use crate::order::{Alter, Order, Row, TableRef};
 use crate::plan::plan;
 use crate::state::State;
 
-/// Batches that are outlined at random; what is planned and defined comes between them.
+/// The number of random batches. Planned commands and definition changes are interleaved with them.
 const STEPS: usize = 240;
 
 fn hash(state: &State) -> String {
     format!("{:016x}", murmur64(&encode(state), 0))
 }
 
-/// Changes of definitions, in turn: tables at random have no schema.
+/// Returns the next definition change in a cycle. They are needed because the random tables have no schema.
 fn definition(turn: usize) -> Command {
     let (db, name) = ("db".to_owned(), "defined".to_owned());
     let table = TableRef::Name { db: db.clone(), name: name.clone() };
@@ -82,7 +83,7 @@ fn definition(turn: usize) -> Command {
     }
 }
 
-/// What operators order with `auto_failover` off, on a partition that is well.
+/// Applies the orders that need `auto_failover` off to a healthy partition.
 fn by_hand(world: &mut World) {
     world.auto_failover("false");
     let tablets = ["a:1", "b:1", "c:1", "d:1"].map(|endpoint| world.register(endpoint));
@@ -122,7 +123,7 @@ fn raise(world: &mut World, level: u32) {
     }
 }
 
-/// A new cluster in which a level is active.
+/// Returns a new cluster at the given format level.
 pub(super) fn world_at(level: u32) -> World {
     let mut world = World::new();
     raise(&mut world, level);
@@ -156,12 +157,12 @@ fn record(level: u32) -> String {
     text
 }
 
-/// A snapshot, and the batches that were applied to it.
+/// Formats a snapshot and the batches that were applied to it.
 fn from_snapshot(start: State, log: &[Batch]) -> String {
     golden::line(&format!("snapshot-{}", hash(&start)), &encode(&start)) + &lines(start, log)
 }
 
-/// The batches that were applied to a state.
+/// Formats the batches that were applied to a state.
 fn lines(mut state: State, log: &[Batch]) -> String {
     let line = |batch| {
         let index = state.applied + 1;
@@ -182,7 +183,7 @@ fn names<T>(variants: &Variants<T>, level: u32) -> BTreeSet<Name> {
     variants.up_to(level).map(|name| (variants.kind, name)).collect()
 }
 
-/// Applies a history, and returns the names of what was not refused.
+/// Applies a history and returns the names of the commands that succeeded.
 fn replay(history: &str) -> BTreeSet<Name> {
     let (commands, orders, access_changes) = (commands(), orders(), access_changes());
     let (mut state, mut carried_out) = (State::default(), BTreeSet::new());

@@ -1,4 +1,4 @@
-//! Values that exist from level 2 on: who may do what, and the settings and the record of backups.
+//! Samples of what level 2 added: the access policy, the backup settings and the backup operation.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The metadata of released versions is read, written and applied in the same way (`docs/compatibility.md`).
+//! Checks that metadata is read, written and applied exactly as in released versions (`docs/compatibility.md`).
 
 mod after_loss;
 mod history;
@@ -50,7 +50,7 @@ fn access_changes() -> Variants<AccessChange> {
     variants!(AccessChange { 2: Switch Create Change Remove; 3: ServersTls Bring; })
 }
 
-/// As entries of the log, snapshots and the copy of the state have it.
+/// Encodes a value as it is stored in log entries, snapshots and the on-disk state.
 fn encode(value: &impl Serialize) -> Vec<u8> {
     rmp_serde::to_vec_named(value).unwrap()
 }
@@ -59,7 +59,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, rmp_serde::decode::Err
     rmp_serde::from_slice(bytes)
 }
 
-/// The samples of each level are compared with what was encoded at that level.
+/// Compares the samples of each level with the encodings recorded at that level.
 fn compare<T: Serialize + DeserializeOwned + PartialEq + Debug>(
     variants: &Variants<T>,
     samples: impl Fn(u32) -> Vec<(&'static str, T)>,
@@ -131,7 +131,7 @@ fn objects_and_whole_states() {
         let samples = objects::objects(level).into_iter();
         keys.named(level, samples.map(|(note, key, _)| (note, key)).collect())
     };
-    // Keys go without the names of their fields.
+    // Keys are encoded without field names.
     alike(FILE, "Key", named, |key| rmp_serde::to_vec(key).unwrap(), decode);
     compare(&objects, |level| {
         objects::objects(level).into_iter().map(|(note, _, object)| (note, object)).collect()
@@ -146,7 +146,7 @@ fn objects_and_whole_states() {
     alike(FILE, "State", states, encode, decode);
 }
 
-/// A setting has it as JSON.
+/// The access policy is stored in a setting as JSON.
 #[test]
 fn who_may_do_what() {
     let samples = |level| {

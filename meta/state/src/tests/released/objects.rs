@@ -1,4 +1,5 @@
-//! An object of each kind under its key. Every field that the level has is set, and every optional one is absent once.
+//! A sample object of each kind, with its key. Every field of the level is set, and every optional field is absent
+//! once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +23,7 @@ use crate::state::{
     Tablet, Tombstone,
 };
 
-/// With a schema, an index that was added and one that is gone.
+/// Returns a table with a schema, an added index and a deleted index.
 pub(super) fn table(level: u32) -> Table {
     let column = |name: &str, kind, not_null| Column { name: name.into(), kind, not_null };
     let index = |name: &str, columns: &[&str], ts: Option<&str>| Index {
@@ -77,7 +78,7 @@ fn before() -> Before {
     }
 }
 
-/// Without a schema, as `create t 0 1 1` makes it.
+/// Returns a schemaless table, as created by `create t 0 1 1`.
 pub(super) fn plain_table() -> Table {
     Table::new("plain", 1, 1)
 }

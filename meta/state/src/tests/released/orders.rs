@@ -1,4 +1,4 @@
-//! A value of each order, and of the types that orders consist of.
+//! A sample of each order, and of the types that orders consist of.
 
 use stela_types::ids::{Epoch, JobId, OpId, TableId};
 use stela_types::schema::{Column, ColumnType, Ttl, TtlKind};

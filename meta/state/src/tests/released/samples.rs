@@ -1,4 +1,4 @@
-//! A value of each command and reply. Every field is set, and every optional one is absent once.
+//! A sample of each command and reply. Every field is set, and every optional field is absent once.
 
 use stela_types::ids::{Epoch, Incarnation, JobId, Offset, OpId, TableId, Version};
 use stela_types::level::Level;
