@@ -1,18 +1,17 @@
-//! How an empty directory becomes a member of a group: it founds the group with the other nameservers of its list, or
-//! an existing group adds it.
+//! Turns a nameserver with an empty directory into a Raft member. The nameserver either bootstraps a new group with the
+//! others in `--nameservers`, or is added by an existing group.
 //!
 //! **Invariants**
-//! * Only one nameserver founds a group: the first of the list in sorted order. It does so only when, in one round,
-//!   every other nameserver of the list has answered that its directory is empty, that it was started with the same
-//!   list, and that it was started with `--bootstrap`. The others never found a group. They join when a nameserver
-//!   answers that the group names their directory. So there is one first log entry, whatever is wiped or restarted
-//!   meanwhile.
-//! * As soon as one nameserver of the list has a group, an empty directory founds none. It waits until the group names
-//!   it.
-//! * Crashes: the node's number is on disk before the first message is sent or accepted under it. The directory counts
-//!   as empty until a vote or an entry is written, which happens later. After a crash before that write the nameserver
-//!   answers as an empty one; after a crash behind it, it is a member.
-//! * The log says what the nameserver waits for, and repeats it only when that changes or after a long time.
+//! * Only the first nameserver of the sorted list bootstraps a group. It does so only if, within one polling round,
+//!   every other nameserver reports an empty directory, the same list, and the `--bootstrap` flag. The others join once
+//!   a peer reports that their directory is in the membership. There is therefore only one first log entry, even if
+//!   nameservers are wiped or restarted in the meantime.
+//! * Once any listed nameserver belongs to a group, an empty directory never bootstraps another. It waits to be added
+//!   to the membership.
+//! * The node ID is persisted before any message is sent or accepted under that ID. The directory counts as empty until
+//!   the first vote or entry is written. After a crash before that write the nameserver reports an empty directory;
+//!   after a later crash it is a member.
+//! * The reason for waiting is logged when it changes, and otherwise only at long intervals.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,50 +29,51 @@ use crate::raft::channels::{Channels, Lane};
 use crate::raft::node::RaftNode;
 use crate::raft::types::Peer;
 
-/// The pause between two rounds of questions.
+/// The delay between two rounds of polling the other nameservers.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long one nameserver may take to answer.
+/// The timeout of one `Introduce` request.
 const ANSWER: Duration = Duration::from_millis(600);
-/// An unchanged reason to wait is logged again after this.
+/// The interval at which an unchanged reason for waiting is logged again.
 const REPEAT: Duration = Duration::from_secs(30);
 
-/// The answers of nameservers, by their addresses.
+/// The `Introduce` replies by endpoint, with `None` for a nameserver that did not respond.
 pub(crate) type Answers = BTreeMap<String, Option<pb::IntroduceReply>>;
 
-/// What an empty directory does next.
+/// The next action of a nameserver with an empty directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Step {
-    /// Found the group with these members.
+    /// Bootstrap a new group with these members.
     Bootstrap(BTreeMap<u64, Peer>),
-    /// Join the group under this number.
+    /// Join the existing group with this node ID.
     Join(u64),
     /// Wait, for this reason.
     Wait(String),
 }
 
-/// Asks the other nameservers for their cluster before anything is written. Those that do not answer are ignored.
+/// Checks, before anything is written, that the other nameservers belong to the same cluster. Unreachable nameservers
+/// are ignored.
 ///
 /// # Errors
-/// A nameserver belongs to another cluster, its group has reached a format level that this version does not know, or
-/// another process runs with a copy of this directory.
+/// Fails if a nameserver belongs to another cluster, the group uses a format level that this version does not support,
+/// or another process is running with a copy of this directory.
 pub async fn check_cluster(config: &Config, identity: Option<&Identity>) -> Result<(), StartError> {
     let member = identity.filter(|identity| identity.node != 0);
     let dir_uuid = member.map(|identity| identity.dir_uuid.clone()).unwrap_or_default();
     let (cluster, channels) = (config.cluster.clone(), Channels::new(&config.raft));
-    let asker = pb::IntroduceRequest {
+    let request = pb::IntroduceRequest {
         from: Some(pb::Identity { cluster, dir_uuid: dir_uuid.clone(), ..Default::default() }),
         ..Default::default()
     };
-    let mut answers = ask(&channels, others(config), &asker).await;
+    let mut answers = ask(&channels, others(config), &request).await;
     same_cluster(config, &answers)?;
     let Some(identity) = member else { return Ok(()) };
-    // It may still run where it was before.
+    // Another process with this directory may still be running at a previous address.
     let known = answers.values().flatten().map(|answer| answer.known_at.clone());
-    let before: BTreeSet<String> = known
+    let previous_endpoints: BTreeSet<String> = known
         .chain([identity.endpoint.clone()])
         .filter(|at| !at.is_empty() && *at != config.endpoint && !answers.contains_key(at))
         .collect();
-    answers.extend(ask(&channels, before, &asker).await);
+    answers.extend(ask(&channels, previous_endpoints, &request).await);
     let same = |answer: &Option<pb::IntroduceReply>| {
         answer.as_ref().is_some_and(|answer| answer.dir_uuid == dir_uuid)
     };
@@ -83,24 +83,24 @@ pub async fn check_cluster(config: &Config, identity: Option<&Identity>) -> Resu
     }
 }
 
-/// The other nameservers of the list.
+/// Returns the configured nameservers other than this one.
 fn others(config: &Config) -> BTreeSet<String> {
     config.list().into_iter().filter(|endpoint| *endpoint != config.endpoint).collect()
 }
 
-/// Waits until this empty directory is a member of a group, and starts the member. Returns only then.
+/// Waits until this empty directory is a member of a group, then starts the Raft node.
 ///
 /// # Errors
-/// The list is wrong, the disk refuses, or the group does not start.
+/// Fails if the nameserver list is invalid, a disk write fails, or the Raft node cannot start.
 pub async fn become_member(
     node: &Arc<RaftNode>,
     config: &Config,
     identity: &Identity,
 ) -> Result<(), StartError> {
     let channels = Channels::new(&config.raft);
-    let mut told = Instant::now();
+    let mut last_logged = Instant::now();
     loop {
-        let asker = pb::IntroduceRequest {
+        let request = pb::IntroduceRequest {
             from: Some(pb::Identity {
                 cluster: config.cluster.clone(),
                 dir_uuid: identity.dir_uuid.clone(),
@@ -112,7 +112,7 @@ pub async fn become_member(
             level: Level::KNOWN.0,
             ..Default::default()
         };
-        let answers = ask(&channels, others(config), &asker).await;
+        let answers = ask(&channels, others(config), &request).await;
         same_cluster(config, &answers)?;
         match decide(config, identity, &answers)? {
             Step::Bootstrap(members) => {
@@ -123,7 +123,7 @@ pub async fn become_member(
                 tracing::info!(
                     cluster = config.cluster,
                     members = members.len(),
-                    "founding the group of nameservers"
+                    "bootstrapping the nameserver group"
                 );
                 node.forgets_nothing();
                 start(node, own).await?;
@@ -134,9 +134,9 @@ pub async fn become_member(
                 return start(node, id).await;
             }
             Step::Wait(what) => {
-                if node.set_waiting(what.clone()) || told.elapsed() > REPEAT {
+                if node.set_waiting(what.clone()) || last_logged.elapsed() > REPEAT {
                     tracing::warn!(endpoint = config.endpoint, "waits: {what}");
-                    told = Instant::now();
+                    last_logged = Instant::now();
                 }
             }
         }
@@ -144,25 +144,25 @@ pub async fn become_member(
     }
 }
 
-/// Writes the number to disk first, then starts the member.
+/// Persists the node ID, then starts the Raft node.
 async fn start(node: &Arc<RaftNode>, id: u64) -> Result<(), StartError> {
     node.owner().change(|identity| identity.node = id)?;
     node.start(id).await
 }
 
-/// Asks the nameservers at these addresses who they are.
+/// Sends `Introduce` to all `endpoints` concurrently and collects the replies.
 pub(crate) async fn ask(
     channels: &Channels,
     endpoints: BTreeSet<String>,
-    asker: &pb::IntroduceRequest,
+    introduction: &pb::IntroduceRequest,
 ) -> Answers {
-    let patience = channels.stretched(ANSWER);
-    let questions = endpoints.into_iter().map(|endpoint| async move {
+    let request_timeout = channels.stretched(ANSWER);
+    let requests = endpoints.into_iter().map(|endpoint| async move {
         let answer = match channels.client(&endpoint, Lane::Talk) {
             Ok(mut client) => {
-                let mut request = tonic::Request::new(asker.clone());
-                request.set_timeout(patience);
-                timeout(patience, client.introduce(request))
+                let mut request = tonic::Request::new(introduction.clone());
+                request.set_timeout(request_timeout);
+                timeout(request_timeout, client.introduce(request))
                     .await
                     .ok()
                     .and_then(Result::ok)
@@ -172,7 +172,7 @@ pub(crate) async fn ask(
         };
         (endpoint, answer)
     });
-    join_all(questions).await.into_iter().collect()
+    join_all(requests).await.into_iter().collect()
 }
 
 fn same_cluster(config: &Config, answers: &Answers) -> Result<(), StartError> {
@@ -241,7 +241,7 @@ fn decide(config: &Config, identity: &Identity, answers: &Answers) -> Result<Ste
     }
 }
 
-/// The members of a new group, numbered from 1 in the order of their endpoints.
+/// Returns the members of a new group, numbered from 1 in endpoint order.
 fn members(config: &Config, identity: &Identity, answers: &Answers) -> BTreeMap<u64, Peer> {
     let uuid = |endpoint: &String| match answers.get(endpoint) {
         Some(Some(answer)) => answer.dir_uuid.clone(),

@@ -1,4 +1,4 @@
-//! The settings of a nameserver, and the checks that need neither disk nor network.
+//! Nameserver settings and their validation.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -14,31 +14,31 @@ use crate::error::StartError;
 /// The settings of a nameserver process.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// `ip:port`: the address at which others reach it, and its name in the group.
+    /// The advertised `ip:port`, which is also the nameserver's name in the Raft group.
     pub endpoint: String,
-    /// `ip:port`: the address on which it listens, if that is another one (behind a proxy, in a container).
+    /// The `ip:port` to listen on, if it differs from `endpoint` (behind a proxy or in a container).
     pub listen: Option<String>,
     /// The nameservers of the cluster, including this one, in any order.
     pub nameservers: Vec<String>,
-    /// Its directory.
+    /// The data directory.
     pub dir: PathBuf,
     /// The cluster's name.
     pub cluster: String,
-    /// Found a group with the other nameservers, if none of them has one and every directory is empty.
+    /// Whether to bootstrap a new Raft group if the directories of all nameservers are empty.
     pub bootstrap: bool,
-    /// The lease of a tablet, ms (R17). The nameserver that grants it adds a tenth.
+    /// The duration of a tablet's lease, in ms. The granting nameserver adds a 10% margin (R17).
     pub lease_ms: u64,
-    /// The interval at which tablets send heartbeats, ms.
+    /// The interval at which tablets send heartbeats, in ms.
     pub heartbeat_ms: u64,
-    /// The replicas of a tablet that is offline for this long are rebuilt on others, ms; 0: never.
+    /// How long a tablet may be offline before its replicas are rebuilt on other tablets, in ms. 0 disables rebuilding.
     pub replace_after_ms: u64,
-    /// A dropped table can be brought back for this long, ms; 0: not at all.
+    /// How long a dropped table can still be restored, in ms. 0 makes drops final.
     pub drop_keep_ms: u64,
     /// The timing and the sizes of the Raft group.
     pub raft: RaftConfig,
-    /// Whom it lets in.
+    /// The authentication and authorization of callers.
     pub guard: Arc<Guard>,
-    /// The fewest characters of a new password; 0: any.
+    /// The minimum length of a new password in characters. 0 disables the check.
     pub min_password: usize,
     /// The disk of the Raft log and its snapshots. Tests replace it with one that they can slow down.
     pub log_disk: Disk,
@@ -46,22 +46,22 @@ pub struct Config {
 
 /// Timing and sizes of the Raft group.
 ///
-/// A member checks its timers once in `heartbeat_ms`. With the defaults, an election therefore begins 0.65 to 0.9 s after
-/// the last heartbeat: `election_max_ms`, plus a random time between `election_min_ms` and `election_max_ms`, plus up to
-/// one `heartbeat_ms`.
+/// A member checks its timers once per `heartbeat_ms`. With the defaults, an election therefore starts 0.65 to 0.9 s
+/// after the last heartbeat: `election_max_ms`, plus a random time between `election_min_ms` and `election_max_ms`,
+/// plus up to one `heartbeat_ms`.
 #[derive(Clone, Copy, Debug)]
 pub struct RaftConfig {
     /// The interval between heartbeats of the leader; see [`deadline_ms`](Self::deadline_ms).
     pub heartbeat_ms: u64,
-    /// Shortest wait before an election.
+    /// The minimum election timeout.
     pub election_min_ms: u64,
-    /// Longest wait before an election, and the lease of the leader.
+    /// The maximum election timeout, which is also the leader's lease.
     pub election_max_ms: u64,
-    /// A snapshot is made after this many entries.
+    /// The number of entries between snapshots.
     pub snapshot_every: u64,
-    /// This many entries behind a snapshot stay in the log.
+    /// The number of entries that stay in the log although a snapshot covers them.
     pub keep_entries: u64,
-    /// The length of a segment of the log, bytes.
+    /// The size of a log segment, in bytes.
     pub segment_bytes: u64,
 }
 
@@ -69,8 +69,8 @@ impl Default for RaftConfig {
     fn default() -> Self {
         Self {
             heartbeat_ms: 150,
-            // With these values two members seldom stand for election at once, as they check their timers at different
-            // times.
+            // With these values two members rarely start an election simultaneously, because they check their timers at
+            // different times.
             election_min_ms: 275,
             election_max_ms: 375,
             snapshot_every: 2_000,
@@ -80,46 +80,48 @@ impl Default for RaftConfig {
     }
 }
 
-/// The longest round trip between nameservers that can be set, ms. An election then begins 3 to 4 s after the last
-/// heartbeat.
+/// The maximum configurable round-trip time between nameservers, in ms. At this setting an election starts 3 to 4 s
+/// after the last heartbeat.
 pub const LONGEST_ROUND_TRIP_MS: u64 = 300;
-/// Round trips to set are advised in steps of that many ms.
+/// Recommended round-trip settings are rounded up to a multiple of this value.
 const STEP: u64 = 10;
 
 impl RaftConfig {
-    /// The same sizes, with the timing for nameservers that are that far apart. Up to 66 ms it is the default one.
+    /// Scales the heartbeat and election timing for a round-trip time of `ms` between nameservers. Up to 66 ms, the
+    /// default timing applies.
     #[must_use]
     pub fn with_round_trip(self, ms: u64) -> Self {
-        let usual = Self::default();
-        let deadline = usual.deadline_ms();
-        let longer = |time: u64| time * Self::needed_for(ms).max(deadline) / deadline;
+        let defaults = Self::default();
+        let deadline = defaults.deadline_ms();
+        let scale = |time: u64| time * Self::needed_for(ms).max(deadline) / deadline;
         Self {
-            heartbeat_ms: longer(usual.heartbeat_ms),
-            election_min_ms: longer(usual.election_min_ms),
-            election_max_ms: longer(usual.election_max_ms),
+            heartbeat_ms: scale(defaults.heartbeat_ms),
+            election_min_ms: scale(defaults.election_min_ms),
+            election_max_ms: scale(defaults.election_max_ms),
             ..self
         }
     }
 
-    /// The deadline of every message between nameservers. The library makes one value of it and of its heartbeats (O2).
+    /// Returns the deadline of every message between nameservers. openraft uses one value for both this deadline and
+    /// its heartbeat interval (O2).
     #[must_use]
     pub fn deadline_ms(&self) -> u64 {
         self.heartbeat_ms * 2 / 3
     }
 
-    /// A time that is long enough between near nameservers, made long enough for these.
+    /// Scales a timeout that suits a local network to the configured round-trip time.
     #[must_use]
-    pub fn stretched(&self, usual: Duration) -> Duration {
-        usual * u32::try_from(self.deadline_ms() / 10).unwrap_or(u32::MAX).max(10) / 10
+    pub fn stretched(&self, base: Duration) -> Duration {
+        base * u32::try_from(self.deadline_ms() / 10).unwrap_or(u32::MAX).max(10) / 10
     }
 
-    /// The deadline for nameservers that are that far apart: some messages take longer than others.
+    /// Returns the message deadline that a round-trip time requires, including a margin for jitter.
     #[must_use]
     pub fn needed_for(round_trip_ms: u64) -> u64 {
         round_trip_ms * 3 / 2
     }
 
-    /// What to do if nameservers are that far apart, and their deadline is too short for it.
+    /// Returns advice for an operator whose message deadline is too short for this round-trip time.
     #[must_use]
     pub fn cure_for(round_trip_ms: u64) -> String {
         let set = (round_trip_ms / STEP + 1) * STEP;
@@ -159,22 +161,22 @@ impl Config {
         }
     }
 
-    /// The list in sorted order. When a group is founded, node ids are the positions in it, from 1.
+    /// Returns the sorted nameserver endpoints. At bootstrap, node IDs are the positions in this list, starting at 1.
     #[must_use]
     pub fn list(&self) -> BTreeSet<String> {
         self.nameservers.iter().map(|e| e.trim().to_owned()).filter(|e| !e.is_empty()).collect()
     }
 
-    /// Checks the settings without looking at the disk or the network.
+    /// Validates the settings without accessing the disk or the network.
     ///
     /// # Errors
-    /// The first thing that is wrong.
+    /// Returns an error for the first invalid setting.
     pub fn check(&self) -> Result<(), StartError> {
-        let wrong = |text: String| Err(StartError::Config(text));
+        let invalid = |text: String| Err(StartError::Config(text));
         let list = self.list();
         let named = self.nameservers.iter().filter(|e| !e.trim().is_empty()).count();
         if named != list.len() {
-            return wrong("a nameserver is named twice; correct --nameservers".into());
+            return invalid("a nameserver is named twice; correct --nameservers".into());
         }
         if !list.contains(&self.endpoint) {
             return Err(StartError::NotInList {
@@ -184,11 +186,11 @@ impl Config {
         }
         for nameserver in &list {
             if let Err(why) = endpoint::check(nameserver) {
-                return wrong(format!("{why}; correct --nameservers"));
+                return invalid(format!("{why}; correct --nameservers"));
             }
         }
         if list.len() > 7 {
-            return wrong(format!(
+            return invalid(format!(
                 "{} nameservers are too many: give 1, 3 or 5 with --nameservers",
                 list.len()
             ));
@@ -197,13 +199,13 @@ impl Config {
             || self.cluster.len() > 255
             || self.cluster.chars().any(char::is_control)
         {
-            return wrong(
+            return invalid(
                 "the cluster's name must have 1 to 255 printable characters; correct --cluster"
                     .into(),
             );
         }
         if self.lease_ms < 3 * self.heartbeat_ms.max(1) {
-            return wrong(format!(
+            return invalid(format!(
                 "the lease of {} ms is shorter than three heartbeats of {} ms; raise tablet_heartbeat_timeout",
                 self.lease_ms, self.heartbeat_ms
             ));
@@ -214,13 +216,13 @@ impl Config {
             || r.election_max_ms <= r.election_min_ms
             || r.election_max_ms < 2 * r.heartbeat_ms
         {
-            return wrong(
+            return invalid(
                 "raft timing: needs heartbeat >= 20 ms, election_min above it, election_max above that and >= 2 heartbeats"
                     .into(),
             );
         }
         if r.segment_bytes < 256 << 10 {
-            return wrong("the segments of the log need at least 256 KiB".into());
+            return invalid("the segments of the log need at least 256 KiB".into());
         }
         Ok(())
     }

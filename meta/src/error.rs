@@ -1,14 +1,14 @@
-//! The reasons why a nameserver does not start: one line each, with the cause and the remedy.
+//! Startup errors of a nameserver. Each message is one line that gives the cause and the remedy.
 
 use std::path::PathBuf;
 
 use stela_common::fs::LockError;
 use stela_types::level::Level;
 
-/// The reason why a nameserver does not start, or stopped by itself.
+/// The reason why a nameserver failed to start or shut itself down.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A setting is wrong.
+    /// A setting is invalid.
     #[error("{0}")]
     Config(String),
     /// The server's own endpoint is not in the list.
@@ -18,7 +18,7 @@ pub enum StartError {
     NotInList {
         /// The server's own endpoint.
         endpoint: String,
-        /// The list.
+        /// The value of `--nameservers`.
         list: String,
     },
     /// The port is not available.
@@ -34,16 +34,16 @@ pub enum StartError {
     /// The directory cannot be used.
     #[error(transparent)]
     Lock(#[from] LockError),
-    /// The directory belongs to another cluster, node or kind of server.
+    /// The directory belongs to another cluster, node or server role.
     #[error("directory {} belongs to {owner}, not to {own}; give this server its own --db_root_path, or correct {flag}", dir.display())]
     Foreign {
         /// The directory.
         dir: PathBuf,
         /// The owner of the directory.
         owner: String,
-        /// This server.
+        /// A description of this server.
         own: String,
-        /// The flag that may be wrong.
+        /// The flag that may be incorrect.
         flag: &'static str,
     },
     /// Another process runs with the same directory, or with a copy of it.
@@ -60,21 +60,21 @@ pub enum StartError {
         /// The directory.
         dir: PathBuf,
     },
-    /// The group has gone on without committed entries of this directory.
+    /// The Raft group has diverged from entries that this directory has committed.
     #[error("the group of nameservers has gone on without {}, and has other metadata from entry {from} on; this directory has {ours}; nameserver {endpoint}, which leads, has {theirs}; to keep the group's, move the directory away and start again; to keep this one's, stop all nameservers and run stela cluster recover {} --accept-loss", dir.display(), dir.display())]
     Diverged {
         /// The directory.
         dir: PathBuf,
-        /// The first entry that differs, as far as it is known.
+        /// The first entry known to differ.
         from: u64,
-        /// What the directory has.
+        /// A summary of this directory's metadata.
         ours: String,
         /// The address of the nameserver that leads the group.
         endpoint: String,
-        /// What it has.
+        /// A summary of the leader's metadata.
         theirs: String,
     },
-    /// The directory holds something that no nameserver wrote.
+    /// The directory contains files that no nameserver wrote.
     #[error("directory {} is not empty and not a nameserver's (it has {}); give an empty one, or correct --db_root_path", dir.display(), file.display())]
     NotEmpty {
         /// The directory.
@@ -82,14 +82,14 @@ pub enum StartError {
         /// A file that was found.
         file: PathBuf,
     },
-    /// A nameserver of the list answers for another cluster.
+    /// A listed nameserver belongs to another cluster.
     #[error(
         "nameserver {endpoint} answers for cluster '{theirs}', this server was told '{ours}'; correct --nameservers or --cluster"
     )]
     OtherCluster {
-        /// The nameserver that answered.
+        /// The nameserver that responded.
         endpoint: String,
-        /// Its cluster.
+        /// The cluster of that nameserver.
         theirs: String,
         /// The cluster of this server.
         ours: String,
@@ -99,32 +99,32 @@ pub enum StartError {
     Newer {
         /// The file.
         path: PathBuf,
-        /// Its format.
+        /// The format version of the file.
         found: u32,
         /// The newest format that this version reads.
         known: u32,
     },
-    /// The group has reached a format level that this version does not know.
+    /// The group uses a format level that this version does not support.
     #[error(
         "format level {level} is in force in the group, and this version knows up to {}: start a newer version of this nameserver; its directory stays as it is",
         Level::KNOWN
     )]
     TooOld {
-        /// The level in force.
+        /// The active format level.
         level: Level,
     },
-    /// Something in the directory is damaged or missing.
+    /// A file in the directory is corrupt or missing.
     #[error("{}: {what}; move the directory away and start again: the nameserver then waits to be added to its group", dir.display())]
     Damaged {
         /// The directory.
         dir: PathBuf,
-        /// What is wrong.
+        /// A description of the corruption.
         what: String,
     },
     /// An error of the segment log.
     #[error("{0}")]
     Log(String),
-    /// The disk refused.
+    /// A disk operation failed.
     #[error("{}: {source}; check the disk and the owner of the directory", path.display())]
     Io {
         /// The file or directory.
@@ -132,18 +132,18 @@ pub enum StartError {
         /// The error of the operating system.
         source: std::io::Error,
     },
-    /// Raft does not start, or has stopped.
+    /// Raft failed to start or has stopped.
     #[error("the raft group of {} does not run: {what}; see the log of this server, restart it, and replace its directory if that does not help", dir.display())]
     Raft {
         /// The directory.
         dir: PathBuf,
-        /// The error of Raft.
+        /// The error reported by openraft.
         what: String,
     },
 }
 
 impl StartError {
-    /// Makes an I/O error with its path.
+    /// Returns a function that attaches `path` to an I/O error.
     pub(crate) fn io(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
         let path = path.into();
         move |source| Self::Io { path, source }

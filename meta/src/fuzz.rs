@@ -1,6 +1,6 @@
-//! Checks for fuzzing: the files of a nameserver, messages between nameservers, and metadata commands.
+//! Fuzz targets for a nameserver's files, messages between nameservers, and metadata commands.
 //!
-//! Checksums are made valid first, which nearly no random input has.
+//! Valid checksums are added to the input, because random data would almost never pass them.
 
 use std::path::Path;
 
@@ -18,10 +18,10 @@ use crate::raft::levels::Said;
 use crate::raft::snapshot::Snapshots;
 use crate::raft::types::{Image, Payload};
 
-/// Reads an entry as the log has it, and as another nameserver sends it, and messages of the Raft group.
+/// Decodes the input as a log entry and as each kind of Raft message.
 ///
 /// # Panics
-/// One is accepted, but is another one when it is written again.
+/// Panics if a decoded value does not survive an encode/decode round trip.
 pub fn message(input: &[u8]) {
     let bytes = || Bytes::copy_from_slice(input);
     if let Ok(entry) = codec::entry_from(bytes()) {
@@ -58,11 +58,11 @@ pub fn message(input: &[u8]) {
     }
 }
 
-/// Applies batches of commands, each with its length before it.
+/// Applies the input as a sequence of length-prefixed command batches.
 ///
 /// # Panics
-/// * A batch is another one when it is written again.
-/// * The state that follows is not valid, or is not equal to its image or to its objects.
+/// * If a batch does not survive an encode/decode round trip.
+/// * If the resulting state is invalid, or differs from its snapshot image or its tracked changes.
 pub fn commands(input: &[u8]) {
     let mut state = State::default();
     let (mut rest, mut index) = (input, 0);
@@ -93,11 +93,11 @@ pub fn commands(input: &[u8]) {
     assert_eq!(image.state().ok().as_deref(), Some(&state), "the image is equal to the state");
 }
 
-/// Opens a snapshot, and the file that says whose a directory is. A snapshot is the length of the description, the
-/// description, and the state.
+/// Opens the input as a snapshot and as an identity file. For a snapshot, the input is the metadata length, the
+/// metadata, and the state.
 ///
 /// # Panics
-/// One is accepted, but is another one when it is written again.
+/// Panics if an accepted file does not survive a write/read round trip.
 pub fn files(input: &[u8], dir: &Path) {
     for old in fs::read_dir(dir).expect("the directory is readable") {
         fs::remove_file(old).expect("files can be removed");
@@ -120,7 +120,7 @@ pub fn files(input: &[u8], dir: &Path) {
     let Ok(meta) = pb::SnapshotMeta::decode(meta) else { return };
     let Ok(meta) = codec::snapshot_meta_of(&meta) else { return };
     let image = Image::from(Bytes::copy_from_slice(body));
-    // A damaged one was moved aside.
+    // A corrupt snapshot has already been renamed.
     let _ = fs::remove_file(dir.join("snapshot"));
     let (snapshots, _) = Snapshots::open(Disk::real(), dir).expect("an empty directory");
     snapshots.store(&meta, &image).expect("what is written is read back");

@@ -1,15 +1,16 @@
-//! The Raft group of the nameservers as the rest of this process uses it: proposals, reads, and the leader.
+//! The interface of the nameservers' Raft group for the rest of the process: proposals, reads and leadership.
 //!
 //! **Invariants**
-//! * An outcome that is not known is [`ProposeError::Unknown`]: a command that was handed to the group and not answered
-//!   in time may still take effect. Every other error means that it did not and will not.
-//! * A command with a request id is repeated until its deadline, at the leader of that moment. It takes effect once,
-//!   because the state machine knows the request. A command without an id is repeated only while it is certain that no
-//!   leader took it.
-//! * [`confirm`](RaftNode::confirm) and [`linearizable`](RaftNode::linearizable) rest on a round that began after the call.
+//! * [`ProposeError::Unknown`] means that the outcome is unknown: the command was submitted but timed out, and may
+//!   still take effect. Every other error means that it has not taken effect and never will.
+//! * A command with a request ID is retried at the current leader until its deadline. It takes effect only once,
+//!   because the state machine deduplicates by ID. A command without an ID is retried only while it is certain that no
+//!   leader accepted it.
+//! * [`confirm`](RaftNode::confirm) and [`linearizable`](RaftNode::linearizable) rely on a quorum round that started
+//!   after the call.
 //!
-//! The control loops and the services use it. It exists from the start of the process: before this nameserver is a
-//! member, there is no leader.
+//! The control loops and the services use this interface. It is available from process start, and reports no leader
+//! until this nameserver is a member.
 
 use std::sync::Arc;
 
@@ -18,5 +19,5 @@ pub use crate::raft::error::{COMMAND, DEADLINE, NotLeading, ProposeError};
 pub use crate::raft::membership::Leadership;
 use crate::raft::node::RaftNode;
 
-/// The Raft group of the nameservers, as this one belongs to it or will join it.
+/// A shared handle to the Raft group that this nameserver belongs to or will join.
 pub type Group = Arc<RaftNode>;

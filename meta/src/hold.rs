@@ -1,27 +1,29 @@
-//! Whether operators hold the format level back.
+//! The operator's hold on the format level, which prevents the level from being raised.
 //!
-//! Every nameserver stores the newest decision that it knows in its own directory, so that none is lost with one disk.
-//! The metadata cannot have it, as the first version would not understand the command.
+//! Every nameserver stores the newest decision it has seen in its own directory, so that losing one disk loses no
+//! decision. The hold cannot be stored in the metadata, because the first released version would not understand the
+//! command.
 //!
-//! Invariant: nameservers with different decisions agree on the greater one ([`Ord`]), whatever the order in which they
-//! hear of each other. Of two decisions at the same time the hold counts: a level that is held in error can be released,
-//! but one that is in force cannot be taken back.
+//! Invariant: nameservers with different decisions converge on the greater one ([`Ord`]), in whatever order they
+//! exchange them. If two decisions have the same timestamp, the hold wins, because a mistaken hold can be released but
+//! a raised level cannot be lowered.
 
-/// A decision of an operator to hold the level, or to release it.
+/// An operator's decision to hold or release the format level.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Hold {
-    /// When it was made, ms since 1970. It is later than every decision that the nameserver knew before, whatever the
-    /// clocks say. 0: no decision was made, or an older version does not say when.
+    /// The time of the decision as Unix time in ms. It is later than every decision that the nameserver had seen,
+    /// regardless of clock skew. 0 means that there is no decision, or that it came from an older version without
+    /// timestamps.
     pub decided: u64,
-    /// The level is held back.
+    /// Whether the level is held back.
     pub holds: bool,
 }
 
 impl Hold {
-    /// What an older version reports that holds the level back.
+    /// A hold reported by an older version, which has no timestamp.
     pub const UNDATED: Self = Self { decided: 0, holds: true };
 
-    /// The decision that replaces this one.
+    /// Returns a new decision that supersedes this one.
     #[must_use]
     pub fn followed_by(self, holds: bool, now: u64) -> Self {
         Self { decided: now.max(self.decided.saturating_add(1)), holds }
@@ -35,7 +37,7 @@ mod tests {
     const HELD: Hold = Hold { decided: 100, holds: true };
     const RELEASED: Hold = Hold { decided: 200, holds: false };
 
-    /// Nameservers, each with what it knows, that hear of each other in every order.
+    /// Merges the decisions of three nameservers in every order, and asserts that all orders agree.
     fn agree(known: [Hold; 3]) -> Hold {
         let orders = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
         let heard = orders.map(|order| order.map(|n| known[n]).into_iter().reduce(Hold::max));

@@ -1,13 +1,13 @@
-//! Calls of OpenMLDB's operations tool, and a health check for supervisors.
+//! The nameserver's HTTP routes: the API of OpenMLDB's operations tool, health checks, metrics and the console.
 //!
-//! `POST /NameServer/ShowTable` takes `{"db": .., "name": ..}` and returns where a table's replicas are. An empty name
-//! asks for all tables of the database, `"show_all": true` for those of all databases. `GET /health` answers as long as
-//! the process serves.
+//! `POST /NameServer/ShowTable` takes `{"db": .., "name": ..}` and returns the placement of a table's replicas. An
+//! empty name selects all tables of the database, and `"show_all": true` those of all databases. `GET /health` succeeds
+//! as long as the process is serving.
 //!
 //! **Invariants**
-//! * The answers are those of the gRPC call, whichever nameserver is asked: one that does not lead asks the leader.
-//! * Every replica has an offset, as the tool expects. It is 0 for a replica that has reported none, and the tool never
-//!   chooses by it.
+//! * Every nameserver returns the same result as the gRPC call, because followers forward the request to the leader.
+//! * Every replica has an offset, as the tool expects. It is 0 if the replica has not reported one; the tool never
+//!   selects a replica by it.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ use stela_types::wire;
 use crate::console;
 use crate::service::NameserverService;
 
-/// The calls.
+/// Returns the nameserver's HTTP routes.
 pub fn router(service: Arc<NameserverService>, endpoint: String) -> ApiRouter {
     ApiRouter::default()
         .route(Route::ToolShowTable, show_table)
@@ -41,25 +41,25 @@ pub fn router(service: Arc<NameserverService>, endpoint: String) -> ApiRouter {
         )
 }
 
-/// What monitoring systems read. Every nameserver has it, as far as it knows the metadata.
+/// Serves the metrics. Every nameserver reports them from its local copy of the metadata.
 async fn metrics(State(service): State<Arc<NameserverService>>, headers: HeaderMap) -> Response {
     let mut text = Text::wanted(&headers);
     service.group().metrics(&mut text);
     text.answer()
 }
 
-/// For load balancers and supervisors: whether it can serve.
+/// Serves the readiness check for load balancers and supervisors.
 async fn is_ready(State(service): State<Arc<NameserverService>>) -> Response {
-    let known = service.group().leadership().borrow().leader.is_some();
-    if known && service.group().is_cut_off() {
+    let has_leader = service.group().leadership().borrow().leader.is_some();
+    if has_leader && service.group().is_cut_off() {
         return http::readiness(Err("it leads, and no majority of the nameservers answers it"));
     }
     let waiting = service.group().waiting().borrow().clone();
-    let why = waiting.as_deref().unwrap_or("no nameserver is known to lead");
-    http::readiness(known.then_some(()).ok_or(why))
+    let reason = waiting.as_deref().unwrap_or("no nameserver is known to lead");
+    http::readiness(has_leader.then_some(()).ok_or(reason))
 }
 
-/// The tables that the caller asks for.
+/// The request body of `ShowTable`, which selects the tables.
 #[derive(Deserialize, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
 struct Asked {
@@ -69,12 +69,12 @@ struct Asked {
 }
 
 impl From<Asked> for pb::ShowTableRequest {
-    fn from(asked: Asked) -> Self {
+    fn from(body: Asked) -> Self {
         let after = Some(pb::TableName::default());
         Self {
-            db: asked.db,
-            name: asked.name,
-            all_databases: asked.show_all,
+            db: body.db,
+            name: body.name,
+            all_databases: body.show_all,
             after,
             ..Self::default()
         }
@@ -82,11 +82,11 @@ impl From<Asked> for pb::ShowTableRequest {
 }
 
 async fn show_table(State(service): State<Arc<NameserverService>>, request: Request) -> Response {
-    let asked: Asked = match http::read(request).await {
-        Ok(asked) => asked,
+    let body: Asked = match http::read(request).await {
+        Ok(body) => body,
         Err(why) => return rejected(why),
     };
-    let mut request = pb::ShowTableRequest::from(asked);
+    let mut request = pb::ShowTableRequest::from(body);
     let mut all = pb::ShowTableReply::default();
     while request.after.is_some() {
         match service.show_table(tonic::Request::new(request.clone())).await {
@@ -109,7 +109,7 @@ async fn health(State(service): State<Arc<NameserverService>>, endpoint: &str) -
         ("endpoint".into(), json!(endpoint)),
         ("cluster".into(), json!(known.cluster)),
         ("leader".into(), json!(known.leader)),
-        // Tablets rely on it (R17b).
+        // Tablets use this field to extend their leases while the nameservers have no quorum (R17b).
         ("majority".into(), json!(service.group().has_majority())),
         ("pid".into(), json!(std::process::id())),
         ("version".into(), json!(known.version)),
@@ -117,9 +117,9 @@ async fn health(State(service): State<Arc<NameserverService>>, endpoint: &str) -
 }
 
 fn tables(reply: &pb::ShowTableReply) -> Map<String, Value> {
-    let told = wire::outcome(reply.status.as_ref());
-    let tables = told.is_ok().then(|| reply.tables.iter().map(table).collect::<Value>());
-    let mut answer = outcome(told);
+    let result = wire::outcome(reply.status.as_ref());
+    let tables = result.is_ok().then(|| reply.tables.iter().map(table).collect::<Value>());
+    let mut answer = outcome(result);
     answer.extend(tables.map(|tables| ("table_info".to_owned(), tables)));
     answer
 }

@@ -1,14 +1,14 @@
-//! The owner of a directory, as recorded in its file `NAMESERVER`.
+//! The identity of a nameserver's data directory, stored in the file `NAMESERVER`.
 //!
 //! **Invariants**
-//! * A directory gets its uuid once. Every message between nameservers names the uuid of its receiver, so a directory
-//!   that was wiped or exchanged is never taken for its predecessor (O13).
-//! * `node` is written (synced) before the first Raft message is accepted or sent in its name, and never changes once
+//! * A directory's UUID is generated once. Every message between nameservers carries the UUID of its receiver, so a
+//!   wiped or replaced directory is never mistaken for its predecessor (O13).
+//! * `node` is synced to disk before the first Raft message is sent or accepted under that ID, and never changes once
 //!   the directory has Raft state.
-//! * The file's format is the format level in force ([`Level`]). It is written before anything else of that level, so
-//!   an older version refuses the directory. The first version reads format 1 only.
-//! * No file says that a directory is *empty*: it is empty as long as it holds no vote, no entry and no snapshot. A
-//!   crash while the group is founded leaves either an empty directory, which is asked again, or a member.
+//! * The file's format version is the active format level ([`Level`]). It is written before any other data of that
+//!   level, so that an older version rejects the directory. The first released version reads only format 1.
+//! * No file marks a directory as *empty*. It is empty as long as it holds no vote, entry or snapshot. A crash during
+//!   bootstrap therefore leaves either an empty directory, which takes part in bootstrap again, or a member.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,37 +21,37 @@ use crate::config::Config;
 use crate::error::StartError;
 use crate::hold::Hold;
 
-/// The name of the file.
+/// The name of the identity file.
 const FILE: &str = "NAMESERVER";
 const MAGIC: &str = "stela nameserver";
-/// The line of a nameserver that holds the format level back. The first version ignores it.
+/// The line that marks a hold on the format level. The first released version ignores it.
 const HOLDS: &str = "holds level";
-/// The line with the time at which the level was held or released. Versions that do not know it ignore it, and drop it
-/// when they write the file.
+/// The key of the line that holds the time of the last hold or release. Older versions ignore the line, and drop it
+/// when they rewrite the file.
 const DECIDED: &str = "hold_decided";
 
-/// The owner of a directory.
+/// The identity of a data directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
-    /// The cluster.
+    /// The cluster's name.
     pub cluster: String,
     /// The server's endpoint at its last start.
     pub endpoint: String,
-    /// Generated when the directory was made.
+    /// A random ID, generated when the directory was initialized.
     pub dir_uuid: String,
-    /// Its number in the group; 0: it is in no group yet.
+    /// The Raft node ID, or 0 if the directory is not in a group yet.
     pub node: u64,
-    /// The list of nameservers at the time the uuid was generated. An empty directory that is started with another list
-    /// gets another uuid.
+    /// The nameserver list at the time the UUID was generated. An empty directory that is started with a different list
+    /// gets a new UUID.
     pub nameservers: Vec<String>,
     /// The highest format level of anything in the directory.
     pub level: Level,
-    /// Whether operators hold the format level back.
+    /// The operator's hold on the format level.
     pub hold: Hold,
 }
 
 impl Identity {
-    /// A new identity for an empty directory.
+    /// Generates a new identity for an empty directory.
     #[must_use]
     pub fn draw(config: &Config) -> Self {
         let (high, low): (u64, u64) = (rand::random(), rand::random());
@@ -66,10 +66,10 @@ impl Identity {
         }
     }
 
-    /// Reads the identity of a directory; `None`: it has none.
+    /// Reads the identity of a directory. Returns `None` if it has no identity file.
     ///
     /// # Errors
-    /// The file was written by a newer version or for another kind of server, or is unreadable.
+    /// Fails if the file is unreadable, or was written by a newer version or for another server role.
     pub fn read(dir: &Path) -> Result<Option<Self>, StartError> {
         let path = dir.join(FILE);
         let bytes = match fs::read(&path) {
@@ -87,7 +87,7 @@ impl Identity {
         let text = String::from_utf8_lossy(&bytes);
         let mut identity = Self::parse(&text, &path)?;
         if identity.hold == Hold::UNDATED {
-            // An older version has written the file when it was told to hold the level back, or later.
+            // An older version wrote the file at or after the time of the hold, so use the modification time.
             let written = Disk::real().open(&path).and_then(|file| file.modified_ms());
             identity.hold.decided = written.map_err(StartError::io(path))?;
         }
@@ -95,7 +95,7 @@ impl Identity {
     }
 
     fn parse(text: &str, path: &Path) -> Result<Self, StartError> {
-        let damaged = |what: &str| StartError::Damaged {
+        let corrupt = |what: &str| StartError::Damaged {
             dir: path.parent().unwrap_or(path).to_owned(),
             what: format!("file {FILE} is damaged ({what})"),
         };
@@ -105,28 +105,28 @@ impl Identity {
             .and_then(|l| l.strip_prefix(MAGIC))
             .and_then(|v| v.trim().parse::<u32>().ok());
         let level = match version {
-            None => return Err(damaged("no header")),
+            None => return Err(corrupt("no header")),
             Some(found) if found > Level::KNOWN.0 => {
                 let known = Level::KNOWN.0;
                 return Err(StartError::Newer { path: path.to_owned(), found, known });
             }
             Some(found) => Level(found),
         };
-        let (body, crc) = text.rsplit_once("crc ").ok_or_else(|| damaged("no checksum"))?;
+        let (body, crc) = text.rsplit_once("crc ").ok_or_else(|| corrupt("no checksum"))?;
         if u32::from_str_radix(crc.trim(), 16).ok() != Some(crc32c::crc32c(body.as_bytes())) {
-            return Err(damaged("checksum"));
+            return Err(corrupt("checksum"));
         }
         let field = |name: &str| {
             body.lines()
                 .find_map(|l| l.strip_prefix(name)?.strip_prefix(' '))
                 .map(str::to_owned)
-                .ok_or_else(|| damaged(name))
+                .ok_or_else(|| corrupt(name))
         };
         Ok(Self {
             cluster: field("cluster")?,
             endpoint: field("endpoint")?,
             dir_uuid: field("dir_uuid")?,
-            node: field("node")?.parse().map_err(|_| damaged("node"))?,
+            node: field("node")?.parse().map_err(|_| corrupt("node"))?,
             nameservers: field("nameservers")?.split(',').map(str::to_owned).collect(),
             level,
             hold: Hold {
@@ -136,10 +136,10 @@ impl Identity {
         })
     }
 
-    /// Writes it, synced.
+    /// Atomically writes and syncs the identity file.
     ///
     /// # Errors
-    /// The disk refused.
+    /// Fails if the file cannot be written.
     pub fn write(&self, disk: &Disk, dir: &Path) -> Result<(), StartError> {
         let mut body = format!(
             "{MAGIC} {}\ncluster {}\nendpoint {}\ndir_uuid {}\nnode {}\nnameservers {}\n",
@@ -162,10 +162,10 @@ impl Identity {
             .map_err(StartError::io(path))
     }
 
-    /// Checks that the directory belongs to the cluster of the server. Its address may have changed.
+    /// Checks that the directory belongs to the configured cluster. The endpoint is allowed to change.
     ///
     /// # Errors
-    /// The directory belongs to another cluster.
+    /// Fails if the directory belongs to another cluster.
     pub fn check(&self, config: &Config) -> Result<(), StartError> {
         let foreign =
             |owner, own, flag| StartError::Foreign { dir: config.dir.clone(), owner, own, flag };
@@ -180,7 +180,7 @@ impl Identity {
     }
 }
 
-/// The identity of an open directory, shared by all that change it. A change is on disk before it is visible.
+/// A shared handle to the identity of an open directory. Changes are persisted before they become visible.
 #[derive(Clone)]
 pub struct Keeper {
     disk: Disk,
@@ -191,22 +191,22 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// Keeps the identity that the file in `dir` holds already.
+    /// Wraps an identity that is already stored in `dir`.
     #[must_use]
     pub fn new(disk: Disk, dir: PathBuf, identity: Identity) -> Self {
         Self { disk, dir, writing: Arc::default(), identity: Arc::new(Mutex::new(identity)) }
     }
 
-    /// The identity as it is now.
+    /// Returns the current identity.
     #[must_use]
     pub fn get(&self) -> Identity {
         self.identity.lock().clone()
     }
 
-    /// Changes it. Blocks.
+    /// Modifies and persists the identity. Blocks on disk I/O.
     ///
     /// # Errors
-    /// The disk refused, and the identity is unchanged.
+    /// Fails if the file cannot be written, in which case the identity is unchanged.
     pub fn change(&self, change: impl FnOnce(&mut Identity)) -> Result<(), StartError> {
         let _writing = self.writing.lock();
         let before = self.get();
@@ -219,10 +219,10 @@ impl Keeper {
         Ok(())
     }
 
-    /// Records that data of this format level is about to be written into the directory. Blocks.
+    /// Records that data of this format level is about to be written to the directory. Blocks on disk I/O.
     ///
     /// # Errors
-    /// This version does not know the level, or the disk refused.
+    /// Fails if this version does not support the level, or the file cannot be written.
     pub fn raise(&self, level: Level) -> Result<(), StartError> {
         if level > Level::KNOWN {
             return Err(StartError::TooOld { level });
@@ -231,10 +231,10 @@ impl Keeper {
     }
 }
 
-/// Refuses the directory of another kind of server, and one that has Raft state but no identity.
+/// Checks that the directory is empty or belongs to a nameserver.
 ///
 /// # Errors
-/// The reason why the directory is refused.
+/// Fails if the directory belongs to a tablet, has a log but no identity file, or contains unrelated files.
 pub fn check_kind(config: &Config) -> Result<(), StartError> {
     let at = |name: &str| -> PathBuf { config.dir.join(name) };
     if fs::exists(at("TABLET")) {
@@ -283,7 +283,7 @@ mod tests {
         check_kind(&config).unwrap();
     }
 
-    /// Versions that do not know the time of a hold keep the hold, and drop the time when they write the file.
+    /// Versions without hold timestamps keep the hold, but drop the timestamp when they rewrite the file.
     #[test]
     fn a_hold_survives_the_way_back_to_an_older_version() {
         let dir = tempfile::tempdir().unwrap();

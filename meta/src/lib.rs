@@ -1,15 +1,15 @@
-//! The nameserver: a member of the one Raft group that holds all metadata. The leader also runs the control loops that
-//! act on it.
+//! The nameserver: a member of the single Raft group that stores all metadata. The Raft leader also runs the control
+//! loops that act on the metadata.
 //!
-//! * [`config`], [`error`], [`identity`], [`hold`]: its settings, the reasons why it does not start, the owner of a
-//!   directory, and whether operators hold the format level back.
-//! * [`raft`]: the Raft group: log, state machine, network, proposals, reads. The only module that uses the Raft
-//!   library and sled.
+//! * [`config`], [`error`], [`identity`], [`hold`]: settings, startup errors, the identity of the data directory, and
+//!   the operator's hold on the format level.
+//! * [`raft`]: the Raft group (log, state machine, network, proposals, reads). No other module uses openraft or sled.
 //! * [`bootstrap`]: how an empty directory becomes a member. [`run`](mod@run): starts and stops the server.
 //! * [`group`]: the interface of the Raft group for all other modules.
 //! * [`probe`]: the handshake with a tablet's port. [`control`]: failure detection, elections and other decisions about
 //!   tablets.
-//! * [`service`]: the gRPC services for clients and tablets. [`http`]: calls in JSON. [`console`]: a page for operators.
+//! * [`service`]: the gRPC services for clients and tablets. [`http`]: the JSON API. [`console`]: the web console for
+//!   operators.
 
 pub mod bootstrap;
 pub mod config;

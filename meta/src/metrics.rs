@@ -1,6 +1,7 @@
-//! The figures of a nameserver for monitoring systems.
+//! The metrics of a nameserver.
 //!
-//! Every nameserver tells what the metadata says, as far as it has it. So alerts use the one that leads.
+//! Every nameserver reports metrics from its local copy of the metadata, which may lag. Alerts should therefore use the
+//! leader's.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use crate::control::backups;
 use crate::raft::node::RaftNode;
 
 impl RaftNode {
-    /// Writes them.
+    /// Writes all nameserver metrics to `text`.
     pub fn metrics(&self, text: &mut Text) {
         text.server("nameserver", self.guard());
         self.raft_metrics(text);
@@ -40,7 +41,7 @@ fn of_state(state: &State, text: &mut Text) {
         *tablets.entry(if tablet.healthy { "online" } else { "offline" }).or_default() += 1;
     }
     labelled(text, "stela_tablets", "The tablets of the cluster, by state.", "state", &tablets);
-    // Whether a leader has begun to serve is not in the metadata.
+    // The metadata does not record whether a leader has started serving.
     let known = [Condition::Whole, Condition::Short, Condition::Leaderless];
     let mut partitions = BTreeMap::from(known.map(|condition| (condition.name(), 0)));
     for (key, partition) in &state.partitions {
@@ -62,7 +63,7 @@ fn of_state(state: &State, text: &mut Text) {
     }
     labelled(text, "stela_operations", "The recorded operations, by status.", "status", &ops);
     let access = state.access();
-    let truth = |yes: bool| f64::from(u8::from(yes));
+    let as_gauge = |yes: bool| f64::from(u8::from(yes));
     for (name, help, value) in [
         (
             "tables",
@@ -71,17 +72,17 @@ fn of_state(state: &State, text: &mut Text) {
         ),
         (
             "auto_failover",
-            "1 while leaders are replaced by themselves.",
-            truth(state.auto_failover()),
+            "1 while automatic failover is enabled.",
+            as_gauge(state.auto_failover()),
         ),
-        ("format_level", "The format level in force.", f64::from(state.level.0)),
-        ("login_required", "1 while everybody has to log in.", truth(access.on)),
-        ("tls_required", "1 while connections have to be encrypted.", truth(access.tls)),
+        ("format_level", "The active format level.", f64::from(state.level.0)),
+        ("login_required", "1 while everybody has to log in.", as_gauge(access.on)),
+        ("tls_required", "1 while connections have to be encrypted.", as_gauge(access.tls)),
     ] {
         text.gauge(&format!("stela_{name}"), help, value);
     }
-    let there: u64 = state.partitions.values().map(|partition| partition.uncleans).sum();
-    let unclean = there + state.counters.uncleans;
+    let in_partitions: u64 = state.partitions.values().map(|partition| partition.uncleans).sum();
+    let unclean = in_partitions + state.counters.uncleans;
     let help = "Elections of a leader that may have lacked acknowledged writes.";
     text.counter("stela_unclean_elections_total", help, unclean as f64);
     if let Some(last) = backups::age(state, wall_ms()) {
@@ -91,21 +92,21 @@ fn of_state(state: &State, text: &mut Text) {
     let now = wall_ms();
     let age = |time: u64| now.saturating_sub(time) as f64 / 1000.0;
     let made = backups::made(state);
-    // Earlier versions noted only those of the schedule.
+    // Earlier versions recorded only scheduled backups.
     let newest = made.map_or(0, |made| made.time).max(backups::last(state));
     if newest != 0 {
         let help = "The age of the last backup of the whole cluster, whoever made it.";
         text.gauge("stela_backup_newest_age_seconds", help, age(newest));
     }
     if let Some(made) = made {
-        let help = "1 if that backup is surely not on the disk of a server.";
-        text.gauge("stela_backup_elsewhere", help, truth(made.elsewhere));
+        let help = "1 if the newest backup is known not to be on a server's disk.";
+        text.gauge("stela_backup_elsewhere", help, as_gauge(made.elsewhere));
     }
     if let Some(proven) = backups::proven(state) {
-        let help = "The age of the last backup that was restored for a test, and had everything.";
+        let help = "The age of the last backup that passed a test restore.";
         text.gauge("stela_backup_proven_age_seconds", help, age(proven.time));
     }
     let every = backups::schedule(state).map_or(0, |schedule| schedule.every_s);
-    let help = "The time from one scheduled backup to the next; 0: there is no schedule.";
+    let help = "The interval between scheduled backups, or 0 without a schedule.";
     text.gauge("stela_backup_interval_seconds", help, every as f64);
 }

@@ -1,4 +1,4 @@
-//! Handshakes with tablets, for the fast detection of failures (R18), also on behalf of other nameservers (R19).
+//! Probes tablet ports for fast failure detection (R18), also on behalf of other nameservers (R19).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,24 +15,24 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
-/// A port that can be reached answers within this time.
+/// The timeout for connecting to a tablet's port.
 const CONNECT: Duration = Duration::from_millis(150);
 const ANSWER: Duration = Duration::from_millis(250);
-/// The result of a handshake is reused for this long.
+/// How long a probe result is reused.
 const FRESH: Duration = Duration::from_millis(400);
 
-/// The result of a handshake.
+/// The result of a probe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Handshake {
-    /// The port refuses the connection, or another run answers: as far as this nameserver can see, the run has ended.
+    /// The connection was refused or another incarnation responded, so the probed incarnation appears to have exited.
     Gone,
-    /// The run answers.
+    /// The probed incarnation responded.
     There,
-    /// The handshake proves neither.
+    /// The probe timed out or failed in a way that proves nothing.
     Unclear,
 }
 
-/// Checks whether that run of a tablet answers at its port.
+/// Checks whether the given incarnation of a tablet responds at `endpoint`.
 pub async fn probe(endpoint: &str, incarnation: Incarnation) -> Handshake {
     match timeout(CONNECT, TcpStream::connect(endpoint)).await {
         Ok(Ok(_)) => {}
@@ -46,22 +46,22 @@ pub async fn probe(endpoint: &str, incarnation: Incarnation) -> Handshake {
     }
 }
 
-/// Handshakes shared by all that wait for them: when a tablet is lost, every partition asks about it.
+/// Deduplicates concurrent probes, because every partition of a lost tablet triggers one.
 #[derive(Default)]
 pub struct Probes(Mutex<BTreeMap<Incarnation, (Millis, Look)>>);
 
-/// One handshake. All that wait for it get its result.
+/// A probe whose result is shared by all callers.
 type Look = Shared<BoxFuture<'static, Handshake>>;
 
 impl Probes {
-    /// The result of a handshake with that run that began at most 400 ms ago.
+    /// Returns the result of a probe of the incarnation that started at most 400 ms ago.
     pub async fn look(&self, endpoint: String, run: Incarnation) -> Handshake {
         let now = Millis::now();
         let shared = {
-            let mut begun = self.0.lock();
-            begun.retain(|_, (at, _)| now.since(*at) < FRESH);
+            let mut probes = self.0.lock();
+            probes.retain(|_, (at, _)| now.since(*at) < FRESH);
             let fresh = || (now, async move { probe(&endpoint, run).await }.boxed().shared());
-            begun.entry(run).or_insert_with(fresh).1.clone()
+            probes.entry(run).or_insert_with(fresh).1.clone()
         };
         shared.await
     }

@@ -1,6 +1,6 @@
-//! Files that released nameservers stored beside their log, and entries that they exchange, are read and written
-//! unchanged (`docs/compatibility.md`). For the log see `raft/log/released.rs`, for commands and states
-//! `stela_meta_state`.
+//! Checks that the files that released nameservers stored alongside their log, and the entries that they exchange, are
+//! still read and written unchanged (`docs/compatibility.md`). For the log, see `raft/log/released.rs`; for commands
+//! and states, see `stela_meta_state`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +33,7 @@ const FILE: &str = "nameserver.txt";
 
 type Content = EntryPayload<TypeConfig>;
 
-/// Two voters, of which one is being removed, and a learner.
+/// Returns a membership with two voters, one of which is being removed, and a learner.
 fn membership() -> Membership {
     let peer = |id: u64| {
         (id, Peer { endpoint: format!("10.0.0.{id}:6527"), dir_uuid: format!("dir {id}") })
@@ -51,7 +51,7 @@ fn batch(level: u32) -> Batch {
     Batch { commands }
 }
 
-/// With a table at level 2, which only a version that knows the level reads.
+/// Returns a state that, from level 2 on, has a table that only versions supporting that level can read.
 fn state(level: u32) -> State {
     let mut state = State {
         cluster: "openmldb".into(),
@@ -80,7 +80,7 @@ fn entries() {
     };
     let read = |bytes: &[u8]| {
         let entry = codec::entry_from(bytes.to_vec().into())?;
-        // As a follower that receives it.
+        // Decode the entry as a receiving follower does.
         codec::entry_of(codec::entry(&entry), true)
     };
     alike::<_, Malformed>(FILE, "Entry", samples, codec::entry_bytes, read);
@@ -107,7 +107,7 @@ fn the_file_that_says_whose_a_directory_is() {
         fs::write(dir.path().join("NAMESERVER"), bytes).unwrap();
         let mut found = Identity::read(dir.path()).map(Option::unwrap)?;
         if found.hold.holds {
-            // It was dated when it was read.
+            // Reading the file assigned a timestamp to the hold.
             found.hold = Hold::UNDATED;
         }
         Ok::<_, StartError>(found)
@@ -146,7 +146,7 @@ fn store(state: State) -> Store {
     Store::new(Applied { state, last, membership })
 }
 
-/// `stela cluster backup` writes it, and `stela cluster restore` begins with it.
+/// `stela cluster backup` writes this file, and `stela cluster restore` reads it.
 #[test]
 fn the_saved_metadata() {
     let write = |state: &State| recovery::save(&store(state.clone()), true).unwrap().to_vec();
@@ -163,7 +163,7 @@ fn the_saved_metadata() {
     alike(FILE, "Metadata", since(2, |level| vec![("file".into(), state(level))]), write, read);
 }
 
-/// Nameservers of different versions compare it.
+/// Nameservers of different versions compare this checksum.
 #[test]
 fn the_checksum_of_a_state() {
     let read = |bytes: &[u8]| bytes.try_into().map(u64::from_le_bytes);
@@ -171,7 +171,7 @@ fn the_checksum_of_a_state() {
     alike(FILE, "Digest", samples, |sum| sum.to_le_bytes().to_vec(), read);
 }
 
-/// A setting has it as JSON.
+/// The schedule is stored as JSON in a setting.
 #[test]
 fn the_schedule_of_backups() {
     let sample = |level| Schedule {

@@ -1,13 +1,12 @@
-//! Starts a nameserver on a directory, serves, and stops.
+//! Starts, runs and stops a nameserver.
 //!
-//! Everything that can be wrong is checked first, and nothing on disk changes until all checks have passed. Their
-//! order: the settings, the owner of the directory and its formats, the cluster of the other nameservers, the port, the
-//! lock of the directory.
+//! Nothing on disk is modified until all startup checks have passed. They run in this order: the settings, the
+//! directory's identity and formats, the cluster of the other nameservers, the port, and the directory lock.
 //!
 //! **Invariants**
-//! * One listener carries everything: messages of the Raft group and requests of clients, tablets and HTTP tools.
-//! * If the Raft library, a sync of the log or the server ends unexpectedly, the process ends with an error.
-//! * The nameserver reports that it is ready when it is a member and a linearizable read has succeeded.
+//! * One listener serves all traffic: Raft messages, and requests from clients, tablets and HTTP tools.
+//! * If openraft or the server stops unexpectedly, or a log sync fails, the process exits with an error.
+//! * The nameserver reports readiness once it is a member and a linearizable read has succeeded.
 
 use std::io;
 use std::net::SocketAddr;
@@ -42,16 +41,16 @@ use crate::raft::stored::LOG;
 use crate::raft::{self, snapshot};
 use crate::service::{self, NameserverService};
 
-/// At a clean stop, calls that are under way get this much time.
+/// The time that in-flight calls get to finish during a clean shutdown.
 const DRAIN: Duration = Duration::from_millis(500);
 
-/// Reports a sync of the log that failed.
+/// A watch that receives the error of a failed log sync.
 type Failed = watch::Receiver<Option<Arc<io::Error>>>;
 
-/// Runs a nameserver until `stop` is cancelled; `ready` is called when it is a member of its group and serves.
+/// Runs a nameserver until `stop` is cancelled. `ready` is called once it is a member of its group and is serving.
 ///
 /// # Errors
-/// It does not start, or had to stop; see [`StartError`].
+/// Fails if the nameserver cannot start or has to stop; see [`StartError`].
 pub fn run<'a>(
     config: Config,
     stop: CancellationToken,
@@ -60,8 +59,8 @@ pub fn run<'a>(
     nameserver(config, stop, Box::new(ready))
 }
 
-/// A server that runs. It is a type without parameters, so that the whole server is compiled in this crate, and not again
-/// in each one that starts it.
+/// The future of a running server. It is boxed so that the server is compiled once in this crate, instead of in every
+/// crate that starts one.
 pub type Running<'a> = BoxFuture<'a, Result<(), StartError>>;
 type Ready<'a> = Box<dyn FnOnce(SocketAddr) + Send + 'a>;
 type Attach<'a> = Box<dyn FnOnce(&Group, &mut RoutesBuilder) + Send + 'a>;
@@ -71,8 +70,10 @@ fn nameserver(config: Config, stop: CancellationToken, ready: Ready<'_>) -> Runn
     let others: Vec<String> =
         own.list().into_iter().filter(|other| *other != own.endpoint).collect();
     guard.rules.forget();
-    let answer = config.raft.stretched(service::ANSWER);
-    guard.rules.ask_with(move || Box::pin(service::others_are_open(others.clone(), answer)));
+    let request_timeout = config.raft.stretched(service::ANSWER);
+    guard
+        .rules
+        .ask_with(move || Box::pin(service::others_are_open(others.clone(), request_timeout)));
     let attach = move |group: &Group, routes: &mut RoutesBuilder| {
         let control = Control::start(group.clone(), &own);
         let nameserver =
@@ -82,7 +83,7 @@ fn nameserver(config: Config, stop: CancellationToken, ready: Ready<'_>) -> Runn
         discovery::attach(routes, "stela.nameserver.Nameserver");
         let calls = http::router(nameserver, own.endpoint.clone());
         let gateway = Gateway::new(move || {
-            // Of the others it hears from itself.
+            // List this nameserver first, so that the gateway discovers the others through it.
             let mut known = vec![own.endpoint.clone()];
             known.extend(own.list().into_iter().filter(|other| *other != own.endpoint));
             Options { cluster: Some(own.cluster.clone()), ..Options::new(known) }
@@ -94,7 +95,8 @@ fn nameserver(config: Config, stop: CancellationToken, ready: Ready<'_>) -> Runn
     run_boxed(config, stop, ready, Box::new(attach))
 }
 
-/// [`run`] with other services in place of the nameserver's own. `attach` receives the group before anything is served.
+/// Like [`run`], but with custom services instead of the nameserver's own. `attach` receives the group before any
+/// request is served.
 ///
 /// # Errors
 /// See [`run`].
@@ -124,7 +126,7 @@ async fn run_all(
 ) -> Result<(), StartError> {
     config.check()?;
     check_directory(&config)?;
-    // Until the metadata says otherwise: the others may not know TLS yet.
+    // Allow plaintext until the metadata requires TLS, because the other nameservers may not support TLS yet.
     let security = secure::Security::of_process();
     security.allow_plain(true);
     let identity = Identity::read(&config.dir)?;
@@ -137,16 +139,16 @@ async fn run_all(
     let names = config.list().into_iter().chain([config.endpoint.clone(), config.listen().into()]);
     config.guard.browsers.are_told(&names.collect::<Vec<_>>());
     bootstrap::check_cluster(&config, identity.as_ref()).await?;
-    let refused = |source| StartError::Listen { endpoint: config.listen().to_owned(), source };
+    let bind_error = |source| StartError::Listen { endpoint: config.listen().to_owned(), source };
     let listener = tokio::select! {
         () = stop.cancelled() => return Ok(()),
-        listener = listen::bind(config.listen()) => listener.map_err(refused)?,
+        listener = listen::bind(config.listen()) => listener.map_err(bind_error)?,
     };
-    let address = listener.local_addr().map_err(refused)?;
+    let address = listener.local_addr().map_err(bind_error)?;
     let lock = Arc::new(fs::lock_dir(&config.dir)?);
     fs::keep_private(&config.dir);
 
-    // From here on nobody else changes the directory, but it may have changed between the first check and the lock.
+    // The lock now excludes other processes, but the directory may have changed since the first check.
     check_directory(&config)?;
     let stopping = stop.child_token();
     let (node, failed) = open(&config, lock, stopping.clone())?;
@@ -162,10 +164,10 @@ async fn run_all(
     ended
 }
 
-/// Checks a directory without changing anything in it.
+/// Validates the data directory without modifying it.
 ///
 /// # Errors
-/// It belongs to another server, or something is missing.
+/// Fails if the directory belongs to another server, has a newer format, or is incomplete.
 pub fn check_directory(config: &Config) -> Result<(), StartError> {
     identity::check_kind(config)?;
     let Some(found) = Identity::read(&config.dir)? else { return Ok(()) };
@@ -178,7 +180,7 @@ pub fn check_directory(config: &Config) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Opens the directory. A new one is initialised.
+/// Opens the data directory, initializing it if it is new.
 fn open(
     config: &Config,
     lock: Arc<DirLock>,
@@ -221,7 +223,7 @@ fn open(
     if identity.nameservers == list && identity.endpoint == config.endpoint {
         return Ok((Arc::new(node), failed));
     }
-    // Answers that were given under the old list are void, as they named another directory.
+    // Generate a new UUID, which invalidates any bootstrap replies that were sent under the old list.
     owner.change(|identity| {
         *identity = Identity { hold: identity.hold, ..Identity::draw(config) }
     })?;
@@ -245,7 +247,7 @@ async fn serve(
     let Listening { listener, address, routes } = listening;
     let (drain, draining) = oneshot::channel::<()>();
     let server = Server::builder()
-        // Operators' tools post JSON to this port. The first bytes of a connection tell which protocol it speaks.
+        // Operators' tools post JSON to this port. The protocol is detected from the first bytes of a connection.
         .accept_http1(true)
         .max_concurrent_streams(listen::CALLS)
         .http2_keepalive_interval(Some(Duration::from_secs(5)))
@@ -254,12 +256,12 @@ async fn serve(
         .serve_with_incoming_shutdown(
             listen::incoming(listener, config.guard.clone(), None),
             async {
-                let _ = draining.await; // either way: it ends
+                let _ = draining.await; // shut down in either case
             },
         );
     let mut server = std::pin::pin!(server);
     let stop = group.stop();
-    let life = async {
+    let lifecycle = async {
         if node.is_empty() {
             bootstrap::become_member(node, config, &node.owner().get()).await?;
         } else {
@@ -287,11 +289,11 @@ async fn serve(
         ended = &mut server => Err(listen_error(config, ended)),
         error = sync_failed(&mut failed) => Err(StartError::io(config.dir.join(LOG))(error)),
         error = node.died() => Err(error),
-        ended = life => ended,
+        ended = lifecycle => ended,
     };
     stop.cancel();
     drop(drain);
-    // Streams that clients keep open get no more time than this.
+    // Streams that clients keep open are dropped after this timeout.
     let _ = tokio::time::timeout(DRAIN, server).await;
     outcome
 }
@@ -311,7 +313,7 @@ async fn sync_failed(failed: &mut Failed) -> io::Error {
     }
 }
 
-/// Returns whether the group has a name after this call, given by this nameserver or another one.
+/// Ensures that the metadata has a cluster name, and returns whether it does.
 async fn named(group: &Group) -> bool {
     if group.confirm().await.is_err() {
         return false;
@@ -327,7 +329,7 @@ async fn named(group: &Group) -> bool {
     proposed.is_ok()
 }
 
-/// The nameserver that leads a group without a name gives it one: the group's first command.
+/// Stores the cluster name as the group's first command, if this nameserver leads a group that has no name yet.
 async fn name_cluster(group: Group) {
     let (mut leadership, stop) = (group.leadership(), group.stop());
     loop {

@@ -1,8 +1,8 @@
-//! The JSON of `GET /console/data`: the cluster as this nameserver knows it.
+//! The JSON response of `GET /console/data`: this nameserver's view of the cluster.
 //!
 //! **Invariants**
-//! * Its size has a bound. What is left out is counted, and has no worse trouble than what is sent.
-//! * Times are ages, so that a wrong clock of the reader changes nothing. `at` is only compared with other answers.
+//! * The response size is bounded. Omitted items are still counted, and are never less healthy than included ones.
+//! * Times are sent as ages, so that clock skew in the browser has no effect. `at` is only compared between responses.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,32 +20,32 @@ use super::partitions::{self, Condition, Counts, Map, Mapper};
 use super::verdict::{Facts, Verdict, verdict};
 use crate::control::backups;
 
-/// The most tablets that are sent.
+/// The maximum number of tablets in a response.
 const TABLETS: usize = 500;
-/// The most tables that are sent.
+/// The maximum number of tables in a response.
 const TABLES: usize = 300;
 
-/// What this nameserver knows beside the metadata.
+/// Local information about this nameserver that is not part of the metadata.
 #[derive(Default, Debug)]
 pub(super) struct Here {
-    /// The wall time, ms.
+    /// The wall-clock time, in ms.
     pub now: u64,
     pub endpoint: String,
     pub cluster: String,
-    /// The nameservers, without what only the leading one knows.
+    /// The nameservers, without the fields that only the leader knows.
     pub members: Vec<pb::MemberRow>,
-    /// The version that each nameserver runs, by its address. Each tells it to all others.
+    /// The version of each nameserver by endpoint. Nameservers report their versions to each other.
     pub versions: BTreeMap<String, String>,
-    /// Why it is no member of a group yet.
+    /// The reason why this nameserver is not yet a member of a Raft group.
     pub waiting: Option<String>,
 }
 
 #[derive(Serialize, Debug)]
 pub(super) struct Answer {
-    /// The wall time of this nameserver, ms.
+    /// The wall-clock time of this nameserver, in ms.
     at: u64,
     cluster: String,
-    /// The nameserver that answers.
+    /// The nameserver that produced this response.
     endpoint: String,
     version: String,
     verdict: Verdict,
@@ -56,15 +56,15 @@ pub(super) struct Answer {
     partitions: Counts,
     running: Operations,
     failed: Operations,
-    /// The age of the last backup by the schedule, in seconds; `null`: there is no schedule.
+    /// The age of the last scheduled backup in seconds, or `null` if there is no schedule.
     backup_s: Option<u64>,
 }
 
-/// The rows that are sent.
+/// A list that may have been truncated.
 #[derive(Serialize, Debug)]
 struct Part<T> {
     rows: Vec<T>,
-    /// The number of all.
+    /// The number of rows before truncation.
     all: usize,
 }
 
@@ -73,11 +73,11 @@ struct Nameserver {
     endpoint: String,
     leads: bool,
     votes: bool,
-    /// `null`: not known.
+    /// Whether the nameserver responds, or `null` if unknown.
     answers: Option<bool>,
-    /// The entries that it lacks; `null`: not known.
+    /// The replication lag in log entries, or `null` if unknown.
     behind: Option<u64>,
-    /// Empty: not known, or an earlier one that does not tell it.
+    /// Empty if the version is unknown or too old to report itself.
     version: String,
 }
 
@@ -85,16 +85,16 @@ struct Nameserver {
 struct Tablet {
     endpoint: String,
     healthy: bool,
-    /// For how long it has been so.
+    /// The time since `healthy` last changed.
     age_ms: u64,
-    /// The partitions that it leads, and of which it has another replica.
+    /// The number of partitions that the tablet leads. `follows` counts its other replicas.
     leads: u32,
     follows: u32,
-    /// It is being emptied, or was.
+    /// Whether the tablet is being drained or has been drained.
     leaving: bool,
-    /// Why nobody can connect to it; empty: it can be reached, as far as is known.
+    /// The reason why connections to the tablet fail. Empty if no failure is known.
     unreachable: String,
-    /// Empty: not known, or an earlier one that does not tell it.
+    /// Empty if the version is unknown or too old to report itself.
     version: String,
 }
 
@@ -104,8 +104,8 @@ struct Shown {
     name: String,
     replicas: u32,
     partitions: Counts,
-    /// Its rows, the memory of all replicas in bytes, and the entries in its logs; `null`: not known of every
-    /// partition.
+    /// The row count. Like `memory` (bytes, all replicas) and `entries` (log entries), it is `null` unless every
+    /// partition has reported.
     rows: Option<u64>,
     memory: Option<u64>,
     entries: Option<u64>,
@@ -113,13 +113,13 @@ struct Shown {
 }
 
 impl Answer {
-    /// The number of partitions.
+    /// Returns the total number of partitions.
     pub fn number(&self) -> u32 {
         self.partitions.iter().sum()
     }
 }
 
-/// Makes the answer.
+/// Builds the response from the metadata, the leader's live data and the local view.
 pub(super) fn answer(state: &State, live: &Live, here: Here) -> Answer {
     let mut tables: Vec<(&Table, Counts)> = state
         .tables
@@ -158,12 +158,12 @@ pub(super) fn answer(state: &State, live: &Live, here: Here) -> Answer {
     }
 }
 
-/// The worst condition of a partition.
+/// Returns the index of the worst condition that any partition is in.
 fn worst(counts: &Counts) -> Option<usize> {
     counts.iter().rposition(|n| *n > 0)
 }
 
-/// The tablets that are sent, by address. Those that are offline are never left out for others.
+/// Returns the tablets to include, sorted by endpoint. Offline tablets take priority if the list is truncated.
 fn tablets(state: &State, live: &Live, now: u64) -> (Vec<TabletId>, Part<Tablet>) {
     let mut replicas: BTreeMap<TabletId, (u32, u32)> = BTreeMap::new();
     for partition in state.partitions.values() {
@@ -214,24 +214,24 @@ fn shown(live: &Live, table: &Table, partitions: Counts, map: Map) -> Shown {
 }
 
 fn nameservers(live: &Live, here: &Here) -> Vec<Nameserver> {
-    let told = !live.members.is_empty();
-    let members = if told { &live.members } else { &here.members };
+    let leader_replied = !live.members.is_empty();
+    let members = if leader_replied { &live.members } else { &here.members };
     let row = |m: &pb::MemberRow| Nameserver {
         endpoint: m.endpoint.clone(),
-        // Without an answer, nobody is known to lead a majority.
-        leads: told && m.leader,
+        // Without a reply from the leader, no nameserver is known to have a quorum.
+        leads: leader_replied && m.leader,
         votes: m.voter,
-        answers: told.then_some(m.answers),
+        answers: leader_replied.then_some(m.answers),
         behind: m.behind,
         version: here.versions.get(&m.endpoint).cloned().unwrap_or_default(),
     };
     members.iter().map(row).collect()
 }
 
-/// The age of the last scheduled backup, and the time between two, in seconds.
+/// Returns the age of the last scheduled backup and the backup interval, both in seconds.
 fn backup(state: &State, now: u64) -> Option<(u64, u64)> {
     let schedule = backups::schedule(state)?;
-    // Before the first one, the age of the schedule.
+    // Until the first backup succeeds, use the age of the schedule.
     let set = state.config.get(stela_meta_state::apply::BACKUP_SCHEDULE).map_or(0, |s| s.at);
     Some((now.saturating_sub(backups::last(state).max(set)) / 1000, schedule.every_s))
 }

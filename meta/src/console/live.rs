@@ -1,11 +1,13 @@
-//! What only the leading nameserver knows: offsets, numbers of rows, whether tablets and nameservers answer.
+//! Data that only the leading nameserver has: offsets, row counts, and the reachability of tablets and nameservers.
 //!
-//! It comes from the calls behind `showtable`, `showtablet` and `stela cluster members`, which the leading nameserver
-//! answers or another one forwards to it.
+//! The data comes from the RPCs behind `showtable`, `showtablet` and `stela cluster members`, which followers forward
+//! to the leader.
 //!
 //! **Invariants**
-//! * [`Live::ask`] returns after [`LEADER_TIMEOUT`] with what has arrived by then, and a reason if something is missing.
-//! * Of a reply only the figures are kept, so a cluster with many tables needs memory for one reply at a time.
+//! * [`Live::ask`] returns within [`LEADER_TIMEOUT`] with whatever has arrived, and with a reason if anything is
+//!   missing.
+//! * Only the statistics of each reply are kept, so that a cluster with many tables needs memory for only one reply at
+//!   a time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,49 +20,49 @@ use stela_types::wire;
 use tokio::time::{Instant, timeout_at};
 use tonic::Request;
 
-/// How long the leading nameserver may take.
+/// The total timeout for all requests to the leading nameserver.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The answers of the leading nameserver.
+/// The live status of the cluster, as reported by the leading nameserver.
 #[derive(Default, Debug)]
 pub(super) struct Live {
     pub partitions: BTreeMap<PartitionKey, Figures>,
-    /// Tablets that send heartbeats although nobody can connect to them, and the reason.
+    /// Tablets that send heartbeats but accept no connections, with the reason.
     pub unreachable: BTreeMap<TabletId, String>,
     /// The versions of the tablets.
     pub versions: BTreeMap<TabletId, String>,
-    /// The nameservers; empty: no nameserver answers as the one that leads a majority.
+    /// The nameservers. Empty if no leader with a quorum responded.
     pub members: Vec<pb::MemberRow>,
-    /// Why something is missing; `None`: nothing is.
+    /// The reason why some data is missing, or `None` if the data is complete.
     pub missing: Option<String>,
 }
 
-/// What tablets have reported about a partition.
+/// The statistics that tablets have reported for a partition.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub(super) struct Figures {
-    /// Its leader answers reads and writes.
+    /// Whether the leader serves reads and writes.
     pub serving: bool,
-    /// Why it has no leader; empty: it has one, or will have one soon.
+    /// The reason why the partition has no leader. Empty if it has one or will have one soon.
     pub waits: String,
-    /// The entries in its log; `None`: no replica has reported.
+    /// The number of entries in the longest log, or `None` if no replica has reported.
     pub offset: Option<u64>,
-    /// The rows of the replica with the longest log.
+    /// The row count of the replica with the longest log.
     pub rows: u64,
-    /// The memory of all its replicas, in bytes.
+    /// The memory used by all replicas, in bytes.
     pub memory: u64,
 }
 
 impl Live {
-    /// Asks the leading nameserver for everything.
+    /// Fetches the live status from the leading nameserver.
     pub async fn ask(service: &impl Nameserver) -> Self {
-        let until = Instant::now() + LEADER_TIMEOUT;
+        let deadline = Instant::now() + LEADER_TIMEOUT;
         let mut live = Self::default();
         let members = Box::pin(service.members(Request::new(pb::MembersRequest {})));
         let tablets = Box::pin(service.show_tablet(Request::new(pb::ShowTabletRequest {})));
         let (members, tablets, tables) = tokio::join!(
-            timeout_at(until, members),
-            timeout_at(until, tablets),
-            timeout_at(until, Box::pin(tables(service, &mut live.partitions))),
+            timeout_at(deadline, members),
+            timeout_at(deadline, tablets),
+            timeout_at(deadline, Box::pin(tables(service, &mut live.partitions))),
         );
         let members =
             within(members, |reply| &reply.status).map(|reply| live.members = reply.members);
@@ -78,7 +80,7 @@ impl Live {
         live
     }
 
-    /// What is known of the partitions of a table.
+    /// Returns the statistics of a table's partitions.
     pub fn partitions_of(&self, tid: TableId) -> impl Iterator<Item = &Figures> {
         let key = |pid| PartitionKey { tid, pid: PartitionId(pid) };
         self.partitions.range(key(0)..=key(u32::MAX)).map(|(_, figures)| figures)
@@ -98,7 +100,7 @@ enum LeaderRequestError {
 
 type Answered<T> = Result<Result<tonic::Response<T>, tonic::Status>, tokio::time::error::Elapsed>;
 
-/// The reply, or why there is none.
+/// Extracts a successful reply, or converts a timeout, RPC failure or rejection into an error.
 fn within<T>(
     answered: Answered<T>,
     status: impl FnOnce(&T) -> &Option<stela_proto::common::Status>,
@@ -109,7 +111,7 @@ fn within<T>(
     Ok(reply)
 }
 
-/// Asks for all tables, one part after the other.
+/// Fetches the statistics of all tables, page by page.
 async fn tables(
     service: &impl Nameserver,
     partitions: &mut BTreeMap<PartitionKey, Figures>,

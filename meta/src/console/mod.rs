@@ -1,13 +1,13 @@
 //! The console: a read-only page about the cluster, which every nameserver serves at `/console`.
 //!
-//! * `page/`: the page, as plain files that are compiled in. `test`: a test of it in a browser.
-//! * `answer`: the JSON that the page draws, from `partitions`, `operations` and `verdict` (the headline).
-//! * `live`: what only the leading nameserver knows. `remembered`: one answer serves many consoles.
+//! * `page/`: static files that are compiled into the binary. `test`: a browser test of the page.
+//! * `answer`: the JSON that the page renders, built from `partitions`, `operations` and `verdict` (the headline).
+//! * `live`: data that only the leading nameserver has. `remembered`: a response cache shared by all open consoles.
 //!
 //! **Invariants**
-//! * Nothing here changes the cluster.
-//! * The page loads nothing from other servers, and runs no script but its own files (`POLICY`).
-//! * `GET /console/data` answers without a leading nameserver too, with what this one knows.
+//! * The console never modifies the cluster.
+//! * The page loads nothing from other servers and runs only its own script files (`POLICY`).
+//! * `GET /console/data` also works without a leading nameserver, and then returns this nameserver's local view.
 
 mod answer;
 mod live;
@@ -37,11 +37,11 @@ use self::remembered::Remembered;
 use crate::group::Group;
 use crate::service::NameserverService;
 
-/// What the browser may load for the page.
+/// The Content Security Policy of the page.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
 
-/// The types of the files.
+/// The content types of the static files.
 const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
@@ -59,11 +59,11 @@ const FILES: [(&str, &str, &str); 9] = [
     ("/console/rates.js", SCRIPT, include_str!("page/rates.js")),
 ];
 
-/// The page and its data.
+/// Returns the routes for the page and its data.
 pub fn router(service: Arc<NameserverService>) -> Router {
-    let remembered = Arc::new(Remembered::default());
+    let cache = Arc::new(Remembered::default());
     let data = async move || {
-        let answer = remembered.get(Millis::now, Box::pin(make(&service))).await;
+        let answer = cache.get(Millis::now, Box::pin(make(&service))).await;
         ([(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")], answer)
     };
     let add = |router: Router, (path, kind, text)| {
@@ -78,13 +78,13 @@ fn file(kind: &'static str, text: &'static str) -> impl IntoResponse {
         (CONTENT_SECURITY_POLICY, POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (REFERRER_POLICY, "no-referrer"),
-        // After an upgrade, the page and its scripts must be of one version.
+        // The page and its scripts must come from the same version after an upgrade.
         (CACHE_CONTROL, "no-cache"),
     ];
     (headers, text)
 }
 
-/// The answer, and the number of partitions.
+/// Builds the JSON response, and returns it with the number of partitions.
 async fn make(service: &NameserverService) -> (Bytes, u32) {
     let live = Live::ask(service).await;
     let here = here(service.group());
@@ -93,7 +93,7 @@ async fn make(service: &NameserverService) -> (Bytes, u32) {
     (serde_json::to_vec(&answer).unwrap_or_default().into(), number)
 }
 
-/// What is known here without asking another nameserver.
+/// Collects the information that is available without contacting another nameserver.
 fn here(group: &Group) -> Here {
     let leader = group.leadership().borrow().leader.clone();
     let voters = group.voters();

@@ -1,6 +1,6 @@
-//! Operations and jobs that run, and the last ones that failed.
+//! Running and recently failed operations and jobs.
 //!
-//! **Invariant**: at most [`RUNNING`] and [`FAILED`] of them are sent. All are counted.
+//! **Invariant**: at most [`RUNNING`] running and [`FAILED`] failed operations are sent, but all are counted.
 
 use serde::Serialize;
 use stela_meta_state::job::Job;
@@ -8,17 +8,17 @@ use stela_meta_state::op::{Op, OpStatus};
 use stela_meta_state::state::State;
 use stela_types::ids::TabletId;
 
-/// The most open operations that are sent.
+/// The maximum number of unfinished operations in a response.
 const RUNNING: usize = 20;
-/// The most failed operations that are sent.
+/// The maximum number of failed operations in a response.
 const FAILED: usize = 10;
 
-/// Operations of one status.
+/// A truncated list of running or failed operations.
 #[derive(Serialize, PartialEq, Eq, Debug)]
 pub(super) struct Operations {
-    /// Some of them: the first ones that run, or the last ones that failed.
+    /// The first running operations, or the most recently failed ones.
     pub rows: Vec<Operation>,
-    /// The number of all.
+    /// The number of operations before truncation.
     pub all: usize,
 }
 
@@ -26,19 +26,19 @@ pub(super) struct Operations {
 #[derive(Serialize, PartialEq, Eq, Debug, Default)]
 pub(super) struct Operation {
     pub id: u64,
-    /// Its kind, as in `showopstatus`; of a job, its name in commands.
+    /// The kind as printed by `showopstatus`, or the command name of a job.
     pub kind: String,
     pub db: String,
     pub table: String,
-    /// Its partition; `null`: it belongs to none.
+    /// The partition, or `null` if the operation does not apply to one.
     pub pid: Option<u32>,
-    /// The tablet that it is about, and the other one, if there is one.
+    /// The affected tablets, including the destination if there is one.
     pub tablets: Vec<String>,
-    /// The task that runs or has failed, or the progress of a job.
+    /// The running or failed task, or the progress of a job.
     pub task: String,
-    /// For how long it has run, or since when it has ended, in seconds; `null`: it waits for others.
+    /// The seconds since the operation started or, if finished, since it ended. `null` while it is queued.
     pub age_s: Option<u64>,
-    /// Why it failed.
+    /// The reason for the failure.
     pub why: String,
 }
 
@@ -49,8 +49,8 @@ enum Recorded<'a> {
     Job(u64, &'a Job),
 }
 
-/// The open operations, those that have begun first, and the failed ones, the last one first. `now` is in seconds since
-/// 1970.
+/// Returns the unfinished operations (running before queued) and the failed operations (newest first). `now` is Unix
+/// time in seconds.
 pub(super) fn operations(state: &State, now: u64) -> (Operations, Operations) {
     let ops = state.ops.iter().map(|(id, op)| Recorded::Op(id.0, op));
     let jobs = state.jobs.iter().map(|(id, job)| Recorded::Job(id.0, job));
@@ -59,8 +59,8 @@ pub(super) fn operations(state: &State, now: u64) -> (Operations, Operations) {
     let running = with(OpStatus::Doing).chain(with(OpStatus::Inited)).collect();
     let mut failed: Vec<Recorded> = with(OpStatus::Failed).collect();
     failed.sort_by_key(|r| std::cmp::Reverse(r.times().1));
-    let first = |recorded: Vec<Recorded>, most| Operations {
-        rows: recorded.iter().take(most).map(|r| r.show(state, now)).collect(),
+    let first = |recorded: Vec<Recorded>, limit| Operations {
+        rows: recorded.iter().take(limit).map(|r| r.show(state, now)).collect(),
         all: recorded.len(),
     };
     (first(running, RUNNING), first(failed, FAILED))
@@ -74,7 +74,7 @@ impl Recorded<'_> {
         }
     }
 
-    /// When it began and ended, in seconds since 1970; 0: it has not.
+    /// Returns the start and end as Unix time in seconds. Each is 0 until it has happened.
     fn times(self) -> (u64, u64) {
         match self {
             Self::Op(_, op) => (op.start, op.end),

@@ -1,9 +1,10 @@
-//! How each partition is, and where its replicas are: the squares of the map.
+//! The health and replica placement of each partition, which the console draws as the squares of a map.
 //!
 //! **Invariants**
-//! * Whether a partition is served is what its leader has reported to the leading nameserver. Only without such a
-//!   report is it concluded from the metadata.
-//! * At most [`SQUARES`] partitions and [`REASONS`] reasons are described, tables with trouble first. All are counted.
+//! * Whether a partition is served is taken from its leader's report to the leading nameserver. Only without a report
+//!   is it inferred from the metadata.
+//! * At most [`SQUARES`] partitions and [`REASONS`] reasons are included, unhealthy tables first. All partitions are
+//!   counted.
 
 use std::collections::BTreeMap;
 
@@ -14,26 +15,26 @@ use stela_types::schema::Table;
 
 use super::live::{Figures, Live};
 
-/// The most partitions that are described.
+/// The maximum number of partitions described in a response.
 const SQUARES: usize = 4_000;
-/// The most reasons that are sent.
+/// The maximum number of reasons in a response.
 const REASONS: usize = 100;
 
-/// How a partition is. The number is its character in [`Map::states`].
+/// The health of a partition. The discriminant is its digit in [`Map::states`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Condition {
-    /// It is served, and all its replicas are in sync.
+    /// The partition is served, and all replicas are in sync.
     Whole = 0,
-    /// It is served, and a replica is missing or not in sync.
+    /// The partition is served, but a replica is missing or out of sync.
     Short = 1,
-    /// Its leader does not serve yet: it loads, or waits for other replicas.
+    /// The leader is not serving yet, because it is loading or waiting for other replicas.
     Starting = 2,
-    /// No replica leads.
+    /// The partition has no leader.
     Leaderless = 3,
 }
 
 impl Condition {
-    /// Its name among the figures.
+    /// Returns the metric label.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Whole => "whole",
@@ -43,7 +44,7 @@ impl Condition {
         }
     }
 
-    /// How a partition is by the metadata alone.
+    /// Infers the health of a partition from the metadata alone.
     pub(crate) fn of(state: &State, partition: &Partition) -> Self {
         match state.leader_runs(partition) && !partition.copies_unknown {
             false => Self::Leaderless,
@@ -58,80 +59,80 @@ impl Condition {
 /// The number of partitions in each [`Condition`].
 pub(super) type Counts = [u32; 4];
 
-/// The partitions of a table, in their order. The lists end early if there are too many.
+/// The partitions of a table, in order. The lists are truncated if there are too many partitions.
 #[derive(Serialize, PartialEq, Eq, Debug, Default)]
 pub(super) struct Map {
-    /// A digit for each partition: its [`Condition`].
+    /// One digit per partition, which encodes its [`Condition`].
     pub states: String,
-    /// Its tablets by their place in the list of tablets, the leader first. `-1 - n` is tablet `n` without a copy in
-    /// sync.
+    /// The replicas of each partition as indexes into the tablet list, leader first. `-1 - n` means that the replica on
+    /// tablet `n` is out of sync.
     pub replicas: Vec<Vec<i64>>,
-    /// The entries in its log; `null`: not known.
+    /// The number of log entries of each partition, or `null` if unknown.
     pub offsets: Vec<Option<u64>>,
-    /// Reasons that the rest does not show: the partition, and a text.
+    /// Explanations that the other fields do not convey, as partition ID and text.
     pub reasons: Vec<(u32, String)>,
 }
 
-/// How a partition is.
+/// Returns the health of a partition, preferring the reported statistics to the metadata.
 pub(super) fn condition(
     state: &State,
     partition: &Partition,
-    figures: Option<&Figures>,
+    stats: Option<&Figures>,
 ) -> Condition {
     let runs = state.leader_runs(partition) && !partition.copies_unknown;
-    let waits = figures.is_some_and(|f| !f.waits.is_empty());
-    if !figures.map_or(runs, |f| f.serving) {
+    let waits = stats.is_some_and(|f| !f.waits.is_empty());
+    if !stats.map_or(runs, |f| f.serving) {
         return if runs && !waits { Condition::Starting } else { Condition::Leaderless };
     }
-    let whole = partition.replicas.iter().all(|r| is_in_sync(state, partition, r.tablet));
-    if whole { Condition::Whole } else { Condition::Short }
+    let all_in_sync = partition.replicas.iter().all(|r| is_in_sync(state, partition, r.tablet));
+    if all_in_sync { Condition::Whole } else { Condition::Short }
 }
 
-/// Whether that replica is in the in-sync set as the run that its tablet has now, and nothing speaks against its copy.
+/// Returns whether the replica is a trusted member of the in-sync set under its tablet's current incarnation.
 fn is_in_sync(state: &State, partition: &Partition, tablet: TabletId) -> bool {
     let run = state.tablets.get(&tablet).map(|t| t.incarnation);
     state.is_alive(partition, tablet)
         && partition.member(tablet).is_some_and(|m| !m.untrusted && Some(m.incarnation) == run)
 }
 
-/// Counts the partitions of a table.
+/// Counts the partitions of a table by health.
 pub(super) fn count(state: &State, live: &Live, tid: TableId) -> Counts {
     let mut counts = Counts::default();
     for (pid, partition) in state.partitions_of(tid) {
-        let figures = live.partitions.get(&PartitionKey { tid, pid });
-        counts[condition(state, partition, figures) as usize] += 1;
+        let stats = live.partitions.get(&PartitionKey { tid, pid });
+        counts[condition(state, partition, stats) as usize] += 1;
     }
     counts
 }
 
-/// Describes partitions until there are too many.
+/// Builds the partition maps of successive tables until the size limits are reached.
 pub(super) struct Mapper<'a> {
     state: &'a State,
     live: &'a Live,
-    /// The place of each tablet in the list of tablets.
+    /// The index of each tablet in the tablet list.
     tablets: BTreeMap<TabletId, i64>,
     squares: usize,
     reasons: usize,
 }
 
 impl<'a> Mapper<'a> {
-    /// `tablets`: those that are sent, in their order.
+    /// `tablets` lists the tablets of the response, in order.
     pub fn new(state: &'a State, live: &'a Live, tablets: &[TabletId]) -> Self {
         let tablets = tablets.iter().copied().zip(0..).collect();
         Self { state, live, tablets, squares: SQUARES, reasons: REASONS }
     }
 
-    /// The partitions of the next table.
+    /// Builds the partition map of the next table.
     pub fn map(&mut self, table: &Table) -> Map {
         let mut map = Map::default();
         let tid = table.tid;
         for (pid, partition) in self.state.partitions_of(tid).take(self.squares) {
-            let figures = self.live.partitions.get(&PartitionKey { tid, pid });
-            let condition = condition(self.state, partition, figures);
+            let stats = self.live.partitions.get(&PartitionKey { tid, pid });
+            let condition = condition(self.state, partition, stats);
             map.states.push(char::from(b'0' + condition as u8));
             map.replicas.push(self.replicas(partition));
-            map.offsets.push(figures.and_then(|f| f.offset));
-            let reason = self.reason(partition, figures);
+            map.offsets.push(stats.and_then(|f| f.offset));
+            let reason = self.reason(partition, stats);
             if condition != Condition::Whole && !reason.is_empty() && self.reasons > 0 {
                 self.reasons -= 1;
                 map.reasons.push((pid.0, reason));
@@ -142,7 +143,7 @@ impl<'a> Mapper<'a> {
     }
 
     fn replicas(&self, partition: &Partition) -> Vec<i64> {
-        // A tablet that is not sent has the place behind the last one.
+        // A tablet that is omitted from the response gets the index after the last one.
         let unknown = i64::try_from(self.tablets.len()).unwrap_or(i64::MAX - 1);
         let place = |tablet| {
             let place = self.tablets.get(&tablet).copied().unwrap_or(unknown);
@@ -152,8 +153,8 @@ impl<'a> Mapper<'a> {
         std::iter::once(partition.leader).chain(others).map(place).collect()
     }
 
-    fn reason(&self, partition: &Partition, figures: Option<&Figures>) -> String {
-        let waits = figures.map(|f| f.waits.clone()).filter(|waits| !waits.is_empty());
+    fn reason(&self, partition: &Partition, stats: Option<&Figures>) -> String {
+        let waits = stats.map(|f| f.waits.clone()).filter(|waits| !waits.is_empty());
         let doubts = partition.replicas.iter().filter_map(|r| {
             let why = match partition.doubt(r.tablet) {
                 Some(doubt) => doubt.text(),

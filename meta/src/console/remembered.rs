@@ -1,22 +1,24 @@
-//! The last answer, for all consoles that ask at about the same time.
+//! Caches the last response for consoles that poll at about the same time.
 //!
-//! **Invariant**: one answer is made at a time. Who asks meanwhile gets it too, so many consoles cost as much as one.
+//! **Invariant**: only one response is built at a time. Concurrent requests share it, so many consoles cost no more
+//! than one.
 
 use bytes::Bytes;
 use stela_common::clock::{Millis, ms};
 use tokio::sync::Mutex;
 
-/// The shortest time for which an answer is used again, ms.
+/// The minimum time for which a response is cached.
 const SHORTEST: u64 = 1_000;
-/// It is longer by 1 ms for this many partitions, as their answer costs more.
+/// The TTL grows by 1 ms for every this many partitions, because larger responses cost more to build.
 const PARTITIONS: u64 = 20;
 
-/// An answer, and until when it is used.
+/// The cached response and its expiry time.
 #[derive(Default)]
 pub(super) struct Remembered(Mutex<Option<(Millis, Bytes)>>);
 
 impl Remembered {
-    /// The last answer if it is new enough, or the one that `make` makes, with the number of partitions in it.
+    /// Returns the cached response if it has not expired. Otherwise awaits `make`, which yields a new response and its
+    /// partition count.
     pub async fn get(
         &self,
         now: impl Fn() -> Millis,
@@ -29,7 +31,7 @@ impl Remembered {
             return answer.clone();
         }
         let (answer, partitions) = make.await;
-        // The time begins when the answer is made, however long that took: others have waited for it.
+        // The TTL starts after the response is built, so that requests that waited for it can use it.
         let until = now().plus(ms(SHORTEST + u64::from(partitions) / PARTITIONS));
         *last = Some((until, answer.clone()));
         answer
@@ -44,10 +46,10 @@ mod tests {
 
     #[tokio::test]
     async fn whoever_asks_within_a_second_gets_the_same_answer() {
-        let (remembered, made, time) = (Remembered::default(), Cell::new(0), Cell::new(0));
+        let (cache, made, time) = (Remembered::default(), Cell::new(0), Cell::new(0));
         let now = || Millis(time.get());
         let ask = || {
-            remembered.get(now, async {
+            cache.get(now, async {
                 time.set(time.get() + 5_000);
                 tokio::task::yield_now().await;
                 made.set(made.get() + 1);

@@ -1,4 +1,4 @@
-//! Tests of the JSON, on metadata that was made by commands.
+//! Tests of the console's JSON, using metadata built from commands.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ fn apply(state: &mut State, command: Command) -> Reply {
     state.apply(index, &Batch { commands: vec![proposal] }).remove(0)
 }
 
-/// Tablets `a:1`, `a:2` and so on.
+/// Registers the tablets `a:1`, `a:2` and so on.
 fn tablets(state: &mut State, number: u64) -> Vec<TabletId> {
     let register = |n: u64| Register {
         endpoint: format!("a:{n}"),
@@ -41,7 +41,7 @@ fn create(state: &mut State, name: &str, placement: Vec<Vec<TabletId>>) {
     assert!(matches!(reply, Reply::Created(_)), "{reply:?}");
 }
 
-/// Every partition is served, with 10 entries.
+/// Returns a live status in which every partition is served and has 10 entries.
 fn live(state: &State) -> Live {
     let figures =
         Figures { serving: true, offset: Some(10), rows: 8, memory: 96, ..Default::default() };

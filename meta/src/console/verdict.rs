@@ -1,47 +1,47 @@
-//! The headline of the console: whether all is well, in words, and if not what is wrong.
+//! The console's headline, which summarizes the health of the cluster in words.
 //!
-//! **Invariant**: the worst problem comes first. Each has its own sentence, and none is left out.
+//! **Invariant**: every problem gets its own sentence, and the most severe comes first.
 
 use serde::Serialize;
 
 use super::partitions::{Condition, Counts};
 
-/// How bad something is.
+/// The severity of a problem.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Debug)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Level {
-    /// All is well.
+    /// The cluster is healthy.
     Good,
-    /// Rows can be read and written, but less can fail than should.
+    /// Rows can be read and written, but fault tolerance is reduced.
     Warning,
-    /// Some rows cannot be read or written, or nothing fails over.
+    /// Some rows cannot be read or written, or failover is impossible.
     Bad,
 }
 
-/// What is known about the cluster as a whole.
+/// The cluster-wide facts from which the headline is derived.
 #[derive(Default, Debug, Clone)]
 pub(super) struct Facts {
-    /// This nameserver is no member of a group yet, for this reason.
+    /// The reason why this nameserver is not yet a member of a Raft group.
     pub waiting: Option<String>,
-    /// No nameserver is known to lead a majority.
+    /// Whether no nameserver is known to lead with a quorum.
     pub no_leader: bool,
-    /// Why the leading nameserver has not told everything.
+    /// The reason why data from the leading nameserver is incomplete.
     pub missing: Option<String>,
-    /// The partitions of all tables.
+    /// The partitions of all tables, counted by health.
     pub partitions: Counts,
-    /// Why a partition has no leader.
+    /// The reason why one of the leaderless partitions has no leader.
     pub obstacle: Option<String>,
-    /// The tablets that are online.
+    /// The number of online tablets.
     pub tablets: usize,
     /// Tablets that are offline.
     pub offline: Vec<String>,
-    /// Tablets that send heartbeats, and to which nobody can connect.
+    /// Tablets that send heartbeats but accept no connections.
     pub unreachable: Vec<String>,
-    /// Nameservers that do not answer.
+    /// Nameservers that do not respond.
     pub silent: Vec<String>,
-    /// `auto_failover` is off.
+    /// Whether `auto_failover` is off.
     pub manual: bool,
-    /// The age of the last backup, if that is more than twice as long as the schedule says, in seconds.
+    /// The age of the last backup in seconds, if it exceeds twice the scheduled interval.
     pub late_backup: Option<u64>,
 }
 
@@ -55,7 +55,7 @@ pub(super) struct Verdict {
     pub more: Vec<String>,
 }
 
-/// What is said about partitions that are not whole: about one, and about more.
+/// The severity and the singular and plural message for each kind of unhealthy partition.
 const TROUBLE: [(Condition, Level, [&str; 2]); 3] = [
     (
         Condition::Leaderless,
@@ -83,7 +83,7 @@ const TROUBLE: [(Condition, Level, [&str; 2]); 3] = [
     ),
 ];
 
-/// What to say about that.
+/// Derives the headline and the list of further problems from `facts`.
 pub(super) fn verdict(facts: &Facts) -> Verdict {
     let mut problems = problems(facts);
     problems.sort_by_key(|(level, _)| std::cmp::Reverse(*level));
@@ -113,7 +113,7 @@ fn problems(facts: &Facts) -> Vec<(Level, String)> {
     group(facts).into_iter().chain(servers).chain(partitions(facts)).collect()
 }
 
-/// About the group of nameservers.
+/// Returns the problem with the nameserver group, if any.
 fn group(facts: &Facts) -> Option<(Level, String)> {
     if let Some(why) = &facts.waiting {
         let text = format!("This nameserver is not a member of a cluster yet: {why}.");
@@ -128,7 +128,7 @@ fn group(facts: &Facts) -> Option<(Level, String)> {
     Some((Level::Warning, format!("Some figures are missing: {why}.")))
 }
 
-/// About partitions.
+/// Returns the problems with partitions.
 fn partitions(facts: &Facts) -> Vec<(Level, String)> {
     let why = facts.obstacle.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
     let some = TROUBLE.iter().filter(|(condition, ..)| facts.partitions[*condition as usize] > 0);
@@ -140,38 +140,38 @@ fn partitions(facts: &Facts) -> Vec<(Level, String)> {
     .collect()
 }
 
-/// About tablets, nameservers, settings and backups.
+/// Returns the problems with tablets, nameservers, settings and backups.
 fn servers(facts: &Facts) -> Vec<String> {
-    let mut said = Vec::new();
+    let mut messages = Vec::new();
     if !facts.offline.is_empty() {
         let text = counted(facts.offline.len(), ["# tablet is offline", "# tablets are offline"]);
-        said.push(format!("{text}: {}.", names(&facts.offline)));
+        messages.push(format!("{text}: {}.", names(&facts.offline)));
     }
     let unreachable = facts.unreachable.iter().take(3);
-    said.extend(unreachable.map(|why| format!("Nobody can connect to the tablet at {why}.")));
+    messages.extend(unreachable.map(|why| format!("Nobody can connect to the tablet at {why}.")));
     if !facts.silent.is_empty() {
         let text = ["# nameserver does not answer", "# nameservers do not answer"];
-        said.push(format!("{}: {}.", counted(facts.silent.len(), text), names(&facts.silent)));
+        messages.push(format!("{}: {}.", counted(facts.silent.len(), text), names(&facts.silent)));
     }
     if facts.tablets + facts.offline.len() == 0 && facts.waiting.is_none() {
-        said.push("No tablet has registered yet, so there is no place for tables.".into());
+        messages.push("No tablet has registered yet, so there is no place for tables.".into());
     }
     if facts.manual {
-        said.push("auto_failover is off: if a tablet fails, an operator has to act.".into());
+        messages.push("auto_failover is off: if a tablet fails, an operator has to act.".into());
     }
     if let Some(age) = facts.late_backup {
         let age = match age / 60 {
             minutes @ 0..120 => counted(minutes as usize, ["# minute", "# minutes"]),
             minutes => counted((minutes / 60) as usize, ["# hour", "# hours"]),
         };
-        said.push(format!(
+        messages.push(format!(
             "The last backup is {age} old, more than twice as long as the schedule says."
         ));
     }
-    said
+    messages
 }
 
-/// The first text for one and the second for any other number, which takes the place of `#`: 1,000.
+/// Selects the singular or plural text, and replaces `#` with `n` formatted like `1,000`.
 fn counted(n: usize, [one, many]: [&str; 2]) -> String {
     let digits = n.to_string();
     let mut number = String::new();
@@ -184,7 +184,7 @@ fn counted(n: usize, [one, many]: [&str; 2]) -> String {
     if n == 1 { one } else { many }.replace('#', &number)
 }
 
-/// The first names, and how many follow.
+/// Lists the first three names and the number of remaining ones.
 fn names(all: &[String]) -> String {
     let first = all[..all.len().min(3)].join(", ");
     if all.len() > 3 { format!("{first} and {} more", all.len() - 3) } else { first }

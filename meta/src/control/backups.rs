@@ -1,7 +1,7 @@
-//! Makes backups by the schedule that is part of the metadata, as long as this nameserver is the active controller.
+//! Runs the backup schedule stored in the metadata while this nameserver is the active controller.
 //!
-//! A successor continues the backup of a nameserver that has failed. Credentials come from the environment of the
-//! nameservers, so they are not in the metadata. Now and then, the newest backup is restored for a test.
+//! If the controller fails, its successor resumes the backup. Credentials come from the nameservers' environment, so
+//! that they are not stored in the metadata. The newest backup is periodically verified by a test restore.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,33 +24,34 @@ use stela_meta_state::state::State;
 
 use super::Control;
 
-/// How often it is checked whether a backup is due.
+/// The interval at which the schedule is checked.
 const LOOK: Duration = Duration::from_secs(5);
-/// How often the progress is recorded.
+/// The interval at which progress is recorded.
 const NOTE: Duration = Duration::from_secs(10);
-/// The pause after a failure, and the longest one.
+/// The initial and the maximum retry delay after a failure.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
 
-/// When and where backups are made.
+/// The backup schedule and destination.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Schedule {
-    /// The place.
+    /// The backup location.
     pub to: String,
-    /// The time from one to the next, s.
+    /// The interval between backups, in seconds.
     pub every_s: u64,
-    /// How many are kept; 0: all.
+    /// The number of backups to retain. 0 retains all.
     pub keep: usize,
-    /// The log is kept, so that any moment can be restored.
+    /// Whether the log is archived for point-in-time restore.
     pub log: bool,
-    /// The time from one rehearsal to the next, s; 0: there are none.
+    /// The interval between test restores, in seconds. `None` disables them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rehearse_s: Option<u64>,
-    /// An admin has set it, so that the hashes of passwords are saved; `None`: it was set by an earlier version.
+    /// Whether an admin set the schedule, in which case password hashes are backed up. `None` if an earlier version set
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by_admin: Option<bool>,
 }
 
-/// A schedule as it is stored when somebody sets it.
+/// Returns the schedule JSON to store, with `by_admin` overwritten by the caller's actual role.
 #[must_use]
 pub fn set_by(value: &str, is_admin: bool) -> String {
     let Ok(schedule) = serde_json::from_str::<Schedule>(value) else { return value.to_owned() };
@@ -58,19 +59,19 @@ pub fn set_by(value: &str, is_admin: bool) -> String {
     serde_json::to_string(&schedule).unwrap_or_default()
 }
 
-/// The schedule; `None`: there is none.
+/// Returns the backup schedule, if one is set.
 #[must_use]
 pub fn schedule(state: &State) -> Option<Schedule> {
     serde_json::from_str(&state.config.get(BACKUP_SCHEDULE)?.value).ok()
 }
 
-/// The time of the last scheduled backup that succeeded, ms since 1970; 0: none has.
+/// Returns the time of the last successful scheduled backup as Unix time in ms, or 0 if there is none.
 #[must_use]
 pub fn last(state: &State) -> u64 {
     state.config.get(BACKUP_LAST).and_then(|last| last.value.parse().ok()).unwrap_or(0)
 }
 
-/// Whether a backup is due at a time, ms since 1970.
+/// Returns whether a backup is due at `now`, which is Unix time in ms.
 fn is_due(schedule: &Schedule, last: u64, now: u64) -> bool {
     now >= last.saturating_add(schedule.every_s.saturating_mul(1000))
 }
@@ -79,20 +80,20 @@ fn noted<T: DeserializeOwned>(state: &State, key: &str) -> Option<T> {
     serde_json::from_str(&state.config.get(key)?.value).ok()
 }
 
-/// The last backup of the whole cluster, whoever made it.
+/// Returns the last full-cluster backup, whether scheduled or manual.
 #[must_use]
 pub fn made(state: &State) -> Option<Made> {
     noted(state, BACKUP_MADE)
 }
 
-/// The last backup that was restored for a test.
+/// Returns the last backup that was verified by a test restore.
 #[must_use]
 pub fn proven(state: &State) -> Option<Proven> {
     noted(state, BACKUP_PROVEN)
 }
 
-/// How old the last scheduled backup is that succeeded, in seconds; before the first one, the schedule. `None`: there is
-/// neither.
+/// Returns the age in seconds of the last successful scheduled backup or, before the first one, of the schedule.
+/// Returns `None` if neither exists.
 #[must_use]
 pub fn age(state: &State, now: u64) -> Option<u64> {
     let set = state.config.get(BACKUP_SCHEDULE).map_or(0, |setting| setting.at);
@@ -101,7 +102,7 @@ pub fn age(state: &State, now: u64) -> Option<u64> {
 
 pub(super) async fn keep(control: Arc<Control>) {
     let control = &control;
-    let mut pause = PAUSE.0;
+    let mut retry_delay = PAUSE.0;
     let mut failed: Option<(Schedule, Instant)> = None;
     loop {
         tokio::time::sleep(LOOK).await;
@@ -110,31 +111,31 @@ pub(super) async fn keep(control: Arc<Control>) {
             continue;
         };
         match &failed {
-            // Another place is tried at once.
+            // The retry delay applies only while the schedule is unchanged.
             Some((same, again)) if *same == schedule && Instant::now() < *again => continue,
-            Some((same, _)) if *same != schedule => pause = PAUSE.0,
+            Some((same, _)) if *same != schedule => retry_delay = PAUSE.0,
             _ => {}
         }
         match Box::pin(make(control, &schedule)).await {
             Ok(time) => {
-                pause = PAUSE.0;
+                retry_delay = PAUSE.0;
                 let (key, value, by) = (BACKUP_LAST.into(), time.to_string(), String::new());
                 propose(control, Command::SetConfig { key, value, by }).await;
                 note(control, &schedule, OpStatus::Done, String::new(), String::new()).await;
             }
             Err(e) => {
-                tracing::error!(error = %e, to = schedule.to, again_s = pause.as_secs(), "a scheduled backup failed");
+                tracing::error!(error = %e, to = schedule.to, again_s = retry_delay.as_secs(), "a scheduled backup failed");
                 note(control, &schedule, OpStatus::Failed, String::new(), e.to_string()).await;
-                failed = Some((schedule, Instant::now() + pause));
-                pause = (pause * 2).min(PAUSE.1);
+                failed = Some((schedule, Instant::now() + retry_delay));
+                retry_delay = (retry_delay * 2).min(PAUSE.1);
             }
         }
     }
 }
 
-/// Restores the newest backup for a test, when that is due.
+/// Periodically verifies the newest backup with a test restore.
 pub(super) async fn rehearse(control: Arc<Control>) {
-    let (mut pause, mut succeeded) = (PAUSE.0, 0);
+    let (mut retry_delay, mut succeeded) = (PAUSE.0, 0);
     loop {
         tokio::time::sleep(LOOK).await;
         let (schedule, tested, last) = control.group.store().read(|state| {
@@ -144,20 +145,20 @@ pub(super) async fn rehearse(control: Arc<Control>) {
         else {
             continue;
         };
-        // The cluster may not have noted it.
+        // The last success may not have been recorded in the metadata.
         let tested = tested.max(succeeded);
         if last == 0 || wall_ms() < tested.saturating_add(every.saturating_mul(1000)) {
             continue;
         }
         match Box::pin(test(&control, &schedule)).await {
             Ok(found) => {
-                (pause, succeeded) = (PAUSE.0, wall_ms());
+                (retry_delay, succeeded) = (PAUSE.0, wall_ms());
                 tracing::info!(found.partitions, found.rows, "the newest backup can be restored");
             }
             Err(e) => {
-                tracing::error!(error = %e, to = schedule.to, again_s = pause.as_secs(), "the newest backup is not proven to restore");
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(PAUSE.1);
+                tracing::error!(error = %e, to = schedule.to, again_s = retry_delay.as_secs(), "test restore of the newest backup failed");
+                tokio::time::sleep(retry_delay).await;
+                retry_delay = (retry_delay * 2).min(PAUSE.1);
             }
         }
     }
@@ -169,7 +170,7 @@ async fn test(control: &Control, schedule: &Schedule) -> Result<Rehearsed, Error
     rehearse::rehearse(&client, &place, &newest, &|_| {}).await
 }
 
-/// A client of this cluster, and the place for its backups.
+/// Connects a client to this cluster and opens the backup location.
 async fn open(control: &Control, schedule: &Schedule) -> Result<(Client, Place), Error> {
     let members = control.group.members().into_iter().map(|(_, endpoint)| endpoint);
     let options = Options {
@@ -181,7 +182,8 @@ async fn open(control: &Control, schedule: &Schedule) -> Result<(Client, Place),
 }
 
 async fn propose(control: &Control, command: Command) {
-    // The next one says it again, and a controller that cannot propose is replaced.
+    // Errors are ignored: the next proposal records the same information, and a controller that cannot propose is
+    // replaced.
     let _ = control.group.propose(command, None).await;
 }
 
@@ -190,20 +192,20 @@ async fn note(control: &Control, schedule: &Schedule, status: OpStatus, task: St
     propose(control, Command::NoteBackup { place, status, task, why }).await;
 }
 
-/// Makes a backup, and deletes those that are not kept. Returns the time of which it has the state.
+/// Creates a backup and prunes those beyond the retention count. Returns the point in time that the backup captures.
 async fn make(control: &Control, schedule: &Schedule) -> Result<u64, Error> {
     let (client, place) = open(control, schedule).await?;
-    let is_closed = control.group.store().read(|state| state.access().on);
+    let auth_enabled = control.group.store().read(|state| state.access().on);
     let wanted = Wanted {
         log: schedule.log,
         scheduled: true,
-        without_passwords: is_closed && schedule.by_admin != Some(true),
+        without_passwords: auth_enabled && schedule.by_admin != Some(true),
         ..Wanted::default()
     };
     let done = Mutex::new(BackupProgress::default());
     let show = |progress| *done.lock() = progress;
     let made = Box::pin(create::create(&client, &place, &wanted, &show));
-    let told = async {
+    let report_progress = async {
         loop {
             let BackupProgress { done, partitions, .. } = *done.lock();
             note(control, schedule, OpStatus::Doing, format!("{done}/{partitions}"), String::new())
@@ -211,26 +213,26 @@ async fn make(control: &Control, schedule: &Schedule) -> Result<u64, Error> {
             tokio::time::sleep(NOTE).await;
         }
     };
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let backup = tokio::select! {
         made = made => made?,
-        () = told => unreachable!("it goes on until the backup is made"),
+        () = report_progress => unreachable!("it goes on until the backup is made"),
     };
     tracing::info!(
         name = backup.name,
         bytes = backup.bytes(),
-        ms = begun.elapsed().as_millis(),
+        ms = started_at.elapsed().as_millis(),
         "a scheduled backup was made"
     );
     if schedule.keep > 0
         && let Err(e) = prune(&place, &backup, schedule.keep).await
     {
-        tracing::warn!(error = %e, to = schedule.to, "old backups are not deleted");
+        tracing::warn!(error = %e, to = schedule.to, "failed to delete old backups");
     }
     Ok(backup.time)
 }
 
-/// Deletes older backups that the schedule has made.
+/// Deletes the scheduled backups that exceed the retention count.
 async fn prune(place: &Place, newest: &Backup, keep: usize) -> Result<(), Error> {
     let surplus = keep::surplus(keep::list(place).await?, keep, Some(&newest.id));
     if !surplus.is_empty() {

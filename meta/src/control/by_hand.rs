@@ -1,11 +1,12 @@
-//! Elections that operators order although writes may be lost (R16). Until such an election is settled, the planner elects
-//! nobody for its partition.
+//! Manual elections, which an operator requests although writes may be lost (R16). While one is in progress, the
+//! planner elects no leader for that partition.
 //!
 //! **Invariants**
-//! * A leader that serves is replaced only after it has surrendered (R12): it neither reads nor acknowledges any more.
+//! * A serving leader is replaced only after it has surrendered, that is, stopped serving reads and acknowledging
+//!   writes (R12).
 //! * The tablet of the old leader gets no lease while the election is proposed (R17).
 //!
-//! Pure, except for [`Turn`].
+//! This module is pure, except for [`Turn`].
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -17,23 +18,23 @@ use stela_types::ids::{Epoch, PartitionKey, TabletId};
 
 use super::Control;
 
-/// What happens to the old leader of a partition.
+/// The state of a partition's old leader during a manual election.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Old {
-    /// It may lead for now: the election waits for something else.
+    /// The old leader may keep leading, because the election is waiting for something else.
     Leads,
-    /// It must surrender this epoch.
+    /// The old leader must surrender this epoch.
     Surrenders(TabletId, Epoch),
-    /// Its tablet gets no lease, as the election is proposed.
+    /// The election is being proposed, so the old leader's tablet gets no lease.
     Replaced(TabletId),
 }
 
-/// The elections that are under way. They are forgotten with the role of the active controller.
+/// The manual elections in progress. They are discarded when this nameserver loses the controller role.
 #[derive(Debug, Default)]
 pub struct ByHand(BTreeMap<PartitionKey, Old>);
 
 impl ByHand {
-    /// An operator elects the next leader of that partition. Returns `false` if such an election is under way.
+    /// Starts a manual election for the partition. Returns `false` if one is already in progress.
     pub fn begin(&mut self, key: PartitionKey) -> bool {
         match self.0.entry(key) {
             Entry::Vacant(vacant) => {
@@ -44,34 +45,34 @@ impl ByHand {
         }
     }
 
-    /// The election is settled.
+    /// Ends the partition's manual election.
     pub fn end(&mut self, key: PartitionKey) {
         self.0.remove(&key);
     }
 
-    /// The next step of an election that is under way.
+    /// Advances a manual election by setting the state of the old leader.
     ///
     /// # Errors
-    /// It was forgotten.
+    /// Returns `NotLeader` if the election was discarded with the controller role.
     pub fn step(&mut self, key: PartitionKey, old: Old) -> Result<(), Refusal> {
         let known = self.0.get_mut(&key).ok_or(Code::NotLeader)?;
         *known = old;
         Ok(())
     }
 
-    /// Whether an operator decides who leads that partition.
+    /// Returns whether a manual election is in progress for the partition.
     #[must_use]
     pub fn decides(&self, key: PartitionKey) -> bool {
         self.0.contains_key(&key)
     }
 
-    /// Whether that tablet gets no lease.
+    /// Returns whether a manual election requires withholding the tablet's lease.
     #[must_use]
     pub fn denies(&self, tablet: TabletId) -> bool {
         self.0.values().any(|old| *old == Old::Replaced(tablet))
     }
 
-    /// The leaders that must surrender.
+    /// Returns the leaders that must surrender.
     pub fn drains(&self) -> impl Iterator<Item = Drain> + '_ {
         self.0.iter().filter_map(|(key, old)| match *old {
             Old::Surrenders(leader, epoch) => Some(Drain { key: *key, leader, epoch }),
@@ -80,17 +81,17 @@ impl ByHand {
     }
 }
 
-/// One election by hand. It is over when this is dropped, whatever came of it.
+/// A guard for one manual election. Dropping it ends the election, regardless of the outcome.
 pub struct Turn {
     control: Arc<Control>,
     key: PartitionKey,
 }
 
 impl Turn {
-    /// An operator elects the next leader of that partition.
+    /// Starts a manual election for the partition.
     ///
     /// # Errors
-    /// Another such election is under way.
+    /// Returns `Busy` if another manual election of the partition is in progress.
     pub fn begin(control: &Arc<Control>, key: PartitionKey) -> Result<Self, Refusal> {
         if control.note(|volatile, _| volatile.by_hand().begin(key)) {
             return Ok(Self { control: control.clone(), key });
@@ -103,7 +104,7 @@ impl Turn {
 impl Drop for Turn {
     fn drop(&mut self) {
         self.control.note(|volatile, _| volatile.by_hand().end(self.key));
-        // A leader that has surrendered in vain must be elected again.
+        // If the leader surrendered but was not replaced, the planner must elect it again.
         self.control.signs.send_replace(());
     }
 }

@@ -1,9 +1,9 @@
-//! The time that the cluster agrees on: that of the middle one of all clocks, this nameserver's and the tablets'.
+//! The cluster time: the median of the clocks of this nameserver and all tablets.
 //!
-//! Rows expire by this time, so a single wrong clock decides nothing. Of two clocks the slower one counts: a row that
-//! expires late does no harm, while one that expires early is lost.
+//! Rows expire by this time, so a single skewed clock has no effect. With an even number of clocks the slower median is
+//! used, because expiring a row late is harmless, while expiring it early loses data.
 //!
-//! The time is an input.
+//! This module is pure: the time is an input.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,14 +11,14 @@ use std::time::Duration;
 use stela_common::clock::Millis;
 use stela_types::ids::TabletId;
 
-/// A clock that was not heard for this long does not count.
+/// A clock sample older than this is ignored.
 const OLD: Duration = Duration::from_secs(10);
-/// A clock that differs by more than this is reported, ms.
+/// A clock skew above this threshold is logged.
 const WRONG: u64 = 5_000;
-/// It is reported again after this.
+/// The interval at which the same skewed clock is logged again.
 const AGAIN: Duration = Duration::from_secs(60);
 
-/// The clocks of the tablets, compared with that of this nameserver.
+/// The offsets of the tablets' clocks from this nameserver's clock.
 #[derive(Debug, Default)]
 pub struct Clocks {
     tablets: BTreeMap<TabletId, Clock>,
@@ -26,28 +26,28 @@ pub struct Clocks {
 
 #[derive(Debug)]
 struct Clock {
-    /// How far it is ahead of this nameserver's, ms.
+    /// How far the clock is ahead of this nameserver's, in ms.
     ahead: i64,
     heard: Millis,
-    /// When it is reported next, if it is wrong.
+    /// The earliest time at which a skew is logged again.
     says: Millis,
 }
 
 impl Clocks {
-    /// A tablet sent its wall time. `wall` is that of this nameserver.
-    pub fn heard(&mut self, tablet: TabletId, said: u64, wall: u64, now: Millis) {
+    /// Records a tablet's wall-clock time. `wall` is the wall-clock time of this nameserver.
+    pub fn heard(&mut self, tablet: TabletId, tablet_wall: u64, wall: u64, now: Millis) {
         let clock = self.tablets.entry(tablet).or_insert(Clock { ahead: 0, heard: now, says: now });
-        clock.ahead = said.wrapping_sub(wall).cast_signed();
+        clock.ahead = tablet_wall.wrapping_sub(wall).cast_signed();
         clock.heard = now;
     }
 
-    /// The time of the cluster, in ms since 1970.
+    /// Returns the cluster time as Unix time in ms.
     #[must_use]
     pub fn time(&self, wall: u64, now: Millis) -> u64 {
         wall.saturating_add_signed(self.middle(now))
     }
 
-    /// How far the middle clock is ahead of this nameserver's.
+    /// Returns how far the median clock is ahead of this nameserver's, in ms.
     fn middle(&self, now: Millis) -> i64 {
         let present = self.tablets.values().filter(|c| now.since(c.heard) <= OLD);
         let mut ahead: Vec<i64> = present.map(|c| c.ahead).chain([0]).collect();
@@ -55,16 +55,16 @@ impl Clocks {
         ahead[(ahead.len() - 1) / 2]
     }
 
-    /// How far the clock of a tablet is ahead of the time of the cluster, in ms, if that is to be reported now.
+    /// Returns how far a tablet's clock is ahead of the cluster time in ms, if the skew should be logged now.
     pub fn wrong(&mut self, tablet: TabletId, now: Millis) -> Option<i64> {
-        let middle = self.middle(now);
+        let median = self.middle(now);
         let clock = self.tablets.get_mut(&tablet)?;
-        let ahead = clock.ahead.saturating_sub(middle);
-        let due = ahead.unsigned_abs() > WRONG && clock.says <= now;
-        if due {
+        let ahead = clock.ahead.saturating_sub(median);
+        let should_warn = ahead.unsigned_abs() > WRONG && clock.says <= now;
+        if should_warn {
             clock.says = now.plus(AGAIN);
         }
-        due.then_some(ahead)
+        should_warn.then_some(ahead)
     }
 }
 
@@ -93,7 +93,7 @@ mod tests {
             (&[HOURS, 3], 3),
             (&[HOURS, -HOURS], 0),
             (&[HOURS, 0, 2], 0),
-            // It is this nameserver that is wrong.
+            // This nameserver's own clock is skewed.
             (&[-HOURS, -HOURS + 5, -HOURS + 9], -HOURS + 5),
         ] {
             let time = clocks(ahead).time(WALL, Millis(200));

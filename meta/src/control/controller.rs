@@ -1,12 +1,11 @@
-//! The active controller: taking the role over, the planning passes, and losing the role.
+//! The lifecycle of the active controller: acquiring the role, running planning passes, and losing the role.
 //!
 //! **Invariants**
-//! * The role begins when the controller epoch is committed, with an empty volatile state: no tablet is judged by its
-//!   silence for a lease and a tenth (R17).
-//! * Each pass that has something to do confirms first that this nameserver leads, and then plans again on the state
-//!   that it sees.
-//! * The role ends when leadership moves, and also when the outcome of a proposal is unknown. The command that takes
-//!   the role over again is behind that proposal in the log, which settles its outcome.
+//! * The role starts with an empty volatile state once the controller epoch is committed. No tablet is declared offline
+//!   for missing heartbeats during the first 1.1 lease periods (R17).
+//! * A pass that produces commands first confirms Raft leadership, and then plans again on the confirmed state.
+//! * The role ends when leadership moves, and also when the outcome of a proposal is unknown. The command that
+//!   reacquires the role follows that proposal in the log, which resolves its outcome.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,18 +24,20 @@ use super::{ActiveController, Control, PULSE, backups, execute, level, reachabil
 use crate::group::Committed;
 use crate::group::{Leadership, ProposeError};
 
-/// The most commands in one entry.
+/// The maximum number of commands in one log entry.
 const BATCH: usize = 2_000;
-/// After a pass that took longer, planning rests for some times as long, but at most for the longest pause.
+/// After a pass that takes longer than this, the planner sleeps for `THROTTLE_FACTOR` times the duration of the pass,
+/// up to `MAX_THROTTLE_DELAY`.
 const SHORT: Duration = Duration::from_millis(1);
 const REST: u32 = 3;
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
-/// The outcome of a proposal is unknown: the role ends although this nameserver still leads the group.
+/// Signals that the outcome of a proposal is unknown, which ends the controller role even if this nameserver is still
+/// the Raft leader.
 #[derive(Debug)]
 struct Unsettled;
 
-/// Takes the role over whenever this nameserver leads, until the process stops.
+/// Acquires the controller role whenever this nameserver becomes the Raft leader, until the process stops.
 pub(super) async fn run(control: Arc<Control>) {
     let stop = control.group.stop();
     let mut leadership = control.group.leadership();
@@ -57,7 +58,7 @@ pub(super) async fn run(control: Arc<Control>) {
 }
 
 async fn deposed(leadership: &mut watch::Receiver<Leadership>, term: u64) {
-    // An error means that the process stops.
+    // An error means that the process is stopping.
     let _ = leadership.wait_for(|l| !l.here || l.term != term).await;
 }
 
@@ -66,7 +67,7 @@ async fn active(control: &Arc<Control>) -> Unsettled {
     control.forget();
     control.active.send_replace(Some(ActiveController { epoch }));
     tracing::info!(epoch, "became controller");
-    // It ends with this controller, and its work never delays a pulse.
+    // Background tasks are aborted when the role ends, and never delay a tick.
     let mut background = JoinSet::new();
     background.spawn(backups::keep(control.clone()));
     background.spawn(backups::rehearse(control.clone()));
@@ -78,7 +79,8 @@ async fn active(control: &Arc<Control>) -> Unsettled {
     }
 }
 
-/// Commits a controller epoch. Everything that earlier controllers proposed is applied by then, or never will be.
+/// Commits a new controller epoch. By then, every proposal of an earlier controller has either been applied or never
+/// will be.
 async fn take_over(control: &Control) -> u64 {
     loop {
         let node = control.group.node().unwrap_or(NodeId(0));
@@ -89,13 +91,13 @@ async fn take_over(control: &Control) -> u64 {
             },
             Err(e) => tracing::warn!(error = %e, "cannot take over as controller yet"),
         }
-        // It no longer leads or has no quorum. The caller learns that by itself.
+        // This nameserver has lost leadership or its quorum. The caller detects that and cancels this loop.
         tokio::time::sleep(PULSE).await;
     }
 }
 
-/// Checks timeouts, and probes suspected tablets again. It runs apart from the passes, so that it continues while a
-/// pass waits for the group: a gap here means that the whole process was paused.
+/// Checks timeouts and probes suspected tablets again. This loop is separate from the planning passes, so that it keeps
+/// running while a pass waits for Raft. A gap between ticks therefore means that the entire process was paused.
 async fn pulse(control: &Arc<Control>) {
     let mut ticks = tokio::time::interval(PULSE);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -124,26 +126,26 @@ async fn pulse(control: &Arc<Control>) {
     }
 }
 
-/// Plans whenever there is news from tablets, a timeout is due, or something was applied that decisions depend on.
+/// Runs a planning pass whenever a tablet reports a change, a timeout expires, or relevant metadata changes.
 async fn passes(control: &Arc<Control>) -> Unsettled {
-    let (mut signs, mut applied) = (control.signs.subscribe(), control.group.store().watch());
-    let mut looked = *applied.borrow_and_update();
+    let (mut wakeup, mut applied) = (control.signs.subscribe(), control.group.store().watch());
+    let mut checked_index = *applied.borrow_and_update();
     loop {
         let planned = match pass(control).await {
             Ok(planned) => planned,
             Err(unsettled) => return unsettled,
         };
         execute::execute(control);
-        // With thousands of partitions a pass takes milliseconds: one for all news of a moment is enough.
+        // With thousands of partitions a pass takes milliseconds, so a burst of events is coalesced into one pass.
         if planned > SHORT {
             tokio::time::sleep((planned * REST).min(LONGEST_PAUSE)).await;
         }
         loop {
             tokio::select! {
-                _ = signs.changed() => break,
+                _ = wakeup.changed() => break,
                 _ = applied.changed() => {}
             }
-            let since = std::mem::replace(&mut looked, *applied.borrow_and_update());
+            let since = std::mem::replace(&mut checked_index, *applied.borrow_and_update());
             if matter(control, since) {
                 break;
             }
@@ -151,8 +153,8 @@ async fn passes(control: &Arc<Control>) -> Unsettled {
     }
 }
 
-/// Returns whether anything has changed since that index that decisions depend on. Forgets what is about dropped
-/// objects.
+/// Returns whether any metadata that affects planning has changed after index `since`. Also prunes the volatile state
+/// of dropped objects.
 fn matter(control: &Control, since: u64) -> bool {
     let Some(keys) = control.group.store().changed_since(since) else {
         control.note(|volatile, state| volatile.prune(state));
@@ -182,16 +184,17 @@ fn matter(control: &Control, since: u64) -> bool {
     })
 }
 
-/// One pass. If there is nothing to do, it reads the state only and needs no round. Returns how long the planning took.
+/// Runs one planning pass and returns how long planning took. A pass without commands only reads local state and needs
+/// no Raft round.
 async fn pass(control: &Arc<Control>) -> Result<Duration, Unsettled> {
-    let begun = Instant::now();
-    let (commands, orders) = control.note(|volatile, state| {
+    let started_at = Instant::now();
+    let (commands, has_drains) = control.note(|volatile, state| {
         volatile.watch_dropped(state, wall_ms(), Millis::now());
         let commands = volatile.plan(state, Millis::now());
         (commands, volatile.drains().next().is_some())
     });
-    let planned = begun.elapsed();
-    if orders {
+    let planned = started_at.elapsed();
+    if has_drains {
         control.orders.send_replace(());
     }
     if commands.is_empty() || control.group.confirm().await.is_err() {
@@ -201,31 +204,31 @@ async fn pass(control: &Arc<Control>) -> Result<Duration, Unsettled> {
         let commands = volatile.plan(state, Millis::now());
         volatile.deny_leases(state, &commands);
         for (partition, leader) in volatile.passed_over(state, &commands) {
-            tracing::warn!(%partition, leader, "the leader does not begin to serve: electing another one");
+            tracing::warn!(%partition, leader, "the leader did not start serving in time; electing another one");
         }
         commands
     });
-    let carried_out = carry_out(control, &commands).await;
-    if carried_out.is_ok() {
+    let result = carry_out(control, &commands).await;
+    if result.is_ok() {
         control.volatile.lock().allow_leases();
     }
-    carried_out.map(|()| planned)
+    result.map(|()| planned)
 }
 
-/// Proposes the commands in order, in as few entries as possible. Commands that were certainly not proposed are left to
-/// the next pass.
+/// Proposes the commands in order, in as few entries as possible. Commands that were definitely not proposed are left
+/// to the next pass.
 async fn carry_out(control: &Control, mut commands: &[Command]) -> Result<(), Unsettled> {
-    let mut most = BATCH;
+    let mut batch_size = BATCH;
     while !commands.is_empty() {
-        let (some, rest) = commands.split_at(most.min(commands.len()));
-        let steps = failpoints::pass(&control.group, some, When::Before);
-        match control.group.propose_batch(some.to_vec()).await {
+        let (batch, rest) = commands.split_at(batch_size.min(commands.len()));
+        let steps = failpoints::pass(&control.group, batch, When::Before);
+        match control.group.propose_batch(batch.to_vec()).await {
             Ok(Committed { reply: replies, index }) => {
                 failpoints::pass_again(&steps, When::After);
-                report(control, some, &replies, index);
+                report(control, batch, &replies, index);
                 commands = rest;
             }
-            Err(ProposeError::TooLarge { .. }) if some.len() > 1 => most = some.len() / 2,
+            Err(ProposeError::TooLarge { .. }) if batch.len() > 1 => batch_size = batch.len() / 2,
             Err(ProposeError::Unknown) => {
                 tracing::warn!(
                     commands = commands.len(),
@@ -246,7 +249,7 @@ fn report(control: &Control, commands: &[Command], replies: &[Reply], index: u64
     for (command, reply) in commands.iter().zip(replies) {
         match (command, reply.refusal()) {
             (_, Some(refusal)) => {
-                tracing::debug!(index, ?command, %refusal, "a command was refused, as the state has changed since it was planned")
+                tracing::debug!(index, ?command, %refusal, "command rejected because the state changed after it was planned")
             }
             (Command::Offline { tablet, .. }, None) => {
                 let run = control.run_of(*tablet);
@@ -280,7 +283,7 @@ fn report(control: &Control, commands: &[Command], replies: &[Reply], index: u64
                 tracing::info!(index, %job, status = status.word(), why, "a job has ended");
             }
             (Command::EndSwitch { key, why, .. }, None) => {
-                tracing::warn!(index, partition = %key, why, "a planned switch was given up");
+                tracing::warn!(index, partition = %key, why, "a planned switch was aborted");
             }
             _ => {}
         }

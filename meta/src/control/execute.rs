@@ -1,8 +1,8 @@
-//! Operations that consist of a call to a tablet: `makesnapshot`, and filling an index.
+//! Operations that consist of an RPC to a tablet: `makesnapshot` and index backfill.
 //!
-//! Invariant: level-triggered, like the planner. The tablet is called as long as the operation is open by the state and
-//! no call is under way here. A tablet that is called twice makes another snapshot, or finds all rows in the index,
-//! which does no harm.
+//! Like the planner, this module is level-triggered: the tablet is called whenever the metadata shows the operation as
+//! running and no call is in flight. Duplicate calls are harmless, because they only create another snapshot or find
+//! all rows already indexed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,25 +25,25 @@ use tonic::transport::Endpoint;
 use super::Control;
 use super::failpoints::{self, When};
 
-/// A tablet that is alive accepts a connection within this time.
+/// The timeout for connecting to a tablet.
 const CONNECT: Duration = Duration::from_millis(1500);
-/// A large snapshot takes minutes; an operation is given up after ten.
+/// A large snapshot takes minutes. The operation fails after this timeout.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
-/// Filling an index from a large partition takes hours at most. After this the call is repeated.
+/// Backfilling the index of a large partition can take hours. The call is retried after this timeout.
 const FILLING: Duration = Duration::from_secs(86_400);
-/// A tablet that answers no ping for this long is not alive.
+/// The interval and the timeout of HTTP/2 keep-alive pings.
 const ALIVE: Duration = Duration::from_secs(5);
-/// A leader that cannot fill an index yet is asked again after this.
+/// The delay before retrying a leader that cannot backfill the index yet.
 const PAUSE: Duration = Duration::from_millis(300);
 
-/// The calls that are under way.
+/// The operations that have a call in flight.
 #[derive(Default)]
 pub(super) struct Calls(Mutex<BTreeSet<OpId>>);
 
 /// The call that an operation needs.
 enum Call {
     MakeSnapshot,
-    /// For this version of the table.
+    /// Backfills the indexes of this table version.
     FillIndex(u32),
 }
 
@@ -60,7 +60,7 @@ enum CallError {
     Rejected(Refusal),
 }
 
-/// Starts the calls that are due and not under way.
+/// Starts the required calls that are not already in flight.
 pub(super) fn execute(control: &Arc<Control>) {
     for (op, key, endpoint, call) in control.group.store().read(wanted) {
         if !control.calls.0.lock().insert(op) {
@@ -80,7 +80,7 @@ pub(super) fn execute(control: &Arc<Control>) {
             let (status, why) = match made {
                 Ok(()) => (OpStatus::Done, String::new()),
                 Err(why) if kind == OpKind::AddIndex => {
-                    // The leader of that moment is asked again, until the operation is cancelled.
+                    // Retry with whichever tablet then leads, until the operation is cancelled.
                     tracing::info!(%op, %key, %why, "an index is not filled yet");
                     tokio::time::sleep(PAUSE).await;
                     control.calls.0.lock().remove(&op);
@@ -131,12 +131,12 @@ async fn ask(
     call: &Call,
 ) -> Result<(), CallError> {
     let address = Endpoint::from_shared(format!("http://{endpoint}"))?;
-    let patience = match call {
+    let timeout = match call {
         Call::MakeSnapshot => SNAPSHOT_TIMEOUT,
         Call::FillIndex(_) => FILLING,
     };
-    let address = address.connect_timeout(CONNECT).timeout(patience);
-    // The keep-alive ends a call to a tablet that has disappeared.
+    let address = address.connect_timeout(CONNECT).timeout(timeout);
+    // The keep-alive aborts a call to a tablet that has disappeared.
     let address = address.http2_keep_alive_interval(ALIVE).keep_alive_timeout(ALIVE);
     let channel = secure::connect(&address).await.map(|channel| channel.for_cluster(cluster_id));
     let tablet = TabletClient::new(

@@ -1,5 +1,5 @@
-//! Named failpoints between the steps of an operation: before a step is proposed, and after it was applied. A drill
-//! kills the nameserver at each of them (D17).
+//! Named failpoints between the steps of an operation: before a step is proposed, and after it is applied. Drill D17
+//! kills the nameserver at each of them.
 
 use stela_common::failpoint;
 use stela_meta_state::command::{ChangeInSync, Command};
@@ -8,16 +8,16 @@ use stela_meta_state::state::State;
 
 use crate::group::Group;
 
-/// Before or after a step.
+/// The position of a failpoint relative to its step.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum When {
-    /// It is decided and not proposed yet.
+    /// The step is decided but not yet proposed.
     Before,
-    /// It is applied, and nothing has followed from it yet.
+    /// The step is applied, but nothing has acted on it yet.
     After,
 }
 
-/// Passes the failpoints of these commands. Their operations are looked up in the state.
+/// Evaluates the failpoints of these commands and returns their step names. The operations are looked up in the state.
 pub(crate) fn pass<'a>(
     group: &Group,
     commands: impl IntoIterator<Item = &'a Command>,
@@ -34,7 +34,7 @@ pub(crate) fn pass<'a>(
     names
 }
 
-/// Passes failpoints whose names are known already, as their operations may be gone from the state.
+/// Evaluates failpoints by the names returned earlier, because their operations may no longer be in the state.
 pub(crate) fn pass_again(names: &[String], when: When) {
     for name in names {
         failpoint::pass(|| Some(format!("{name}.{}", word(when))));
@@ -48,7 +48,7 @@ fn word(when: When) -> &'static str {
     }
 }
 
-/// The name of a command's step; `None`: it belongs to no operation.
+/// Returns the step name of a command, or `None` if the command is not part of an operation.
 fn step(state: &State, command: &Command) -> Option<String> {
     let kind = |op| state.ops.get(op).map(|op| op.kind.word());
     Some(match command {

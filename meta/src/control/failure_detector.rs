@@ -1,18 +1,18 @@
-//! The failure detector: which tablets are alive, by their heartbeats and by handshakes with their ports.
+//! The failure detector, which tracks tablet liveness using heartbeats and port probes.
 //!
 //! **Invariants**
-//! * A tablet is judged by its silence only after `lease * 1.1` has passed since it was last heard, since this
-//!   nameserver became controller, and since this nameserver last noticed that it had itself been paused (R17). A
-//!   tablet that has a lease was heard before, so its lease is over by then.
-//! * The fast path needs a stream that broke or never came, *and* a handshake made afterwards (R18). The result of a
-//!   handshake is forgotten when a new stream opens, and when this nameserver was paused for longer than a heartbeat
-//!   interval. (The contacts are as old as the nameserver's process, so no stream in them can have ended because its
-//!   listener was replaced.)
-//! * Signs of life of one run say nothing about another run.
-//! * A tablet that neither confirms an update nor makes progress with it within [`CONFIRMS`] counts as silent, even if it
-//!   sends heartbeats: it does not know its assignments, and would otherwise be shown as healthy for ever.
+//! * A tablet counts as silent only once `lease * 1.1` has passed since the latest of three events: its last heartbeat,
+//!   this nameserver becoming controller, and this nameserver detecting that it was itself paused (R17). Leases are
+//!   granted only in response to heartbeats, so the tablet's lease has expired by then.
+//! * The fast path requires a stream that broke or never opened, *and* a later failed probe (R18). A probe result is
+//!   discarded when a new stream opens, or when this nameserver was paused for longer than a heartbeat interval. (This
+//!   state does not outlive the nameserver process, so no recorded stream can have ended because the listener was
+//!   replaced.)
+//! * Liveness is tracked per incarnation.
+//! * A tablet that neither acknowledges an update nor makes progress on it within [`CONFIRMS`] counts as silent, even
+//!   if it sends heartbeats. It does not know its assignments, and would otherwise appear healthy forever.
 //!
-//! Pure: the time is an input.
+//! This module is pure: the time is an input.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,67 +24,68 @@ use stela_types::ids::{Incarnation, TabletId};
 
 use super::PULSE;
 
-/// A tablet may take this long to carry out an update.
+/// How long a tablet may take to apply an update without reporting progress.
 pub const CONFIRMS: Duration = Duration::from_secs(10);
 
-/// Intervals.
+/// The controller's timeouts and intervals.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {
-    /// The length of a lease for the tablet, from the moment at which it sent the heartbeat.
+    /// The lease duration as the tablet counts it, from the time it sent the heartbeat.
     pub lease: Duration,
     /// The interval between heartbeats of a tablet.
     pub heartbeat: Duration,
-    /// The replicas of a tablet that is offline for this long are rebuilt on others; zero: never.
+    /// How long a tablet may be offline before its replicas are rebuilt on other tablets. Zero disables rebuilding.
     pub replace_after: Duration,
-    /// A dropped table can be brought back for this long.
+    /// How long a dropped table can still be restored.
     pub drop_keep: Duration,
 }
 
 impl Timing {
-    /// These two in ms; nothing is rebuilt elsewhere, and a dropped table is gone.
+    /// Creates a timing from a lease and a heartbeat interval in ms. Rebuilding replicas and restoring dropped tables
+    /// are disabled.
     #[must_use]
     pub const fn new(lease: u64, heartbeat: u64) -> Self {
         let (replace_after, drop_keep) = (Duration::ZERO, Duration::ZERO);
         Self { lease: ms(lease), heartbeat: ms(heartbeat), replace_after, drop_keep }
     }
 
-    /// The length of a lease for the nameserver that grants it.
+    /// Returns the lease duration as the granting nameserver counts it, which includes a 10% margin.
     #[must_use]
     pub fn granted(&self) -> Duration {
         self.lease + self.lease / 10
     }
 
-    /// A tablet that was heard within this time can be given a role.
+    /// Returns how recent a tablet's last heartbeat must be for the tablet to be given a role.
     fn lately(&self) -> Duration {
         self.lease / 2
     }
 }
 
-/// The number of a heartbeat stream. It is never reused in a process.
+/// The ID of a heartbeat stream, unique within this process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct StreamId(pub u64);
 
-/// One run of a tablet.
+/// The liveness state of one tablet incarnation.
 #[derive(Clone, Copy, Debug)]
 struct Contact {
     incarnation: Incarnation,
     heard: Millis,
     /// The open stream.
     stream: Option<StreamId>,
-    /// It had a stream, which ended.
+    /// Whether the tablet had a stream that has ended.
     ended: bool,
-    /// A handshake after that found the port closed or another run.
+    /// Whether a later probe found the port closed or used by another incarnation.
     refused: bool,
-    /// The first index that it was sent and has not confirmed, and when it was sent or last made progress.
+    /// The first unacknowledged update index, and the time when it was sent or last made progress.
     owes: Option<(u64, Millis)>,
-    /// What it reported last of its progress with that.
+    /// The last progress that the tablet reported for that update.
     progress: u64,
 }
 
 impl Contact {
-    /// Returns whether it must be probed: its stream ended, or it has had enough time to open one.
-    fn suspect(&self, now: Millis, waits: Duration) -> bool {
-        self.stream.is_none() && (self.ended || now.since(self.heard) > waits)
+    /// Returns whether the tablet must be probed, because its stream ended or it did not open one in time.
+    fn suspect(&self, now: Millis, open_timeout: Duration) -> bool {
+        self.stream.is_none() && (self.ended || now.since(self.heard) > open_timeout)
     }
 
     fn is_stuck(&self, now: Millis) -> bool {
@@ -92,23 +93,23 @@ impl Contact {
     }
 }
 
-/// The contacts with all tablets.
+/// Tracks the liveness of all tablets.
 #[derive(Debug)]
 pub struct FailureDetector {
     timing: Timing,
     contacts: BTreeMap<TabletId, Contact>,
-    /// Silence before this moment does not count.
+    /// Silence before this time is ignored.
     since: Millis,
-    /// The last tick.
+    /// The time of the last tick.
     ticked: Millis,
-    /// When this nameserver last noticed that it had been paused for longer than a heartbeat interval.
+    /// The time when this nameserver last detected that it had been paused for longer than a heartbeat interval.
     awake: Millis,
-    /// The tablets that were registered before this nameserver became controller are known.
+    /// Whether the tablets that registered before this nameserver became controller have been added.
     acquainted: bool,
 }
 
 impl FailureDetector {
-    /// The state of a nameserver that becomes controller at `now` and has heard no tablet.
+    /// Creates the detector of a nameserver that becomes controller at `now` and has received no heartbeats.
     #[must_use]
     pub fn new(timing: Timing, now: Millis) -> Self {
         Self {
@@ -121,12 +122,12 @@ impl FailureDetector {
         }
     }
 
-    /// Notes the time. Called every [`PULSE`]: a gap means that this nameserver was paused and could not receive
-    /// heartbeats. Returns whether all tablets get their full time again (R19).
+    /// Advances the time. This is called every [`PULSE`], so a longer gap means that this nameserver was paused and
+    /// could not receive heartbeats. Returns whether the grace period of all tablets was restarted (R19).
     pub fn tick(&mut self, now: Millis) -> bool {
         let gap = now.since(self.ticked);
         self.ticked = now;
-        // A late tick is no pause, however short the lease is.
+        // A slightly late tick does not count as a pause, however short the lease is.
         let gap = if gap > 2 * PULSE { gap } else { Duration::ZERO };
         let long = gap > self.timing.lease / 2;
         if long {
@@ -139,12 +140,12 @@ impl FailureDetector {
         long
     }
 
-    /// A run is registered, which is a sign of life and ends the run before it.
+    /// Records a registration, which counts as a heartbeat and replaces the previous incarnation.
     pub fn registered(&mut self, tablet: TabletId, incarnation: Incarnation, now: Millis) {
         self.contact(tablet, incarnation, now).heard = now;
     }
 
-    /// A stream of a registered run opens with its first heartbeat.
+    /// Records that a registered incarnation opened a stream with its first heartbeat.
     pub fn opened(
         &mut self,
         tablet: TabletId,
@@ -159,14 +160,14 @@ impl FailureDetector {
         }
     }
 
-    /// A run was sent an update up to that index.
+    /// Records that updates up to `index` were sent to an incarnation.
     pub fn told(&mut self, tablet: TabletId, incarnation: Incarnation, index: u64, now: Millis) {
         if let Some(contact) = self.known(tablet, incarnation) {
             contact.owes.get_or_insert((index, now));
         }
     }
 
-    /// A run has carried out all updates up to that index.
+    /// Records that an incarnation has applied all updates up to `index`.
     pub fn confirmed(&mut self, tablet: TabletId, incarnation: Incarnation, index: u64) {
         if let Some(contact) = self.known(tablet, incarnation)
             && contact.owes.is_some_and(|(told, _)| told <= index)
@@ -175,7 +176,8 @@ impl FailureDetector {
         }
     }
 
-    /// A run reports how far it is with an update. One that makes progress is not stuck, however slow its disk is.
+    /// Records an incarnation's progress on an update. A tablet that makes progress is not stuck, however slow its disk
+    /// is.
     pub fn progressed(
         &mut self,
         tablet: TabletId,
@@ -191,14 +193,14 @@ impl FailureDetector {
         }
     }
 
-    /// Returns whether a tablet fails to confirm an update.
+    /// Returns whether a tablet has failed to acknowledge an update in time.
     #[must_use]
     pub fn is_stuck(&self, tablet: TabletId, now: Millis) -> bool {
         self.contacts.get(&tablet).is_some_and(|c| c.is_stuck(now))
     }
 
-    /// A heartbeat arrived on a stream of the registered run. If no stream is open, this becomes the current one: of
-    /// two streams that were open at the same time, the closed one may have been noted last.
+    /// Records a heartbeat of the registered incarnation. If no stream is open, `stream` becomes the current one,
+    /// because of two overlapping streams the one that has since closed may have been recorded last.
     pub fn heard(&mut self, tablet: TabletId, stream: StreamId, now: Millis) {
         let Some(contact) = self.contacts.get_mut(&tablet) else { return };
         if contact.stream.is_none() {
@@ -209,7 +211,8 @@ impl FailureDetector {
         }
     }
 
-    /// A stream ended. Returns whether it was the tablet's current one, which must be probed now.
+    /// Records the end of a stream. Returns whether it was the tablet's current stream, in which case the tablet must
+    /// be probed.
     pub fn closed(&mut self, tablet: TabletId, stream: StreamId) -> bool {
         let Some(contact) = self.contacts.get_mut(&tablet).filter(|c| c.stream == Some(stream))
         else {
@@ -220,22 +223,24 @@ impl FailureDetector {
         true
     }
 
-    /// A handshake that began at `begun` with a [suspect](Self::suspects) found its port closed or another run. It does
-    /// not count if this nameserver has been paused since (R18).
-    pub fn refused(&mut self, tablet: TabletId, incarnation: Incarnation, begun: Millis) {
-        if begun < self.awake {
+    /// Records that a probe of a [suspect](Self::suspects) found the port closed or used by another incarnation. The
+    /// result is ignored if this nameserver was paused after `started_at` (R18).
+    pub fn refused(&mut self, tablet: TabletId, incarnation: Incarnation, started_at: Millis) {
+        if started_at < self.awake {
             return;
         }
-        let waits = self.timing.heartbeat * 2;
+        let open_timeout = self.timing.heartbeat * 2;
         let ticked = self.ticked;
-        let suspect = |c: &&mut Contact| c.incarnation == incarnation && c.suspect(ticked, waits);
+        let suspect =
+            |c: &&mut Contact| c.incarnation == incarnation && c.suspect(ticked, open_timeout);
         if let Some(contact) = self.contacts.get_mut(&tablet).filter(suspect) {
             contact.refused = true;
         }
     }
 
-    /// Runs that must be probed. Their stream ended, or they have not opened one within two heartbeat intervals, as
-    /// live tablets do when the controller changes. Runs that a handshake found gone are left out.
+    /// Returns the incarnations that must be probed. Either their stream ended, or they did not open one within two
+    /// heartbeat intervals, as live tablets do after a controller change. Incarnations that a probe already found dead
+    /// are excluded.
     #[must_use]
     pub fn suspects(&self) -> Vec<(TabletId, Incarnation)> {
         let suspect = |(id, c): (&TabletId, &Contact)| {
@@ -245,9 +250,9 @@ impl FailureDetector {
         self.contacts.iter().filter_map(suspect).collect()
     }
 
-    /// Adds every registered run. A run that registers while this nameserver is controller has a full lease to be
-    /// heard, whichever nameserver took its registration, and even if the answer was lost. For runs of before, the time
-    /// starts when this nameserver became controller.
+    /// Starts tracking every registered incarnation. One that registers while this nameserver is controller gets a full
+    /// lease to send a heartbeat, regardless of which nameserver handled the registration and even if the reply was
+    /// lost. For earlier registrations, the time counts from when this nameserver became controller.
     pub fn acquaint(&mut self, state: &State, now: Millis) {
         let known = if self.acquainted { now } else { self.since };
         for (id, tablet) in &state.tablets {
@@ -256,7 +261,7 @@ impl FailureDetector {
         self.acquainted = true;
     }
 
-    /// The observations of every registered tablet.
+    /// Returns the liveness of every registered tablet.
     #[must_use]
     pub fn seen(&self, state: &State, now: Millis) -> BTreeMap<TabletId, Seen> {
         state
@@ -266,7 +271,7 @@ impl FailureDetector {
             .collect()
     }
 
-    /// The observations of that run.
+    /// Returns the liveness of one incarnation.
     #[must_use]
     pub fn seen_as(&self, tablet: TabletId, incarnation: Incarnation, now: Millis) -> Seen {
         let contact = self.contacts.get(&tablet).filter(|c| c.incarnation == incarnation);
@@ -280,12 +285,12 @@ impl FailureDetector {
         }
     }
 
-    /// The contact of that run, unless another run has replaced it.
+    /// Returns the state of an incarnation, unless another incarnation has replaced it.
     fn known(&mut self, tablet: TabletId, incarnation: Incarnation) -> Option<&mut Contact> {
         self.contacts.get_mut(&tablet).filter(|c| c.incarnation == incarnation)
     }
 
-    /// The contact of that run. It replaces the contact of another run.
+    /// Returns or creates the state of an incarnation, replacing that of any other incarnation.
     fn contact(&mut self, tablet: TabletId, incarnation: Incarnation, now: Millis) -> &mut Contact {
         let fresh = Contact {
             incarnation,
@@ -407,14 +412,13 @@ mod tests {
         assert!(!seen(&detector, 10).refused);
         detector.refused(T, RUN, ms(0));
         assert!(seen(&detector, 10).refused && detector.suspects().is_empty());
-        // It comes back.
+        // The tablet reconnects.
         detector.opened(T, RUN, StreamId(2), ms(20));
         assert!(seen(&detector, 20).alive && !seen(&detector, 20).refused);
         assert!(!detector.closed(T, StreamId(1)), "the end of an old stream is no news");
     }
 
-    /// An update was too large and never arrived. The tablet came back for it again and again, and was shown as
-    /// healthy.
+    /// Covers an update that is too large to arrive: the tablet keeps reconnecting for it, but must not appear healthy.
     #[test]
     fn one_that_does_not_confirm_what_it_was_told_counts_as_silent_until_it_does() {
         let mut detector = FailureDetector::new(TIMING, ms(0));
@@ -444,14 +448,14 @@ mod tests {
         detector.told(T, RUN, 70, ms(0));
         for at in (0..60_000).step_by(200) {
             detector.tick(ms(at));
-            // A file every 4 s, until it hangs.
+            // The tablet writes one file every 4 s, then hangs.
             detector.progressed(T, RUN, at.min(40_000) / 4_000, ms(at));
             detector.heard(T, StreamId(1), ms(at));
             assert_eq!(detector.is_stuck(T, ms(at)), at > 40_000 + OWES, "at {at}");
         }
     }
 
-    /// D3: the leading nameserver and a tablet fail together. The next leader never had a stream of that tablet.
+    /// The leading nameserver and a tablet fail together (D3), so the next leader never had a stream from that tablet.
     #[test]
     fn one_that_opens_no_stream_when_a_nameserver_takes_over_is_looked_for() {
         let mut detector = FailureDetector::new(TIMING, ms(0));
@@ -505,8 +509,8 @@ mod tests {
         assert!(next.silent, "it registered and was not heard again");
     }
 
-    /// Found by the simulation: a nameserver that was paused served an old stream of a tablet after the newer one, and
-    /// counted the tablet as silent although it sent heartbeats.
+    /// A paused nameserver may serve a tablet's old stream after its newer one. The tablet must not count as silent
+    /// while it sends heartbeats.
     #[test]
     fn who_speaks_on_the_newer_stream_is_alive_though_the_older_one_was_noted_last() {
         let mut detector = FailureDetector::new(TIMING, ms(0));

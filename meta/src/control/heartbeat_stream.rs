@@ -1,13 +1,14 @@
-//! One heartbeat stream. Reports of the tablet are stored, decisions about it are pushed at once, and each heartbeat is
-//! answered with a lease after a linearizable read that began when it had arrived (R17).
+//! Serves the heartbeat stream of one tablet. The tablet's reports are stored, and decisions about it are pushed
+//! immediately. Each heartbeat is answered with a lease after a linearizable read that started after the heartbeat
+//! arrived (R17).
 //!
 //! **Invariants**
-//! * A lease comes with all decisions about the tablet up to that read, or after them. While they take more than one
-//!   message, heartbeats are received and the lease waits for the last message. A tablet that does not ask for a lease
-//!   gets none, and counts as silent (R23).
-//! * The stream ends when this nameserver is no longer the active controller, so a tablet with a stream is heard by the
+//! * A lease is sent with or after all decisions about the tablet up to that read. If the decisions span several
+//!   messages, heartbeats are still received, but the lease waits for the last message. A tablet that does not request
+//!   a lease gets none and counts as silent (R23).
+//! * The stream ends when this nameserver stops being the active controller, so an open stream always leads to the
 //!   active controller.
-//! * The queue for a tablet is bounded. A tablet that does not read loses its stream.
+//! * Each tablet's send queue is bounded. A tablet that stops reading loses its stream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,81 +33,82 @@ use super::updates::{News, Told};
 use super::volatile_state::VolatileState;
 use super::{ActiveController, Control};
 
-/// Heartbeats of one tablet that wait for their linearizable read.
+/// The maximum number of heartbeats per tablet that wait for a linearizable read.
 const WAITING: usize = 64;
-/// Messages that wait until the tablet reads them.
+/// The maximum number of queued messages that the tablet has not read yet.
 pub const UNREAD: usize = 8;
-/// A tablet that does not read for this long loses its stream.
+/// How long to wait for a tablet's first heartbeat, or for it to read a message, before closing the stream.
 const READS: Duration = Duration::from_secs(2);
-/// A tablet that gets several messages may take this long to carry one out before it reads the next: they bring new
-/// tables, which it writes to disk.
+/// How long a tablet may take to apply one message of a multi-message update before reading the next. Such messages
+/// carry new tables, which the tablet writes to disk.
 const CARRIES_OUT: Duration = Duration::from_secs(10);
 
-/// The deadline of a drain, ms (R12).
+/// The time that a leader gets to commit its log tail before surrendering (R12).
 const DRAIN: u32 = 1_000;
-/// At most this many drains are ordered at a time. The others follow when these leaders have surrendered.
+/// The maximum number of drains per message. The rest follow once these leaders have surrendered.
 const DRAINS: usize = 10_000;
 
-/// The sender of the answers.
+/// The sending half of a heartbeat stream.
 pub type Answers = mpsc::Sender<Result<pb::HeartbeatDown, tonic::Status>>;
 
 /// Serves one stream until it ends.
 pub async fn attend(
     control: Arc<Control>,
-    mut said: impl Stream<Item = Result<pb::HeartbeatUp, tonic::Status>> + Unpin,
-    answers: Answers,
+    mut heartbeats: impl Stream<Item = Result<pb::HeartbeatUp, tonic::Status>> + Unpin,
+    sender: Answers,
 ) {
-    let first = match tokio::time::timeout(READS, said.next()).await {
+    let first = match tokio::time::timeout(READS, heartbeats.next()).await {
         Ok(Some(Ok(first))) => first,
-        Ok(Some(Err(malformed))) => return complain(&answers, malformed).await,
+        Ok(Some(Err(malformed))) => return complain(&sender, malformed).await,
         Ok(None) | Err(_) => return,
     };
-    let visit = match Visit::open(&control, &first) {
-        Ok(visit) => visit,
-        Err(refusal) => return say(&answers, control.dismissal(&refusal)).await,
+    let session = match Visit::open(&control, &first) {
+        Ok(session) => session,
+        Err(refusal) => return say(&sender, control.dismissal(&refusal)).await,
     };
-    let (tablet, run, stream) = (visit.tablet, visit.run, visit.stream);
-    let why = visit.go_on(first, said, &answers).await;
+    let (tablet, run, stream) = (session.tablet, session.run, session.stream);
+    let outcome = session.go_on(first, heartbeats, &sender).await;
     if control.volatile.lock().detector.closed(tablet, stream) {
         control.suspect(tablet, run);
         control.signs.send_replace(());
     }
-    if let Err(refusal) = why {
-        say(&answers, control.dismissal(&refusal)).await;
+    if let Err(refusal) = outcome {
+        say(&sender, control.dismissal(&refusal)).await;
     }
 }
 
-async fn say(answers: &Answers, down: pb::HeartbeatDown) {
-    // A tablet that has gone or does not read misses this message.
-    let _ = tokio::time::timeout(READS, answers.send(Ok(down))).await;
+async fn say(sender: &Answers, down: pb::HeartbeatDown) {
+    // A tablet that has disconnected or stopped reading misses this message.
+    let _ = tokio::time::timeout(READS, sender.send(Ok(down))).await;
 }
 
-/// The last message, with an error, to a tablet whose heartbeat cannot be decoded.
-async fn complain(answers: &Answers, status: tonic::Status) {
-    let _ = tokio::time::timeout(READS, answers.send(Err(status))).await;
+/// Sends a final error to a tablet whose heartbeat cannot be decoded.
+async fn complain(sender: &Answers, status: tonic::Status) {
+    let _ = tokio::time::timeout(READS, sender.send(Err(status))).await;
 }
 
 /// Waits until the tablet has read all messages, so that large ones do not pile up.
-async fn all_read(answers: &Answers, deadline: Instant) -> Result<(), Refusal> {
-    let all = answers.reserve_many(answers.max_capacity());
+async fn all_read(sender: &Answers, deadline: Instant) -> Result<(), Refusal> {
+    let all = sender.reserve_many(sender.max_capacity());
     match tokio::time::timeout_at(deadline, all).await {
         Ok(Ok(_)) => Ok(()),
-        // The tablet has gone, which ends the stream.
+        // The tablet has disconnected, and the caller ends the stream.
         Ok(Err(_)) => std::future::pending().await,
         Err(_) => Err(unread()),
     }
 }
 
 fn unread() -> Refusal {
-    Refusal::new(Code::Busy, "the tablet does not read what it is told")
+    Refusal::new(Code::Busy, "the tablet does not read its heartbeat stream")
 }
 
-/// The effects of a heartbeat, and the drains that a tablet is sent. Pure: the simulation calls the same code.
+/// The effects of a heartbeat, and the drains sent to a tablet. These methods are pure, so that the simulation can run
+/// the same code.
 impl VolatileState {
-    /// A stream opens with this heartbeat.
+    /// Opens a stream with its first heartbeat.
     ///
     /// # Errors
-    /// Another run of the tablet is registered, or its version is too old for the format level in force.
+    /// Fails if another incarnation of the tablet is registered, or its version is too old for the active format level.
     pub fn open(
         &mut self,
         state: &State,
@@ -131,10 +133,10 @@ impl VolatileState {
         Ok(())
     }
 
-    /// A heartbeat arrives on an open stream. Returns whether the planner may have something to do.
+    /// Processes a heartbeat on an open stream. Returns whether the planner may have work to do.
     ///
     /// # Errors
-    /// Another run of the tablet has registered meanwhile.
+    /// Fails if another incarnation of the tablet has registered in the meantime.
     pub fn hear(
         &mut self,
         state: &State,
@@ -168,7 +170,8 @@ impl VolatileState {
         Ok(self.logs.due(state, now).is_some() || decisive || informed || slow || loaded)
     }
 
-    /// R12: the partitions that a tablet must surrender. Every message to it repeats them until they have another leader.
+    /// Returns the partitions whose leadership a tablet must surrender (R12). Every message repeats them until they
+    /// have another leader.
     #[must_use]
     pub fn drains_of(&self, tablet: TabletId) -> Vec<pb::Drain> {
         let drains = self.drains().filter(|d| d.leader == tablet).take(DRAINS);
@@ -182,7 +185,7 @@ impl VolatileState {
     }
 }
 
-/// The open stream of a registered run.
+/// The open heartbeat stream of a registered incarnation.
 struct Visit {
     control: Arc<Control>,
     active: ActiveController,
@@ -192,20 +195,20 @@ struct Visit {
     told: Told,
     /// When the last message was sent.
     said: Instant,
-    /// The last heartbeat that asks for a lease, is confirmed, and has not got one yet.
+    /// The send time of the latest lease request whose read is confirmed but which has not been answered yet.
     asks: Option<u64>,
-    /// The nameservers of which the tablet was told.
+    /// The nameserver list last sent to the tablet.
     nameservers: Vec<String>,
-    /// What it was told of users.
+    /// The access policy last sent to the tablet.
     access: String,
 }
 
 impl Visit {
-    /// The first heartbeat identifies the tablet and its run.
+    /// Opens a session from the first heartbeat, which identifies the tablet and its incarnation.
     fn open(control: &Arc<Control>, first: &pb::HeartbeatUp) -> Result<Self, Refusal> {
         control.same_cluster(&first.cluster)?;
         let endpoint = control.endpoint_of(TabletId(first.tablet));
-        // Without a term it has heard nothing from this group, or runs an older version.
+        // A term of 0 means that the tablet has received nothing from this group, or runs an older version.
         if first.known_term != 0 {
             control.group.tablet_has(first.known_term, first.known_index, &endpoint);
         }
@@ -213,7 +216,7 @@ impl Visit {
         let (tablet, run) = (TabletId(first.tablet), Incarnation(first.incarnation));
         let stream = control.next_stream();
         control.note(|volatile, state| volatile.open(state, stream, first, Millis::now()))?;
-        tracing::info!(%tablet, endpoint, "is heard");
+        tracing::info!(%tablet, endpoint, "heartbeat stream opened");
         let told = Told::new(tablet, first.known_index, Level::of_message(first.level));
         let (control, said) = (control.clone(), Instant::now());
         let (nameservers, access) = (Vec::new(), String::new());
@@ -231,12 +234,12 @@ impl Visit {
         })
     }
 
-    /// Serves the stream until the tablet ends it (`Ok`), or it must be ended for a reason that the tablet is sent.
+    /// Serves the stream until the tablet closes it (`Ok`), or until an error occurs that is then sent to the tablet.
     async fn go_on(
         mut self,
         first: pb::HeartbeatUp,
-        mut said: impl Stream<Item = Result<pb::HeartbeatUp, tonic::Status>> + Unpin,
-        answers: &Answers,
+        mut heartbeats: impl Stream<Item = Result<pb::HeartbeatUp, tonic::Status>> + Unpin,
+        sender: &Answers,
     ) -> Result<(), Refusal> {
         let control = self.control.clone();
         let mut applied = control.group.store().watch();
@@ -252,16 +255,16 @@ impl Visit {
         reads.push_back(read(&first));
         // Decisions about the tablet are sent before its first lease.
         let news = self.news();
-        self.send(answers, news, None).await?;
+        self.send(sender, news, None).await?;
         control.signs.send_replace(());
         loop {
-            let goes_on = self.told.goes_on();
+            let has_more = self.told.goes_on();
             tokio::select! {
-                up = said.next(), if reads.len() < WAITING => {
+                up = heartbeats.next(), if reads.len() < WAITING => {
                     let up = match up {
                         Some(Ok(up)) => up,
                         Some(Err(malformed)) => {
-                            complain(answers, malformed).await;
+                            complain(sender, malformed).await;
                             return Ok(());
                         }
                         None => return Ok(()),
@@ -272,46 +275,49 @@ impl Visit {
                 Some((sent, confirmed)) = reads.next(), if !reads.is_empty() => {
                     if confirmed {
                         self.asks = self.asks.max(sent);
-                        if !goes_on {
-                            self.answer(answers).await?;
+                        if !has_more {
+                            self.answer(sender).await?;
                         }
                     }
                 }
-                read = all_read(answers, self.said + CARRIES_OUT), if goes_on => {
+                read = all_read(sender, self.said + CARRIES_OUT), if has_more => {
                     read?;
                     let news = self.news();
-                    self.send(answers, news, None).await?;
+                    self.send(sender, news, None).await?;
                     if !self.told.goes_on() && self.asks.is_some() {
-                        self.answer(answers).await?;
+                        self.answer(sender).await?;
                     }
                 }
-                Ok(()) = applied.changed(), if !goes_on => {
+                Ok(()) = applied.changed(), if !has_more => {
                     let news = self.news();
                     if !news.is_empty() {
-                        self.send(answers, news, None).await?;
+                        self.send(sender, news, None).await?;
                     }
                 }
-                Ok(()) = orders.changed(), if !goes_on => {
+                Ok(()) = orders.changed(), if !has_more => {
                     orders.borrow_and_update();
                     if !self.drains().is_empty() {
                         let news = self.news();
-                        self.send(answers, news, None).await?;
+                        self.send(sender, news, None).await?;
                     }
                 }
                 _ = active.changed() => self.still(*active.borrow_and_update())?,
-                () = answers.closed() => return Ok(()),
+                () = sender.closed() => return Ok(()),
             }
         }
     }
 
-    /// Checks that this nameserver is still the controller with which the stream began.
+    /// Checks that the controller role under which the stream was opened is still active.
     fn still(&self, now: Option<ActiveController>) -> Result<(), Refusal> {
         if now == Some(self.active) { Ok(()) } else { Err(Code::NotLeader.into()) }
     }
 
     fn hear(&self, up: &pb::HeartbeatUp) -> Result<(), Refusal> {
         if (up.tablet, up.incarnation) != (self.tablet.0, self.run.0) {
-            return Err(Refusal::new(Code::Malformed, "a stream speaks for one run of one tablet"));
+            return Err(Refusal::new(
+                Code::Malformed,
+                "all heartbeats on a stream must come from the same tablet incarnation",
+            ));
         }
         let now = Millis::now();
         let hear = |volatile: &mut VolatileState, state: &State| {
@@ -325,10 +331,10 @@ impl Visit {
         let (decisive, ahead) = self.control.note(hear)?;
         if let Some(ahead_ms) = ahead {
             let endpoint = self.control.endpoint_of(self.tablet);
-            tracing::warn!(%endpoint, ahead_ms, "the clock of a tablet is wrong: no row expires by it");
+            tracing::warn!(%endpoint, ahead_ms, "a tablet's clock is skewed; it is not used for row expiry");
         }
         if decisive {
-            // A planned switch waits only for this, and the partition accepts no writes meanwhile (R12).
+            // A planned leader switch is waiting for this report, and the partition accepts no writes until then (R12).
             self.control.signs.send_replace(());
         }
         Ok(())
@@ -343,8 +349,8 @@ impl Visit {
         store.read(|state| self.told.news(state, store.changed_since(self.told.upto())))
     }
 
-    /// News and lease are taken at the same moment. Which tablets are denied leases is forgotten when this nameserver
-    /// stops being the active controller, so it grants none afterwards.
+    /// Computes the update and the lease atomically. The set of tablets that are denied leases is discarded with the
+    /// controller role, so no lease is granted once the role has ended.
     fn news_with_lease(&mut self) -> (News, Option<Duration>) {
         let store = self.control.group.store();
         let volatile = self.control.volatile.lock();
@@ -356,22 +362,22 @@ impl Visit {
         })
     }
 
-    /// Answers a heartbeat: the news, and the lease if no more news follows.
-    async fn answer(&mut self, answers: &Answers) -> Result<(), Refusal> {
+    /// Replies to a heartbeat with the next update, and with the lease if no further update follows.
+    async fn answer(&mut self, sender: &Answers) -> Result<(), Refusal> {
         let (news, lease) = self.news_with_lease();
-        let asks = if news.more { None } else { self.asks.take() };
-        self.send(answers, news, asks.zip(lease)).await
+        let lease_request = if news.more { None } else { self.asks.take() };
+        self.send(sender, news, lease_request.zip(lease)).await
     }
 
     async fn send(
         &mut self,
-        answers: &Answers,
-        news: News,
+        sender: &Answers,
+        update: News,
         lease: Option<(u64, Duration)>,
     ) -> Result<(), Refusal> {
-        if !news.is_empty() {
+        if !update.is_empty() {
             let mut volatile = self.control.volatile.lock();
-            volatile.detector.told(self.tablet, self.run, news.index, Millis::now());
+            volatile.detector.told(self.tablet, self.run, update.index, Millis::now());
         }
         self.said = Instant::now();
         let members = self.control.group.members().into_iter();
@@ -390,10 +396,10 @@ impl Visit {
         let (lease_sent, length) = lease.unwrap_or_default();
         let down = pb::HeartbeatDown {
             controller_epoch: self.active.epoch,
-            index: news.index,
-            views: news.views,
-            drops: news.drops,
-            tablets: news.tablets,
+            index: update.index,
+            views: update.views,
+            drops: update.drops,
+            tablets: update.tablets,
             lease_sent,
             lease_ms: u32::try_from(length.as_millis()).unwrap_or(u32::MAX),
             status: wire::ok(),
@@ -403,12 +409,12 @@ impl Visit {
             access,
             cluster_id: self.control.group.store().read(|state| state.cluster_id().to_owned()),
             level: self.control.group.store().read(|state| state.level).0,
-            more: news.more,
-            tables: news.tables,
+            more: update.more,
+            tables: update.tables,
             time: self.control.volatile.lock().clocks.time(wall_ms(), Millis::now()),
             term: self.control.group.store().last().map_or(0, |id| id.leader_id.term),
         };
-        match tokio::time::timeout(READS, answers.send(Ok(down))).await {
+        match tokio::time::timeout(READS, sender.send(Ok(down))).await {
             Ok(_) => Ok(()),
             Err(_) => Err(unread()),
         }
@@ -416,16 +422,16 @@ impl Visit {
 }
 
 impl Control {
-    /// The last message of a stream: why it ends, and which nameserver leads.
+    /// Builds the final message of a stream, which carries the error and a leader hint.
     fn dismissal(&self, refusal: &Refusal) -> pb::HeartbeatDown {
         let hint = self.group.leadership().borrow().leader.clone().unwrap_or_default();
         pb::HeartbeatDown { status: wire::refused(refusal), hint, ..Default::default() }
     }
 
-    /// Refuses a caller that belongs to another cluster.
+    /// Checks that a caller belongs to this cluster.
     ///
     /// # Errors
-    /// The caller belongs to another cluster.
+    /// Returns `WrongCluster` if the cluster names differ.
     pub fn same_cluster(&self, asked: &str) -> Result<(), Refusal> {
         let ours = self.group.cluster();
         if asked == ours {
@@ -439,7 +445,7 @@ impl Control {
     }
 }
 
-/// The message for a tablet whose version is too old.
+/// Returns the error message for a tablet whose version is too old.
 #[must_use]
 pub fn too_old(in_force: Level, known: Level) -> String {
     format!(
@@ -447,7 +453,7 @@ pub fn too_old(in_force: Level, known: Level) -> String {
     )
 }
 
-/// A replica's report, converted for the planner.
+/// Converts a replica's report for the planner.
 fn report(run: Incarnation, r: &pb::ReplicaReport) -> (PartitionKey, Report) {
     let report = Report {
         incarnation: run,
@@ -473,7 +479,7 @@ fn report(run: Incarnation, r: &pb::ReplicaReport) -> (PartitionKey, Report) {
     (PartitionKey::new(r.tid, r.pid), report)
 }
 
-/// The report of a replica in a registration.
+/// Converts a replica's inventory entry in a registration into a report.
 #[must_use]
 pub fn inventory(run: Incarnation, i: &pb::Inventory) -> (PartitionKey, Report) {
     let report = Report {

@@ -1,12 +1,13 @@
-//! R23: detects elected leaders that do not begin to serve in time.
+//! Detects elected leaders that do not start serving in time (R23).
 //!
 //! **Invariants**
-//! * Time counts only while the leader was heard, did not report that it waits for other replicas, and this nameserver
-//!   was watching. A silent leader is left to the failure detector, and a leader that waits has done its part.
-//! * A replica that was passed over stays so until it serves or its process ends. Each further time it gets twice as
-//!   long: if all replicas are slow, elections become rare and do not keep the partition from serving.
+//! * The timeout runs only while the leader's tablet is alive, the leader is not waiting for other replicas, and this
+//!   nameserver is observing. A silent leader is left to the failure detector, and a waiting leader is not at fault.
+//! * A replica that timed out stays marked as passed over until it serves or its process exits. Its timeout doubles
+//!   with each further attempt, so that if all replicas are slow, elections become rare and do not keep the partition
+//!   from serving.
 //!
-//! Pure: the time is an input.
+//! This module is pure: the time is an input.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,12 +17,12 @@ use stela_meta_state::plan::{Observed, PassedOver, Report};
 use stela_meta_state::state::{Partition, State};
 use stela_types::ids::{Epoch, PartitionKey};
 
-/// A leader gets this long to begin to serve the first time.
+/// The time that a leader gets to start serving on its first attempt.
 const SERVES: Duration = Duration::from_secs(2);
-/// The time is doubled at most this often.
+/// The maximum number of times the timeout is doubled.
 const DOUBLED: u32 = 4;
 
-/// Leaders that do not serve yet.
+/// Tracks the leaders that are not serving yet.
 #[derive(Debug, Default)]
 pub struct LeaderTimeouts {
     open: BTreeMap<PartitionKey, Trial>,
@@ -36,49 +37,49 @@ struct Trial {
 
 /// The progress of a leader.
 enum LeaderStage {
-    /// It serves.
+    /// The leader is serving.
     Serves,
-    /// It waits for something that it cannot change.
+    /// The leader is waiting for something outside its control.
     Waits,
-    /// It must do something before it can serve.
+    /// The leader still has work of its own to do before it can serve.
     Owes,
 }
 
 impl LeaderTimeouts {
-    /// Notes which leaders serve and which have timed out. Returns when the next one does.
+    /// Records which leaders are serving and which have timed out. Returns the next deadline, if any.
     pub fn watch(&mut self, state: &State, observed: &mut Observed, now: Millis) -> Option<Millis> {
         observed.passed_over.retain(|(key, _), _| state.partitions.contains_key(key));
         observed.stalled.clear();
         let mut open = BTreeMap::new();
-        let mut due: Option<Millis> = None;
-        let (mut serve, mut owe) = (Vec::new(), Vec::new());
+        let mut next_deadline: Option<Millis> = None;
+        let (mut serving, mut starting) = (Vec::new(), Vec::new());
         for (key, partition, report) in observed.with_leaders(state) {
             match progress(state, observed, partition, report) {
                 LeaderStage::Serves if observed.passed_over.is_empty() => {}
-                LeaderStage::Serves => serve.push((key, partition.leader)),
+                LeaderStage::Serves => serving.push((key, partition.leader)),
                 LeaderStage::Waits => {}
-                LeaderStage::Owes => owe.push((key, partition)),
+                LeaderStage::Owes => starting.push((key, partition)),
             }
         }
-        for replica in serve {
+        for replica in serving {
             observed.passed_over.remove(&replica);
         }
-        for (key, partition) in owe {
+        for (key, partition) in starting {
             let known = self.open.get(&key).filter(|t| t.epoch == partition.epoch);
             let trial = *known.unwrap_or(&Trial { epoch: partition.epoch, since: now });
             open.insert(key, trial);
             match self.assess(key, partition, trial, observed, now) {
-                Some(until) => due = Some(due.map_or(until, |d| d.min(until))),
+                Some(until) => next_deadline = Some(next_deadline.map_or(until, |d| d.min(until))),
                 None => {
                     observed.stalled.insert((key, partition.epoch));
                 }
             }
         }
         self.open = open;
-        due
+        next_deadline
     }
 
-    /// When the time of a leader is over; `None`: it is over.
+    /// Returns the leader's deadline. If it has passed, marks the leader as passed over and returns `None`.
     fn assess(
         &mut self,
         key: PartitionKey,
@@ -91,7 +92,7 @@ impl LeaderTimeouts {
         let run = partition.leader_incarnation;
         let before = observed.passed_over.get(&leader).filter(|p| p.incarnation == run).copied();
         let before = before.unwrap_or_default();
-        // The count for this epoch itself does not lengthen its time.
+        // A timeout in this same epoch does not extend the deadline.
         let turns = before.times - u32::from(before.epoch == trial.epoch && before.times > 0);
         let until = trial.since.plus(SERVES * (1 << turns.min(DOUBLED)));
         if now < until {
@@ -135,7 +136,7 @@ mod tests {
     use super::*;
     use crate::control::volatile_state::tests::{KEY, state};
 
-    /// The first of two tablets leads epoch 1, is heard, and has reported nothing yet.
+    /// Returns observations in which the first of two tablets leads epoch 1 and is alive, but has not reported yet.
     fn observed() -> Observed {
         let seen = |n| Seen { incarnation: Incarnation(n), alive: true, ..Seen::default() };
         Observed {
@@ -194,7 +195,7 @@ mod tests {
             !stalled(&mut timeouts, &state, &mut o, 60_000),
             "the failure detector handles silent tablets"
         );
-        // A report about another epoch says nothing about this one.
+        // A report about another epoch is ignored.
         o.tablets.get_mut(&TabletId(1)).unwrap().alive = true;
         o.replicas.insert(leader, Report { serving: true, ..report(0) });
         timeouts.watch(&state, &mut o, Millis(60_000));
@@ -205,14 +206,14 @@ mod tests {
     fn r23_each_further_turn_has_twice_the_time() {
         let (mut state, mut o, mut timeouts) = (state(), observed(), LeaderTimeouts::default());
         let mut now = 0;
-        for (turn, patience) in [2000, 4000, 8000, 16_000, 32_000, 32_000].into_iter().enumerate() {
+        for (turn, timeout) in [2000, 4000, 8000, 16_000, 32_000, 32_000].into_iter().enumerate() {
             state.partitions.get_mut(&KEY).unwrap().epoch = Epoch(1 + turn as u64);
             timeouts.watch(&state, &mut o, Millis(now));
-            assert!(!stalled(&mut timeouts, &state, &mut o, now + patience - 1), "turn {turn}");
-            assert!(stalled(&mut timeouts, &state, &mut o, now + patience), "turn {turn}");
-            now += patience;
+            assert!(!stalled(&mut timeouts, &state, &mut o, now + timeout - 1), "turn {turn}");
+            assert!(stalled(&mut timeouts, &state, &mut o, now + timeout), "turn {turn}");
+            now += timeout;
         }
-        // Another run starts from the beginning.
+        // A new incarnation starts with the initial timeout.
         let next = Incarnation(9);
         state.partitions.get_mut(&KEY).unwrap().leader_incarnation = next;
         state.partitions.get_mut(&KEY).unwrap().epoch = Epoch(90);

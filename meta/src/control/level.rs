@@ -1,11 +1,11 @@
-//! Raising the format level: when every process of the cluster knows the next level, and none holds it back.
+//! Raises the format level once every process in the cluster supports the next level and none holds it back.
 //!
 //! **Invariants**
-//! * Every nameserver counts, voter or learner, whether it answers or not. A tablet counts while it is healthy or has a
-//!   replica. An operator may leave offline tablets behind. A process that returns with a version that is too old is
-//!   refused, so no process reads data that it does not understand.
-//! * The level is raised only after nothing has spoken against it for some seconds, so that a process that is being
-//!   replaced is noticed. A cluster without a table is new, and is raised at once.
+//! * Every nameserver counts, whether voter or learner, reachable or not. A tablet counts while it is healthy or has a
+//!   replica, but an operator may exclude offline tablets. A process that returns with too old a version is rejected,
+//!   so that no process reads data it does not understand.
+//! * The level is raised only after there has been no objection for several seconds, so that a process that is being
+//!   replaced is noticed. A cluster without tables is new, and its level is raised immediately.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,31 +24,31 @@ use crate::group::Committed;
 
 /// The interval at which the processes are checked.
 const LOOK: Duration = Duration::from_millis(500);
-/// Nothing must speak against the level for this long.
+/// How long there must be no objection before the level is raised.
 const SETTLED: Duration = Duration::from_secs(5);
 
-/// At most this many processes are named that prevent the next level.
+/// The maximum number of blocking processes listed in a message.
 const NAMED: usize = 5;
 
-/// One process, and the format level that it reports.
+/// A process and the format level that it reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Process {
     /// `nameserver` or `tablet`.
     pub role: &'static str,
-    /// Its address.
+    /// The address of the process.
     pub endpoint: String,
-    /// The highest level that it knows; `None`: it has not reported one.
+    /// The highest supported level, or `None` if the process has not reported one.
     pub known: Option<Level>,
-    /// It holds the level back.
+    /// Whether the process holds the level back.
     pub holds: bool,
-    /// The level cannot be raised without it.
+    /// Whether the process must support a level before it can be activated.
     pub needed: bool,
-    /// It is a tablet that is offline.
+    /// Whether the process is an offline tablet.
     pub offline: bool,
 }
 
 impl Process {
-    /// Why this process prevents the level `next`; `None`: it does not.
+    /// Returns the reason why this process blocks level `next`, if it does.
     fn objects(&self, next: Level) -> Option<String> {
         let Self { role, endpoint, .. } = self;
         match self.known {
@@ -63,17 +63,17 @@ impl Process {
     }
 }
 
-/// All processes of the cluster, and the level in force.
+/// The active format level, and the levels that the cluster's processes support.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Census {
-    /// The level in force.
+    /// The active level.
     pub level: Level,
-    /// Nameservers first.
+    /// All processes, nameservers first.
     pub processes: Vec<Process>,
 }
 
 impl Census {
-    /// Why the level cannot be raised by one; empty: it can.
+    /// Describes what blocks the next level. Returns an empty string if nothing does.
     #[must_use]
     pub fn waits(&self) -> String {
         let next = Level(self.level.0 + 1);
@@ -87,19 +87,19 @@ impl Census {
         objections.join("; ")
     }
 
-    /// The highest level that every process knows, if it is above the one in force.
+    /// Returns the highest level that every process supports, if it is above the active level.
     #[must_use]
     pub fn next(&self) -> Option<Level> {
         let needed = || self.processes.iter().filter(|p| p.needed);
         if needed().any(|p| p.holds) {
             return None;
         }
-        // A process that has not reported counts as knowing the level in force only.
+        // A process that has not reported is assumed to support only the active level.
         let known = needed().map(|p| p.known.unwrap_or(self.level)).min()?;
         (known > self.level).then_some(known)
     }
 
-    /// The same without the offline tablets, which an operator leaves behind.
+    /// Stops offline tablets from blocking the level, for an operator who chooses to ignore them.
     #[must_use]
     pub fn without_offline(mut self) -> Self {
         for process in &mut self.processes {
@@ -109,7 +109,7 @@ impl Census {
     }
 }
 
-/// The tablets, from the state and their heartbeats.
+/// Lists the tablets, using the metadata and their heartbeats.
 fn tablets(volatile: &VolatileState, state: &State) -> Vec<Process> {
     let replicas = state.partitions.values().flat_map(|p| &p.replicas);
     let used: BTreeSet<TabletId> = replicas.map(|r| r.tablet).collect();
@@ -129,7 +129,7 @@ fn tablets(volatile: &VolatileState, state: &State) -> Vec<Process> {
 }
 
 impl Control {
-    /// The levels that every process knows, as far as the active controller has heard.
+    /// Returns the levels that all processes have reported to the active controller.
     #[must_use]
     pub fn census(&self) -> Census {
         let nameservers = self.group.levels().into_iter().map(|(endpoint, said)| Process {
@@ -147,10 +147,10 @@ impl Control {
         })
     }
 
-    /// An operator raises the level now, even if tablets are offline.
+    /// Raises the level immediately at an operator's request, ignoring offline tablets.
     ///
     /// # Errors
-    /// The reason that prevents it, or the group does not answer.
+    /// Fails if a process blocks the next level, there is no higher level, or the proposal fails.
     pub async fn raise_level(&self) -> Result<Committed, Refusal> {
         let census = self.census().without_offline();
         match census.next() {
@@ -166,7 +166,7 @@ impl Control {
         }
     }
 
-    /// The command that gives the cluster its ID, if it has none and this level has IDs.
+    /// Returns the command that assigns a cluster ID, if the cluster has none and `level` supports IDs.
     fn missing_cluster_id(&self, level: Level) -> Option<Command> {
         let is_missing = self.group.store().read(|state| state.cluster_id().is_empty());
         (is_missing && level >= Level(4)).then(|| Command::SetConfig {
@@ -193,7 +193,7 @@ impl Control {
     }
 }
 
-/// Raises the level whenever possible, as long as this nameserver is the active controller.
+/// Raises the level whenever possible, while this nameserver is the active controller.
 pub(super) async fn keep(control: &Arc<Control>) {
     let mut ready: Option<(Level, Instant)> = None;
     loop {

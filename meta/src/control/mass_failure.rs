@@ -1,14 +1,16 @@
-//! R19: when more than half of the tablets fall silent, and at least three, this nameserver may be the one that is cut
-//! off.
+//! Delays failover when more than half of the tablets, and at least three, fall silent, because this nameserver may be
+//! the one that is partitioned (R19).
 //!
 //! **Invariants**
-//! * Only judgements by silence wait. A port that refuses, or a new run, proves that the old run has ended.
-//! * They wait for one lease at most. They do not wait once another nameserver cannot reach any of these tablets either
-//!   and a quorum has confirmed since that this one leads. Two of three tablets that are lost must fail over (H15).
-//! * A tablet that was not heard recently counts as silent here, as tablets that fail together do not fall silent at
-//!   the same moment. They do not return at the same moment either: the last ones wait as long as the first ones did.
+//! * Only failures inferred from silence are delayed. A refused connection or a new incarnation proves that the old
+//!   incarnation has exited.
+//! * The delay is at most one lease. It ends early once another nameserver also fails to reach all of these tablets and
+//!   a quorum has confirmed this nameserver's leadership. Losing two of three tablets must still cause a failover
+//!   (H15).
+//! * Any tablet without a recent heartbeat counts towards the threshold, because tablets that fail together do not time
+//!   out simultaneously. Nor do they return simultaneously, so the delay keeps applying to the last ones.
 //!
-//! Pure: the time is an input.
+//! This module is pure: the time is an input.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,18 +20,18 @@ use stela_meta_state::plan::Seen;
 use stela_meta_state::state::State;
 use stela_types::ids::TabletId;
 
-/// The least number of silent tablets that counts as a mass failure.
+/// The minimum number of silent tablets that counts as a mass failure.
 const MASS: usize = 3;
-/// Another nameserver is asked at this interval.
+/// The interval between cross-checks with another nameserver.
 const ASKS: Duration = Duration::from_millis(500);
 
-/// The decision about silent tablets.
+/// Decides whether silent tablets may be declared offline yet.
 #[derive(Debug, Default)]
 pub struct MassFailure {
     doubt: Option<Doubt>,
 }
 
-/// Many tablets are silent, and the cause is not known yet.
+/// A suspected mass failure: many tablets are silent, and the cause is not known yet.
 #[derive(Debug)]
 struct Doubt {
     since: Millis,
@@ -39,7 +41,8 @@ struct Doubt {
 }
 
 impl MassFailure {
-    /// Clears the mark `silent` while the cause is in doubt. `seen` comes from the failure detector.
+    /// Clears the `silent` flags while a mass failure is suspected but unconfirmed. `seen` comes from the failure
+    /// detector.
     pub fn weigh(
         &mut self,
         state: &State,
@@ -54,10 +57,11 @@ impl MassFailure {
             .map(|(id, _)| *id)
             .collect();
         let all = state.tablets.values().filter(|t| t.healthy).count();
-        let judged = missing.iter().any(|id| seen.get(id).is_some_and(|s| s.silent));
+        let any_timed_out = missing.iter().any(|id| seen.get(id).is_some_and(|s| s.silent));
         let mass = missing.len() >= MASS && missing.len() * 2 > all;
-        let stands = if self.doubt.is_some() { mass || judged } else { mass && judged };
-        if !stands {
+        let suspected =
+            if self.doubt.is_some() { mass || any_timed_out } else { mass && any_timed_out };
+        if !suspected {
             self.doubt = None;
             return;
         }
@@ -74,12 +78,12 @@ impl MassFailure {
         }
     }
 
-    /// This nameserver was paused, and all tablets get their full time again.
+    /// Discards the suspicion after this nameserver was paused, because the grace period of all tablets restarts.
     pub fn begin_again(&mut self) {
         self.doubt = None;
     }
 
-    /// The tablets about which another nameserver must be asked now.
+    /// Returns the tablets to cross-check with another nameserver, if a check is due.
     pub fn question(&mut self, now: Millis) -> Option<BTreeSet<TabletId>> {
         let doubt = self.doubt.as_mut().filter(|d| !d.settled)?;
         if doubt.asked.is_some_and(|at| now.since(at) < ASKS) {
@@ -89,7 +93,8 @@ impl MassFailure {
         Some(doubt.missing.clone())
     }
 
-    /// Another nameserver reaches none of these tablets either, and a quorum has confirmed since that this one leads.
+    /// Records that another nameserver cannot reach any of these tablets either, and that a quorum has confirmed this
+    /// nameserver's leadership.
     pub fn unreachable(&mut self, asked: &BTreeSet<TabletId>) {
         if let Some(doubt) = &mut self.doubt {
             doubt.settled |= doubt.missing.is_subset(asked);
@@ -118,7 +123,7 @@ mod tests {
             Self { state, mass_failure: MassFailure::default() }
         }
 
-        /// The tablets that are judged silent at that time, if those in `lost` are lost and the others alive.
+        /// Returns the tablets that count as silent at time `at`, if those in `lost` are down and the others alive.
         fn silent(&mut self, lost: &[u32], at: u64) -> Vec<u32> {
             self.seen(at, |n| Seen { silent: lost.contains(&n), ..Seen::default() }, lost)
         }
@@ -140,7 +145,8 @@ mod tests {
         }
     }
 
-    /// H15: with "more than half" alone, three replicas would not survive what they promise to survive.
+    /// With only the "more than half" condition, three replicas would not survive the failures that they promise to
+    /// survive (H15).
     #[test]
     fn h15_two_of_three_and_one_of_one_are_judged_at_once() {
         assert_eq!(Scene::of(3).silent(&[1, 2], 0), [1, 2]);

@@ -1,27 +1,29 @@
-//! The controller: the nameserver that leads detects failures, grants leases to tablets, elects leaders of partitions
-//! and drives operations.
+//! The controller, which runs on the leading nameserver. It detects failures, grants leases to tablets, elects
+//! partition leaders and drives operations.
 //!
 //! ```text
-//! tablet ==heartbeats==> attend --signs, reports--> VolatileState --observed--> plan --commands--> group
+//! tablet ==heartbeats==> stream --beats, reports--> VolatileState --observed--> plan --commands--> group
 //!        <=news, lease== (R17: only after a confirm)   ^---probe (R18)                     |
 //!                          ^----------------------- applied ------------------------------+
 //! ```
 //!
-//! * `controller`: from becoming controller to losing the role, and the planning passes.
-//! * [`heartbeat_stream`]: one heartbeat stream. [`updates`]: what a tablet is sent on it.
-//! * [`backups`]: the schedule of backups.
-//! * [`by_hand`]: elections that operators order.
-//! * `execute`: operations that consist of a call to a tablet. [`level`]: raising the format level.
-//! * [`volatile_state`]: everything that is known and not replicated, and the plan. [`failure_detector`]: which tablets
-//!   are alive. [`reachability`]: which of them nobody can connect to. [`mass_failure`]: whether the tablets or this
-//!   nameserver lost the network (R19). [`leader_timeout`]: leaders that do not begin to serve (R23). [`clocks`]: the
-//!   time by which rows expire. [`synced_logs`]: how far tablets are on disk (R14). All are pure, with the time as an input.
+//! * `controller`: acquiring and losing the controller role, and the planning passes.
+//! * [`heartbeat_stream`]: the heartbeat stream of one tablet. [`updates`]: the metadata updates sent on that stream.
+//! * [`backups`]: scheduled backups.
+//! * [`by_hand`]: manual elections requested by operators.
+//! * `execute`: operations that consist of an RPC to a tablet. [`level`]: raising the format level.
+//! * [`volatile_state`]: the controller's unreplicated state, and planning. [`failure_detector`]: tablet liveness.
+//!   [`reachability`]: tablets that accept no connections. [`mass_failure`]: whether the tablets or this nameserver
+//!   lost the network (R19). [`leader_timeout`]: leaders that do not start serving (R23). [`clocks`]: the cluster time
+//!   used for row expiry. [`synced_logs`]: how far each tablet's log is durable (R14). All of these are pure and take
+//!   the time as an input.
 //!
 //! **Invariants**
-//! * This nameserver judges tablets, sends them decisions and grants leases only while it is the *active controller*:
-//!   after it has committed its controller epoch, and until it learns that it no longer leads or the outcome of a
-//!   proposal is unknown.
-//! * Each pass decides on a state that was confirmed after the pass began, and knows the outcome before the next pass.
+//! * This nameserver declares tablets offline, sends decisions and grants leases only while it is the *active
+//!   controller*. The role starts once its controller epoch is committed, and ends when it loses Raft leadership or the
+//!   outcome of a proposal is unknown.
+//! * Each planning pass decides on a state that was confirmed after the pass started, and learns the outcome before the
+//!   next pass.
 
 pub mod backups;
 pub mod by_hand;
@@ -59,15 +61,15 @@ use crate::probe::{self, Probes};
 
 /// The interval at which timeouts are checked.
 pub const PULSE: Duration = Duration::from_millis(100);
-/// A leader's proposal to remove a replica waits at most this long for the check of the tablet.
+/// The maximum time that a leader's proposal to remove a replica waits for the tablet to be probed.
 const VERDICT: Duration = Duration::from_millis(400);
-/// A run that is being stopped may answer for this long after the next one has started.
+/// How long a stopping incarnation may keep responding after its successor has started.
 const ENDING: Duration = Duration::from_secs(1);
 
-/// The role of active controller, from taking it over to losing it.
+/// One tenure of this nameserver as the active controller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ActiveController {
-    /// Its controller epoch (R20).
+    /// The controller epoch, with which tablets reject commands from earlier controllers (R20).
     pub epoch: u64,
 }
 
@@ -79,7 +81,7 @@ pub struct Control {
     active: watch::Sender<Option<ActiveController>>,
     /// Notified when the planner may have something to do.
     signs: watch::Sender<()>,
-    /// Notified when tablets must be sent orders.
+    /// Notified when drain requests must be sent to tablets.
     orders: watch::Sender<()>,
     probes: Probes,
     calls: execute::Calls,
@@ -87,7 +89,7 @@ pub struct Control {
 }
 
 impl Control {
-    /// Starts the loops, which end with the group.
+    /// Starts the control loops, which run until the group stops.
     #[must_use]
     pub fn start(group: Group, config: &Config) -> Arc<Self> {
         let timing = Timing {
@@ -111,13 +113,13 @@ impl Control {
         this
     }
 
-    /// The role as it is now; `None`: this nameserver is not the active controller.
+    /// Subscribes to the controller role. The value is `None` while this nameserver is not the active controller.
     #[must_use]
     pub fn active(&self) -> watch::Receiver<Option<ActiveController>> {
         self.active.subscribe()
     }
 
-    /// A run of a tablet is registered. Its inventory counts as its first report.
+    /// Records the registration of a tablet incarnation. Its inventory counts as its first report.
     pub fn registered(
         &self,
         tablet: TabletId,
@@ -125,7 +127,7 @@ impl Control {
         inventory: impl IntoIterator<Item = (PartitionKey, Report)>,
     ) {
         self.note(|volatile, state| {
-            // A later run may have registered meanwhile.
+            // A later incarnation may have registered in the meantime.
             if state.tablets.get(&tablet).is_some_and(|t| t.incarnation == run) {
                 volatile.detector.registered(tablet, run, Millis::now());
                 volatile.report(state, tablet, inventory);
@@ -139,9 +141,9 @@ impl Control {
         self.note(|volatile, state| look(volatile, state))
     }
 
-    /// A leader wants to remove these tablets from an in-sync set. If one of them has died, that must be recorded
-    /// before the proposal is applied: a leader may remove dead members (R20b), and elections come first. So they are
-    /// probed now. Returns when the outcome is recorded, or after a short time.
+    /// Probes the tablets that a leader wants to remove from an in-sync set. If one has died, that must be recorded
+    /// before the proposal is applied, because a leader may remove dead members (R20b) and elections take priority.
+    /// Returns once the outcome is recorded, or after a short timeout.
     pub async fn settle(&self, removed: &[TabletId]) {
         if self.active.borrow().is_none() {
             return;
@@ -156,12 +158,13 @@ impl Control {
         });
         let settled = futures::future::join_all(settled);
         if tokio::time::timeout(VERDICT, settled).await.is_err() {
-            tracing::debug!(?removed, "no verdict yet on tablets that a leader removes");
+            tracing::debug!(?removed, "timed out probing tablets that a leader wants to remove");
         }
     }
 
-    /// The address at which another process answers in place of the run that registers: an earlier run of the same
-    /// tablet, or another tablet at its address. It may be about to end, so it gets some time for that.
+    /// Returns the endpoint of a live process that conflicts with a registration: an earlier incarnation of the same
+    /// tablet, or another tablet at the same address. That process may be shutting down, so it is given a grace period
+    /// first.
     pub async fn living(&self, endpoint: &str, dir_uuid: &str, run: Incarnation) -> Option<String> {
         let others: BTreeSet<(String, Incarnation)> = self.group.store().read(|state| {
             let known = [state.registered(endpoint, dir_uuid), state.tablet(endpoint)];
@@ -181,13 +184,13 @@ impl Control {
         None
     }
 
-    /// Waits until a tablet whose process has ended is recorded as offline.
+    /// Waits until a tablet whose process has exited is recorded as offline.
     async fn await_offline(&self, tablet: TabletId) {
         let mut applied = self.group.store().watch();
         while self.healthy(tablet).is_some() && applied.changed().await.is_ok() {}
     }
 
-    /// Address and run of a tablet that is recorded as healthy.
+    /// Returns the endpoint and incarnation of a tablet if it is recorded as healthy.
     fn healthy(&self, tablet: TabletId) -> Option<(String, Incarnation)> {
         self.group.store().read(|state| {
             let it = state.tablets.get(&tablet).filter(|t| t.healthy)?;
@@ -195,7 +198,6 @@ impl Control {
         })
     }
 
-    /// Begins with an empty volatile state.
     fn forget(&self) {
         *self.volatile.lock() = VolatileState::new(self.timing, Millis::now());
     }
@@ -212,7 +214,7 @@ impl Control {
     }
 
     pub(crate) fn note<T>(&self, note: impl FnOnce(&mut VolatileState, &State) -> T) -> T {
-        // The order of the locks is always: the volatile state, then the replicated state.
+        // Lock order: first the volatile state, then the replicated state.
         let mut volatile = self.volatile.lock();
         self.group.store().read(|state| note(&mut volatile, state))
     }
@@ -221,29 +223,29 @@ impl Control {
         StreamId(self.streams.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Probes at once whether a run whose stream ended is still alive (R18), unless it is recorded as offline already.
+    /// Immediately probes an incarnation whose stream has ended, unless it is already recorded as offline (R18).
     fn suspect(self: &Arc<Self>, tablet: TabletId, run: Incarnation) {
         let Some((endpoint, _)) = self.healthy(tablet).filter(|(_, registered)| *registered == run)
         else {
             return;
         };
-        let (this, begun) = (self.clone(), Millis::now());
+        let (this, started_at) = (self.clone(), Millis::now());
         tokio::spawn(async move {
             if probe::probe(&endpoint, run).await == probe::Handshake::Gone {
-                this.volatile.lock().detector.refused(tablet, run, begun);
+                this.volatile.lock().detector.refused(tablet, run, started_at);
                 this.signs.send_replace(());
             }
         });
     }
 
-    /// R19: finds out whether the tablets are silent or this nameserver is cut off. It needs a quorum, and asks one
-    /// other nameserver whether it reaches any of them.
+    /// Determines whether the tablets are down or this nameserver is partitioned from them (R19). Confirms leadership
+    /// with a quorum, then asks one other nameserver whether it can reach any of the tablets.
     fn ask_another(self: &Arc<Self>, missing: BTreeSet<TabletId>) {
         let this = self.clone();
         tokio::spawn(async move {
             tracing::warn!(
                 tablets = missing.len(),
-                "many tablets are silent: another nameserver is asked"
+                "many tablets are silent; checking with another nameserver"
             );
             if this.group.confirm().await.is_ok()
                 && this.group.reached_by_another(&missing).await == Some(false)

@@ -1,13 +1,13 @@
-//! Tablets that send heartbeats and that nobody can connect to: a wrong `--endpoint` or `--listen`, a firewall, a port
-//! that is not forwarded. They count as offline, since clients and other tablets could not use them.
+//! Detects tablets that send heartbeats but accept no connections, for example because of an incorrect `--endpoint` or
+//! `--listen`, a firewall, or a missing port forward. Such tablets count as offline, because clients and other tablets
+//! cannot use them.
 //!
 //! **Invariants**
-//! * A tablet counts as offline only after handshakes have failed for some time, if this nameserver reaches another
-//!   tablet meanwhile, and if no other nameserver reaches it either. Otherwise the network of this nameserver is at
-//!   fault.
-//! * Each run of a tablet is judged anew.
+//! * A tablet counts as offline only if probes have failed for some time, this nameserver can reach some other tablet,
+//!   and no other nameserver can reach it either. Otherwise this nameserver's own network may be at fault.
+//! * Each incarnation of a tablet is evaluated separately.
 //!
-//! Pure, except for `keep`: the time is an input.
+//! Apart from the probe loop, this module is pure: the time is an input.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,30 +22,30 @@ use stela_types::ids::{Incarnation, TabletId};
 use super::Control;
 use crate::probe::{self, Handshake};
 
-/// The interval between two rounds of handshakes.
+/// The interval between two rounds of probes.
 const ROUND: Duration = Duration::from_millis(300);
-/// A tablet that was reached is tried again after this.
+/// The interval at which a reachable tablet is probed again.
 const REACHED: Duration = Duration::from_secs(10);
-/// A port that refuses connections for this long is not the tablet's.
+/// A port that refuses connections for this long is assumed not to belong to the tablet.
 const REFUSES: Duration = Duration::from_secs(1);
-/// A port that does not answer for this long cannot be reached. A busy tablet answers sooner.
+/// A port that does not respond for this long is unreachable. Even a busy tablet responds sooner.
 const SILENT: Duration = Duration::from_secs(15);
-/// The most handshakes of a round. With hundreds of tablets they would delay the heartbeats of a nameserver that has
-/// just become controller.
+/// The maximum number of probes per round. Probing hundreds of tablets concurrently would delay heartbeats on a
+/// nameserver that has just become controller.
 const AT_ONCE: usize = 8;
 
-/// What is known of the tablets' ports.
+/// The probe results for each tablet's port.
 #[derive(Debug, Default)]
 pub struct Reachability(BTreeMap<TabletId, Port>);
 
 #[derive(Debug)]
 struct Port {
     run: Incarnation,
-    /// When the last handshake ended.
+    /// The time when the last probe finished.
     tried: Millis,
-    /// Since when handshakes fail, and whether the port refuses them.
+    /// The time since which probes have failed, and whether connections are refused.
     fails: Option<(Millis, bool)>,
-    /// No other nameserver reaches it either.
+    /// Whether another nameserver has confirmed that the port is unreachable.
     confirmed: bool,
 }
 
@@ -58,7 +58,7 @@ impl Port {
 }
 
 impl Reachability {
-    /// When that run was tried last, if it must be tried now; the lowest time comes first.
+    /// If the incarnation is due for a probe, returns the time of its last probe. Callers probe the oldest first.
     #[must_use]
     pub fn due(&self, tablet: TabletId, run: Incarnation, now: Millis) -> Option<Millis> {
         match self.0.get(&tablet).filter(|port| port.run == run) {
@@ -70,7 +70,7 @@ impl Reachability {
         }
     }
 
-    /// A handshake with that run has ended.
+    /// Records the result of a probe.
     pub fn tried(&mut self, tablet: TabletId, run: Incarnation, found: Handshake, now: Millis) {
         let new = || Port { run, tried: now, fails: None, confirmed: false };
         let port = self.0.entry(tablet).or_insert_with(new);
@@ -87,12 +87,13 @@ impl Reachability {
         port.fails = Some((since, refuses));
     }
 
-    /// Forgets all tablets but these.
+    /// Discards the results of all tablets that are not in `tablets`.
     pub fn retain(&mut self, tablets: &BTreeSet<TabletId>) {
         self.0.retain(|tablet, _| tablets.contains(tablet));
     }
 
-    /// The tablets about which another nameserver must be asked: this one does not reach them, and reaches others.
+    /// Returns the tablets to cross-check with another nameserver. The set is empty if this nameserver cannot reach any
+    /// tablet.
     #[must_use]
     pub fn question(&self, now: Millis) -> BTreeSet<TabletId> {
         if self.0.values().all(|port| port.fails.is_some()) {
@@ -102,14 +103,14 @@ impl Reachability {
         open.map(|(tablet, _)| *tablet).collect()
     }
 
-    /// No other nameserver reaches that tablet either.
+    /// Records that no other nameserver can reach the tablet either.
     pub fn confirm(&mut self, tablet: TabletId) {
         if let Some(port) = self.0.get_mut(&tablet) {
             port.confirmed = port.fails.is_some();
         }
     }
 
-    /// Marks the tablets that cannot be reached as silent.
+    /// Marks the unreachable tablets as silent.
     pub fn weigh(&self, seen: &mut BTreeMap<TabletId, Seen>) {
         for (tablet, seen) in seen {
             if self.0.get(tablet).is_some_and(|p| p.confirmed && p.run == seen.incarnation) {
@@ -118,7 +119,8 @@ impl Reachability {
         }
     }
 
-    /// Why this nameserver cannot connect to that run; `None`: it can, or that is not known yet.
+    /// Returns the reason why this nameserver cannot connect to the incarnation, or `None` if no failure is
+    /// established.
     #[must_use]
     pub fn why(&self, tablet: TabletId, run: Incarnation) -> Option<String> {
         let port = self.0.get(&tablet).filter(|port| port.run == run)?;
@@ -133,20 +135,20 @@ impl Reachability {
     }
 }
 
-/// Tries the port of every tablet that is heard, as long as this nameserver is the active controller.
+/// Probes the port of every live tablet while this nameserver is the active controller.
 pub(super) async fn keep(control: &Arc<Control>) {
     loop {
         tokio::time::sleep(ROUND).await;
         let due = control.note(|volatile, state| {
             let now = Millis::now();
-            let heard: BTreeMap<_, _> = state
+            let alive: BTreeMap<_, _> = state
                 .tablets
                 .iter()
                 .filter(|(id, t)| volatile.detector.seen_as(**id, t.incarnation, now).alive)
                 .map(|(id, t)| (*id, (t.endpoint.clone(), t.incarnation)))
                 .collect();
-            volatile.reachability.retain(&heard.keys().copied().collect());
-            let due = heard.into_iter().filter_map(|(id, (endpoint, run))| {
+            volatile.reachability.retain(&alive.keys().copied().collect());
+            let due = alive.into_iter().filter_map(|(id, (endpoint, run))| {
                 Some((volatile.reachability.due(id, run, now)?, id, endpoint, run))
             });
             let mut due: Vec<_> = due.collect();
@@ -161,13 +163,13 @@ pub(super) async fn keep(control: &Arc<Control>) {
         while let Some((tablet, run, found)) = handshakes.next().await {
             control.volatile.lock().reachability.tried(tablet, run, found, Millis::now());
         }
-        let question = control.volatile.lock().reachability.question(Millis::now());
-        for tablet in question {
+        let suspects = control.volatile.lock().reachability.question(Millis::now());
+        for tablet in suspects {
             let alone = control.group.members().len() == 1;
             if alone || control.group.reached_by_another(&[tablet].into()).await == Some(false) {
                 control.volatile.lock().reachability.confirm(tablet);
                 let endpoint = control.endpoint_of(tablet);
-                tracing::warn!(%tablet, endpoint, "this tablet sends heartbeats, and nobody can connect to it");
+                tracing::warn!(%tablet, endpoint, "tablet sends heartbeats but accepts no connections");
                 control.signs.send_replace(());
             }
         }

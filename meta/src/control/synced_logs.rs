@@ -1,9 +1,9 @@
-//! How far the logs of tablets are on disk (R14). It is part of the metadata, so that a tablet that returns on an older
-//! image of its disk is recognised, whichever nameserver leads and whoever returns first.
+//! Records in the metadata how far each tablet's log is durable (R14). A tablet that restarts from a stale disk
+//! snapshot is then detected, regardless of which nameserver leads and which server restarts first.
 //!
-//! Invariant: at most one command in `EVERY`, for all tablets together, and none while no log grows.
+//! Invariant: at most one command is proposed per `MIN_INTERVAL` for all tablets together, and none while no log grows.
 //!
-//! Pure: the time is an input.
+//! This module is pure: the time is an input.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,38 +15,38 @@ use stela_meta_state::state::State;
 use stela_types::ids::{Incarnation, TabletId};
 use stela_types::level::Level;
 
-/// The shortest time between two of these commands.
+/// The minimum interval between two `NoteSynced` commands.
 const EVERY: Duration = Duration::from_secs(1);
-/// The interval is at least this many times as long as the last command took. On slow disks the Raft log is therefore idle
-/// most of the time, and failovers and heartbeats seldom wait for bookkeeping.
+/// The interval is at least this multiple of the last command's latency. On slow disks the Raft log is therefore idle
+/// most of the time, and failovers and heartbeats rarely wait for this bookkeeping.
 const IDLE_FACTOR: u32 = 10;
 const MAX_INTERVAL: Duration = Duration::from_secs(30);
-/// The first format level with this command.
+/// The first format level that supports `NoteSynced`.
 const NOTES: Level = Level(3);
 
-/// What tablets have reported, and when the metadata last learned of it.
+/// The durable log positions that tablets have reported, and when they were last recorded in the metadata.
 #[derive(Debug, Default)]
 pub struct SyncedLogs {
     heard: BTreeMap<TabletId, (Incarnation, Position)>,
-    /// The positions in the metadata; `None`: this nameserver has not looked yet.
+    /// The positions in the metadata, or `None` if this nameserver has not read them yet.
     noted: Option<Vec<Position>>,
-    /// When they were last seen to change.
+    /// The time when the recorded positions were last seen to change.
     changed: Option<Millis>,
-    /// When the pending command was first returned.
+    /// The time when the pending command was first returned.
     proposed: Option<Millis>,
-    /// How long the last command took until it was applied.
+    /// The time that the last command took to be applied.
     latency: Duration,
 }
 
 impl SyncedLogs {
-    /// The log of that run is on disk up to there; 0: the tablet does not report it.
+    /// Records that the incarnation's log is durable up to `upto`. Position 0 means that the tablet does not report it.
     pub fn heard(&mut self, tablet: TabletId, run: Incarnation, upto: Position) {
         if !upto.is_start() {
             self.heard.insert(tablet, (run, upto));
         }
     }
 
-    /// The command that is due. It is returned again until it is applied.
+    /// Returns the command to propose, if any. The command is returned again until it has been applied.
     pub fn due(&mut self, state: &State, now: Millis) -> Option<Command> {
         if state.level < NOTES {
             return None;

@@ -1,16 +1,16 @@
-//! Selects what a tablet is sent: every decision about it, and none twice on one stream.
+//! Selects the metadata updates to send to a tablet: every decision that concerns it, at most once per stream.
 //!
 //! **Invariants**
-//! * Level-triggered: the content follows from the state and the index that the tablet has confirmed, never from events
-//!   that somebody could have missed.
+//! * Updates are level-triggered. Their content follows from the state and the index that the tablet has acknowledged,
+//!   never from events that could have been missed.
 //! * After a message with `index` and without `more`, the tablet has been sent every decision about it up to that
-//!   index, on this stream or before (R17).
-//! * A message to a tablet that knows level `PARTS` has about `PART` bytes. Each table's definition comes once, before
-//!   or with the first of its partitions, and again when it changes. Changes that happen between two parts come with
-//!   the next part. A tablet of the first version gets everything in one message, and the definition with each
-//!   partition.
+//!   index, on this stream or an earlier one (R17).
+//! * From `MULTI_MESSAGE_LEVEL` on, an update is split into messages of about `TARGET_MESSAGE_BYTES`. Each table
+//!   definition is sent once, before or with its first partition, and again when it changes. Changes that happen
+//!   between two messages are included in the next one. A tablet at the first format level gets everything in one
+//!   message, with the table definition repeated for each partition.
 //!
-//! Pure.
+//! This module is pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,24 +23,25 @@ use stela_types::ids::{Epoch, PartitionKey, TableId, TabletId, Version};
 use stela_types::level::Level;
 use stela_types::schema::Table;
 
-/// A tablet that knows this level accepts an update in several messages.
+/// The first format level at which a tablet accepts an update split across several messages.
 const PARTS: Level = Level(2);
-/// A message ends with the table or partition that reaches this many bytes.
+/// A message ends with the table or partition that brings it to this size.
 const PART: usize = 1 << 20;
-/// The tag and the length of each element of a message.
+/// The overhead of the protobuf tag and length of each element.
 const FRAMING: usize = 4;
-/// At most this many changes are examined for one message, as the state is read-locked meanwhile.
+/// The maximum number of changes examined per message, which bounds how long the state is read-locked.
 const CHANGES: usize = 20_000;
 
-/// Everything that one tablet has been sent on one stream.
+/// Tracks what has been sent to one tablet on one stream.
 #[derive(Debug)]
 pub struct Told {
     tablet: TabletId,
-    /// Every change up to this index was sent, or is in `left`.
+    /// Every change up to this index has been sent or is in `unsent`.
     upto: u64,
-    /// Changes that are not sent yet.
+    /// The changed keys that have not been sent yet.
     left: BTreeSet<Key>,
-    /// The tables whose present definition was sent on this stream; `None`: the tablet gets it with each partition.
+    /// The tables whose current definition was sent on this stream, or `None` if the tablet gets the definition with
+    /// each partition.
     defined: Option<BTreeSet<TableId>>,
     /// The partitions that were sent on this stream, with their versions.
     views: BTreeMap<PartitionKey, Version>,
@@ -48,32 +49,32 @@ pub struct Told {
     tablets: BTreeMap<TabletId, Version>,
     /// The dropped tables that were sent on this stream.
     drops: BTreeSet<TableId>,
-    /// The removed replicas that were sent on this stream, with the version of the removal and the epoch of their
-    /// partition. Before the tablet deletes a copy it asks the leader, so it is told of another one.
+    /// The replica removals that were sent on this stream, with the version of the removal and the partition's epoch.
+    /// The tablet contacts the leader before deleting a replica, so the removal is sent again when the leader changes.
     removals: BTreeMap<PartitionKey, (Version, Epoch)>,
 }
 
-/// An update for a tablet.
+/// One message of metadata updates for a tablet.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct News {
-    /// With this update the tablet knows everything up to this index, unless `more` is set.
+    /// The metadata index up to which the tablet is current after this update, unless `more` is set.
     pub index: u64,
-    /// The update is incomplete, and the next ones bring the rest.
+    /// Whether further messages are needed to complete the update.
     pub more: bool,
-    /// Definitions of tables, for partitions that come without one.
+    /// Table definitions for partitions that are sent without one.
     pub tables: Vec<common::Table>,
-    /// Partitions.
+    /// The changed partitions.
     pub views: Vec<pb::PartitionView>,
     /// Dropped tables.
     pub drops: Vec<pb::Dropped>,
     /// The addresses of tablets.
     pub tablets: Vec<common::TabletAddress>,
-    /// Its approximate size on the wire.
+    /// The approximate encoded size.
     bytes: usize,
 }
 
 impl News {
-    /// Returns whether it contains nothing but the index.
+    /// Returns whether the update contains nothing but the index.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bytes == 0
@@ -86,7 +87,8 @@ impl News {
 }
 
 impl Told {
-    /// A stream of a tablet that has confirmed everything up to `known`, and knows that format level.
+    /// Creates a tracker for a tablet that has acknowledged everything up to index `known` and supports format level
+    /// `level`.
     #[must_use]
     pub fn new(tablet: TabletId, known: u64, level: Level) -> Self {
         Self {
@@ -101,20 +103,20 @@ impl Told {
         }
     }
 
-    /// [`Self::news`] needs the changes after this index.
+    /// Returns the index after which [`Self::news`] needs the changed keys.
     #[must_use]
     pub fn upto(&self) -> u64 {
         self.upto
     }
 
-    /// Returns whether the last message is incomplete.
+    /// Returns whether unsent changes remain after the last message.
     #[must_use]
     pub fn goes_on(&self) -> bool {
         !self.left.is_empty()
     }
 
-    /// Returns what the tablet does not know yet, at most one message, and counts it as sent. `changed` are the keys
-    /// that changed after [`Self::upto`]; `None`: they are no longer known, and everything is sent.
+    /// Returns the next message for the tablet and marks its content as sent. `changed` lists the keys that changed
+    /// after [`Self::upto`]. If it is `None`, that history is no longer available and everything is sent.
     pub fn news(&mut self, state: &State, changed: Option<Vec<Key>>) -> News {
         match changed {
             Some(changed) => self.note(changed.into_iter()),
@@ -125,20 +127,20 @@ impl Told {
             }
         }
         self.upto = state.applied.max(self.upto);
-        let mut news = News { index: self.upto, ..News::default() };
-        let mut looked = 0;
+        let mut update = News { index: self.upto, ..News::default() };
+        let mut examined = 0;
         while let Some(key) = self.left.pop_first() {
-            self.tell(state, &key, &mut news);
-            looked += 1;
-            if self.defined.is_some() && (news.bytes >= PART || looked >= CHANGES) {
+            self.tell(state, &key, &mut update);
+            examined += 1;
+            if self.defined.is_some() && (update.bytes >= PART || examined >= CHANGES) {
                 break;
             }
         }
-        news.more = self.goes_on();
-        news
+        update.more = self.goes_on();
+        update
     }
 
-    /// Notes keys that have changed, or may have.
+    /// Queues the keys that may have changed.
     fn note(&mut self, changed: impl Iterator<Item = Key>) {
         for key in changed {
             match key {
@@ -159,18 +161,19 @@ impl Told {
         }
     }
 
-    fn tell(&mut self, state: &State, key: &Key, news: &mut News) {
+    fn tell(&mut self, state: &State, key: &Key, update: &mut News) {
         match *key {
             Key::Partition(key) => {
-                self.view(state, key, news);
-                self.removal(state, key, news);
+                self.view(state, key, update);
+                self.removal(state, key, update);
             }
-            Key::Table(tid) => self.table(state, tid, news),
-            Key::Tombstone(tid) => self.tombstone(state, tid, news),
-            Key::Removal(key) => self.removal(state, key, news),
+            Key::Table(tid) => self.table(state, tid, update),
+            Key::Tombstone(tid) => self.tombstone(state, tid, update),
+            Key::Removal(key) => self.removal(state, key, update),
             Key::Tablet(id) => {
                 let Some(t) = state.tablets.get(&id) else { return };
-                // Its log grows all the time, which concerns nobody else.
+                // The tablet's synced log position changes constantly without changing its version, and is of no
+                // interest to other tablets.
                 if self.tablets.insert(id, t.version) == Some(t.version) {
                     return;
                 }
@@ -180,7 +183,7 @@ impl Told {
                     incarnation: t.incarnation.0,
                     healthy: t.healthy,
                 };
-                news.add(|n| &mut n.tablets, address);
+                update.add(|n| &mut n.tablets, address);
             }
             Key::Meta
             | Key::Database(_)
@@ -192,7 +195,7 @@ impl Told {
     }
 
     /// Adds a partition if the tablet has a replica of it and was not sent this version.
-    fn view(&mut self, state: &State, key: PartitionKey, news: &mut News) {
+    fn view(&mut self, state: &State, key: PartitionKey, update: &mut News) {
         let Some(partition) = state.partitions.get(&key) else {
             self.views.remove(&key);
             return;
@@ -204,18 +207,18 @@ impl Told {
             return;
         }
         let repeated = self.defined.is_none().then(|| table.into());
-        self.define(table, news);
+        self.define(table, update);
         let partition = Some((&partition.view(key)).into());
-        news.add(|n| &mut n.views, pb::PartitionView { table: repeated, partition });
+        update.add(|n| &mut n.views, pb::PartitionView { table: repeated, partition });
     }
 
-    /// Adds a changed definition of a table, which holds for all its partitions. A tablet of the first version gets it
-    /// with each partition.
-    fn table(&mut self, state: &State, tid: TableId, news: &mut News) {
+    /// Adds a changed table definition, which applies to all of the table's partitions. A tablet at the first format
+    /// level is sent each partition again instead.
+    fn table(&mut self, state: &State, tid: TableId, update: &mut News) {
         let Some(table) = state.tables.get(&tid) else { return };
         if self.defined.is_some() {
             if state.partitions_of(tid).any(|(_, p)| p.replica(self.tablet).is_some()) {
-                self.define(table, news);
+                self.define(table, update);
             }
             return;
         }
@@ -223,33 +226,33 @@ impl Told {
             state.partitions_of(tid).map(|(pid, _)| PartitionKey { tid, pid }).collect();
         for key in keys {
             self.views.remove(&key);
-            self.view(state, key, news);
+            self.view(state, key, update);
         }
     }
 
-    /// Adds a definition if the tablet takes it apart from the partitions and was not sent it yet.
-    fn define(&mut self, table: &Table, news: &mut News) {
+    /// Adds a table definition if the tablet accepts definitions separately and was not sent this one yet.
+    fn define(&mut self, table: &Table, update: &mut News) {
         if self.defined.as_mut().is_some_and(|defined| defined.insert(table.tid)) {
-            news.add(|n| &mut n.tables, table.into());
+            update.add(|n| &mut n.tables, table.into());
         }
     }
 
-    fn tombstone(&mut self, state: &State, tid: TableId, news: &mut News) {
+    fn tombstone(&mut self, state: &State, tid: TableId, update: &mut News) {
         let waits = state.tombstones.get(&tid).filter(|t| t.waiting.contains(&self.tablet));
         if let Some(tombstone) = waits.filter(|_| self.drops.insert(tid)) {
             let created_index = tombstone.created_index;
             let dropped = pb::Dropped { tid: tid.0, created_index, ..Default::default() };
-            news.add(|n| &mut n.drops, dropped);
+            update.add(|n| &mut n.drops, dropped);
         }
     }
 
-    fn removal(&mut self, state: &State, key: PartitionKey, news: &mut News) {
+    fn removal(&mut self, state: &State, key: PartitionKey, update: &mut News) {
         let removal = state.removals.get(&key).and_then(|gone| gone.get(&self.tablet));
         let Some(removal) = removal else { return };
         let led = state.partitions.get(&key).map(|p| (p.leader, p.epoch));
         let (leader, epoch) = led.unwrap_or_default();
-        let told = (removal.version, epoch);
-        if self.removals.insert(key, told) != Some(told) {
+        let current = (removal.version, epoch);
+        if self.removals.insert(key, current) != Some(current) {
             let dropped = pb::Dropped {
                 tid: key.tid.0,
                 created_index: removal.created_index,
@@ -258,7 +261,7 @@ impl Told {
                 leader: leader.0,
                 epoch: epoch.0,
             };
-            news.add(|n| &mut n.drops, dropped);
+            update.add(|n| &mut n.drops, dropped);
         }
     }
 }
@@ -322,7 +325,7 @@ mod tests {
             self.create_wide(name, 0, rows)
         }
 
-        /// A table with this many columns, each of which adds 100 bytes to the definition.
+        /// Creates a table with `columns` columns, each of which adds 100 bytes to the definition.
         fn create_wide(&mut self, name: &str, columns: usize, rows: &[&[TabletId]]) -> u32 {
             let column = |n| Column {
                 name: format!("{n:0>96}"),
@@ -347,7 +350,7 @@ mod tests {
         Told::new(tablet, known, Level::FIRST)
     }
 
-    /// The messages of one update. `between` runs after each that is not the last.
+    /// Returns the messages of one update. `between` runs after each message except the last.
     fn parts(meta: &mut Meta, told: &mut Told, mut between: impl FnMut(&mut Meta)) -> Vec<News> {
         let mut parts = vec![meta.news(told)];
         while parts.last().is_some_and(|news| news.more) {
@@ -357,7 +360,7 @@ mod tests {
         parts
     }
 
-    /// The result at the tablet: partitions by key, each with its definition.
+    /// Returns the tablet's resulting view: its partitions by key, each with its table definition.
     fn taken(parts: &[News]) -> BTreeMap<(u32, u32), (common::Table, common::Partition)> {
         let mut tables = BTreeMap::new();
         let mut partitions = BTreeMap::new();
@@ -418,7 +421,7 @@ mod tests {
         let news = meta.news(&mut told);
         assert_eq!(told_partitions(&news), [(tid, 0)]);
         assert_eq!(news.views[0].partition.as_ref().map(|p| (p.epoch, p.leader)), Some((2, b.0)));
-        // A change for display only is not sent to tablets.
+        // A change that only affects display is not sent to tablets.
         meta.apply(Command::Started { key, epoch: Epoch(2), start: 0.into() });
         assert!(meta.news(&mut told).is_empty());
         meta.apply(Command::Offline { tablet: a, incarnation: Incarnation(1), auto: true });
@@ -446,7 +449,8 @@ mod tests {
         assert_eq!(meta.news(&mut first_version(a, 0)).drops, []);
     }
 
-    /// A copy is deleted after its leader was asked, so the tablet hears of each one until it has confirmed.
+    /// A tablet contacts the leader before deleting a replica, so it must learn of each new leader until it confirms
+    /// the removal.
     #[test]
     fn a_removal_is_told_again_when_another_replica_leads() {
         let mut meta = Meta::default();

@@ -1,14 +1,13 @@
-//! The volatile state of the active controller: signs of life, reports, and which tablets may get a lease. None of it
-//! is replicated. A nameserver that becomes controller begins with an empty one, and the tablets report everything
-//! again.
+//! The active controller's unreplicated state: tablet liveness, replica reports, and lease eligibility. A new
+//! controller starts with an empty state, and the tablets report everything again.
 //!
 //! **Invariants**
-//! * While a proposal to declare a tablet offline or to replace it as leader is open, the tablet gets no lease (R17).
-//!   Leases are denied before the proposal is made, under the same lock under which they are granted. That also holds
-//!   for an operator's election, and the planner elects nobody for that partition meanwhile.
-//! * A report counts only for the run that made it.
+//! * A tablet gets no lease while a proposal to declare it offline or to replace it as leader is pending (R17). Leases
+//!   are denied before the proposal is made, under the same lock that guards granting them. The same holds for a manual
+//!   election, during which the planner elects no leader for that partition.
+//! * A report is valid only for the incarnation that sent it.
 //!
-//! Pure: the time is an input.
+//! This module is pure: the time is an input.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,77 +33,77 @@ use super::mass_failure::MassFailure;
 use super::reachability::Reachability;
 use super::synced_logs::SyncedLogs;
 
-/// A planned switch is given up after this (R12).
+/// The timeout of a planned leader switch (R12).
 const SWITCH_TAKES: Duration = Duration::from_secs(10);
-/// A snapshot that an operator ordered is given up after this.
+/// The timeout of a snapshot that an operator requested.
 const SNAPSHOT_TAKES: Duration = Duration::from_secs(600);
-/// A new replica that does not become in sync is given up after this (OpenMLDB's `name_server_op_execute_timeout`).
+/// The time that a new replica gets to become in sync (OpenMLDB's `name_server_op_execute_timeout`).
 const COPY_TAKES: Duration = Duration::from_secs(7_200);
 /// A job that has made no progress for this long is stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
-/// Leaders are spread again when no tablet has come or gone for this long.
+/// Leaders are rebalanced only after no tablet has joined or left for this long.
 const SETTLED_AFTER: Duration = Duration::from_secs(60);
-/// The load of a tablet counts again this long after leaders have moved. Tablets report what the last 10 s were like.
+/// Load reports are ignored for this long after leaders have moved, because they cover the preceding 10 s.
 const LOADS_AGAIN: Duration = Duration::from_secs(15);
-/// A difference of this much load may change a decision, in percent of the time of the threads.
+/// The smallest change in load that may affect a decision, in percent of thread time.
 const NEW_LOAD: u32 = 5;
-/// A partition without a leader is logged after this. An ordinary election takes less.
+/// The delay before a leaderless partition is logged. A normal election finishes sooner.
 const BLOCKED_SAID_AFTER: Duration = Duration::from_secs(5);
-/// It is logged again after this.
+/// The interval at which a leaderless partition is logged again.
 const BLOCKED_SAID_AGAIN: Duration = Duration::from_secs(60);
 
-/// Everything that the active controller knows and that is not replicated.
+/// The active controller's unreplicated state.
 #[derive(Debug)]
 pub struct VolatileState {
-    /// Which tablets are alive.
+    /// The liveness of the tablets.
     pub detector: FailureDetector,
-    /// Whether many silent tablets are a fault of this nameserver's network (R19).
+    /// Detects whether many silent tablets indicate a fault in this nameserver's own network (R19).
     pub mass_failure: MassFailure,
-    /// Which tablets nobody can connect to.
+    /// Detects tablets that accept no connections.
     pub reachability: Reachability,
-    /// The time that the cluster agrees on.
+    /// The source of the cluster time.
     pub clocks: Clocks,
-    /// How far the logs of tablets are on disk (R14).
+    /// The durable log position of each tablet (R14).
     pub logs: SyncedLogs,
     timeouts: LeaderTimeouts,
-    /// What the planner sees of the tablets; also for display. [`VolatileState::plan`] updates which tablets are alive.
+    /// The planner's view of the tablets, also used for display. [`VolatileState::plan`] refreshes the liveness in it.
     observed: Observed,
-    /// The highest format level that each run of a tablet knows, and its version.
+    /// The highest supported format level and the software version of each tablet incarnation.
     versions: BTreeMap<TabletId, (Incarnation, Level, String)>,
-    /// Grows with each report that may change a decision.
+    /// Incremented by each report that may change a decision.
     revision: u64,
-    /// The inputs of the last plan, if it found nothing to do.
+    /// The inputs of the last plan, if it produced no commands.
     idle: Option<Basis>,
-    /// When the plan can change by time alone; `None`: never.
+    /// The next time at which a timeout can change the plan, if any.
     due: Option<Millis>,
     /// Partitions without a leader for which no replica can be elected, as of the last plan.
     blocked: BTreeMap<PartitionKey, Blocked>,
     denied_leases: BTreeSet<TabletId>,
     by_hand: ByHand,
-    /// The followers for whose disks the writes of each tablet wait.
+    /// For each tablet, the followers whose slow disks delay its writes.
     slow: BTreeMap<TabletId, BTreeSet<TabletId>>,
-    /// From then on the loads of tablets count.
+    /// Load reports are ignored until this time.
     loads_from: Millis,
     /// Tablets that lack memory or disk space.
     short: BTreeSet<TabletId>,
-    /// Open operations, and since when this nameserver has known them.
+    /// The running operations, with the time when this nameserver first saw each.
     ops: BTreeMap<OpId, Millis>,
-    /// Open jobs: their last progress, and when they made it.
+    /// The unfinished jobs, with their last progress and its time.
     jobs: BTreeMap<JobId, (plan::JobProgress, Millis)>,
     health: Health,
     drains: Vec<Drain>,
     timing: Timing,
 }
 
-/// For how long the tablets have been as they are.
+/// Tracks how long the health of the tablets has been stable.
 #[derive(Debug, Default)]
 struct Health {
-    /// The registered run of each tablet, and whether it is healthy.
+    /// The registered incarnation of each tablet, and whether it is healthy.
     tablets: BTreeMap<TabletId, (Incarnation, bool)>,
     changed: Millis,
-    /// When an operation last failed.
+    /// The time of the last failed operation.
     failed: Option<Millis>,
-    /// Since when each offline tablet is known to be offline.
+    /// The time when each offline tablet was first seen to be offline.
     offline: BTreeMap<TabletId, Millis>,
 }
 
@@ -112,11 +111,11 @@ struct Health {
 #[derive(Debug)]
 struct Blocked {
     why: String,
-    /// When it is logged next.
+    /// The time when the partition is logged next.
     says: Millis,
 }
 
-/// The inputs of a plan, except figures that only choose among candidates.
+/// The inputs of a plan, excluding statistics that only rank candidates.
 #[derive(PartialEq, Debug)]
 struct Basis {
     applied: u64,
@@ -125,7 +124,7 @@ struct Basis {
 }
 
 impl VolatileState {
-    /// The state of a nameserver that becomes controller at `now`.
+    /// Creates the empty state of a nameserver that becomes controller at `now`.
     #[must_use]
     pub fn new(timing: Timing, now: Millis) -> Self {
         Self {
@@ -154,8 +153,8 @@ impl VolatileState {
         }
     }
 
-    /// A run of a tablet has carried out all decisions up to that index. Returns whether the planner may have waited for
-    /// that.
+    /// Records that an incarnation has applied all decisions up to `index`. Returns whether the planner may have been
+    /// waiting for that.
     pub fn carried_out(&mut self, tablet: TabletId, run: Incarnation, index: u64) -> bool {
         let before = self.observed.known.insert(tablet, (run, index));
         let awaited = before != Some((run, index)) && !self.blocked.is_empty();
@@ -163,13 +162,13 @@ impl VolatileState {
         awaited
     }
 
-    /// The index up to which a tablet has carried out all decisions; 0: it has reported none.
+    /// Returns the index up to which a tablet has applied all decisions, or 0 if it has not reported one.
     #[must_use]
     pub fn known(&self, tablet: TabletId) -> u64 {
         self.observed.known.get(&tablet).map_or(0, |(_, index)| *index)
     }
 
-    /// A run reports the highest format level that it knows, and its version.
+    /// Records the highest supported format level and the software version of an incarnation.
     pub fn tells_version(
         &mut self,
         tablet: TabletId,
@@ -180,20 +179,20 @@ impl VolatileState {
         self.versions.insert(tablet, (run, level, version.to_owned()));
     }
 
-    /// The highest format level that this run knows; `None`: it has not reported one.
+    /// Returns the highest format level that the incarnation supports, if it has reported one.
     #[must_use]
     pub fn level_of(&self, tablet: TabletId, run: Incarnation) -> Option<Level> {
         self.versions.get(&tablet).filter(|(said, ..)| *said == run).map(|(_, level, _)| *level)
     }
 
-    /// The version of this run; empty: it has not reported one.
+    /// Returns the software version of the incarnation, or an empty string if it has not reported one.
     #[must_use]
     pub fn version_of(&self, tablet: TabletId, run: Incarnation) -> &str {
-        let told = self.versions.get(&tablet).filter(|(said, ..)| *said == run);
-        told.map_or("", |(.., version)| version)
+        let reported = self.versions.get(&tablet).filter(|(said, ..)| *said == run);
+        reported.map_or("", |(.., version)| version)
     }
 
-    /// Whether a tablet lacks memory or disk space.
+    /// Records whether a tablet is low on memory or disk space.
     pub fn set_short(&mut self, tablet: TabletId, short: bool) {
         if short {
             self.short.insert(tablet)
@@ -202,20 +201,20 @@ impl VolatileState {
         };
     }
 
-    /// A tablet reports for whose disks its writes wait. Returns whether that is new.
+    /// Records the followers whose slow disks delay the writes of tablet `by`. Returns whether the set changed.
     pub fn set_slow(&mut self, by: TabletId, slow: BTreeSet<TabletId>, now: Millis) -> bool {
         let before = self.slow.get(&by);
         if before == Some(&slow) || (before.is_none() && slow.is_empty()) {
             return false;
         }
         self.slow.insert(by, slow);
-        // What moves away does not come back at once.
+        // Restart the rebalance delay, so that leaders that move away do not move back immediately.
         self.health.changed = now;
         self.revision += 1;
         true
     }
 
-    /// A tablet reports its load and the number of its threads. Returns whether leaders may have to move.
+    /// Records a tablet's load and thread count. Returns whether leaders may have to move.
     pub fn set_load(
         &mut self,
         state: &State,
@@ -237,7 +236,7 @@ impl VolatileState {
         is_new
     }
 
-    /// Finds hidden tables that are not kept any longer. `wall` is the wall time of this nameserver, ms.
+    /// Finds the dropped tables whose retention period has expired. `wall` is this nameserver's wall-clock time in ms.
     pub fn watch_dropped(&mut self, state: &State, wall: u64, now: Millis) {
         let time = self.clocks.time(wall, now);
         let keep = self.timing.drop_keep.as_millis() as u64;
@@ -248,15 +247,15 @@ impl VolatileState {
         }
     }
 
-    /// Notes the time, and pauses of this nameserver.
+    /// Advances the time and detects pauses of this nameserver.
     pub fn tick(&mut self, now: Millis) {
         if self.detector.tick(now) {
             self.mass_failure.begin_again();
         }
     }
 
-    /// Stores the reports of a run about its replicas. Reports about unknown partitions or replicas are dropped.
-    /// Returns whether the planner may have something to do.
+    /// Stores an incarnation's replica reports, ignoring unknown partitions and replicas. Returns whether the planner
+    /// may have work to do.
     pub fn report(
         &mut self,
         state: &State,
@@ -277,7 +276,8 @@ impl VolatileState {
         self.revision != revision
     }
 
-    /// A tablet reports dropped tables of which it has deleted everything. Only tables that wait for this are noted.
+    /// Records that a tablet has deleted all data of these dropped tables. Tables that are not waiting for this tablet
+    /// are ignored.
     pub fn dropped(
         &mut self,
         state: &State,
@@ -291,7 +291,7 @@ impl VolatileState {
         }
     }
 
-    /// A tablet reports removed replicas of which it has deleted everything.
+    /// Records that a tablet has deleted all data of these removed replicas.
     pub fn removed(
         &mut self,
         state: &State,
@@ -319,12 +319,13 @@ impl VolatileState {
         self.observed.dropped.retain(|(_, tid)| state.tombstones.contains_key(tid));
     }
 
-    /// The next safe commands. Cheap as long as nothing has changed since the last plan, if that found nothing to do.
+    /// Returns the commands that are safe to propose next. This is cheap if the last plan was empty and nothing has
+    /// changed since.
     pub fn plan(&mut self, state: &State, now: Millis) -> Vec<Command> {
         self.plan_with::<NoMutations>(state, now)
     }
 
-    /// [`Self::plan`] under rules that may have a planted mistake.
+    /// Like [`Self::plan`], but with mutations that the simulation can use to inject bugs.
     pub fn plan_with<R: Mutations>(&mut self, state: &State, now: Millis) -> Vec<Command> {
         let mut commands = self.decide::<R>(state, now);
         commands.extend(self.logs.due(state, now));
@@ -336,11 +337,11 @@ impl VolatileState {
         let mut tablets = self.detector.seen(state, now);
         self.mass_failure.weigh(state, &mut tablets, self.timing.lease, now);
         self.reachability.weigh(&mut tablets);
-        let basis = Basis { applied: state.applied, revision: self.revision, tablets };
-        if self.idle.as_ref() == Some(&basis) && self.due.is_none_or(|due| now < due) {
+        let inputs = Basis { applied: state.applied, revision: self.revision, tablets };
+        if self.idle.as_ref() == Some(&inputs) && self.due.is_none_or(|due| now < due) {
             return Vec::new();
         }
-        self.observed.tablets.clone_from(&basis.tablets);
+        self.observed.tablets.clone_from(&inputs.tablets);
         self.slow.retain(|by, _| state.is_healthy(*by));
         self.observed.slow = self.slow.values().flatten().copied().collect();
         let ops = self.watch_ops(state, now);
@@ -364,7 +365,7 @@ impl VolatileState {
         }
         self.drains = plan::drains(state, &self.observed);
         self.note_blocked(obstacles, now);
-        self.idle = commands.is_empty().then_some(basis);
+        self.idle = commands.is_empty().then_some(inputs);
         commands
     }
 
@@ -377,29 +378,30 @@ impl VolatileState {
         self.blocked = noted.collect();
     }
 
-    /// The reason why a copy that an operator's command would take away must stay.
+    /// Returns the reason why a replica that an operator's command would remove must stay, if there is one.
     #[must_use]
     pub fn needed(&self, state: &State, order: &Order) -> Option<String> {
         plan::needed(state, &self.observed, order)
     }
 
-    /// Why that partition has no leader, as of the last plan; `None`: it has one, or one is being elected.
+    /// Returns why the partition had no leader in the last plan, or `None` if it has one or one is being elected.
     #[must_use]
     pub fn obstacle(&self, key: PartitionKey) -> Option<&str> {
         self.blocked.get(&key).map(|b| b.why.as_str())
     }
 
-    /// Partitions without a leader that must be logged now: each reason, with the number of partitions.
+    /// Returns the leaderless partitions that are due to be logged, as a count per reason.
     pub fn complaints(&mut self, now: Millis) -> BTreeMap<String, usize> {
-        let mut complaints = BTreeMap::new();
+        let mut warnings = BTreeMap::new();
         for blocked in self.blocked.values_mut().filter(|b| b.says <= now) {
             blocked.says = now.plus(BLOCKED_SAID_AGAIN);
-            *complaints.entry(blocked.why.clone()).or_default() += 1;
+            *warnings.entry(blocked.why.clone()).or_default() += 1;
         }
-        complaints
+        warnings
     }
 
-    /// R23: the partitions of these elections whose leader did not begin to serve in time, and that leader.
+    /// Returns the partition and the old leader's endpoint for each election in `commands` that replaces a leader that
+    /// did not start serving in time (R23).
     #[must_use]
     pub fn passed_over(&self, state: &State, commands: &[Command]) -> Vec<(PartitionKey, String)> {
         let stalled = |command: &Command| {
@@ -411,22 +413,22 @@ impl VolatileState {
         commands.iter().filter_map(stalled).collect()
     }
 
-    /// The known log end of each replica, recorded with an election that may lose writes.
+    /// Describes the known log end of each replica, to be recorded with an unclean election.
     #[must_use]
     pub fn logs(&self, state: &State, key: PartitionKey) -> String {
         plan::logs(state, &self.observed, key)
     }
 
-    /// R12: the leaders that must surrender, as of the last plan or by an operator's decision.
+    /// Returns the leaders that must surrender because of the last plan or a manual election (R12).
     pub fn drains(&self) -> impl Iterator<Item = Drain> + '_ {
         self.drains.iter().copied().chain(self.by_hand.drains())
     }
 
-    /// Finds operations that take too long. The time of an operation starts when this nameserver first sees it open, so
-    /// it starts again with a new controller. Returns when the next one is overdue.
+    /// Marks the operations that have timed out, and returns the next deadline. An operation's timeout starts when this
+    /// nameserver first sees it running, so it restarts with a new controller.
     fn watch_ops(&mut self, state: &State, now: Millis) -> Option<Millis> {
         let current = state.partitions.values().filter_map(|p| state.current_op(p));
-        let going: BTreeMap<OpId, Duration> = current
+        let running: BTreeMap<OpId, Duration> = current
             .filter(|(_, op)| op.status == OpStatus::Doing)
             .map(|(id, op)| {
                 let time = match op.kind {
@@ -437,10 +439,10 @@ impl VolatileState {
                 (id, time)
             })
             .collect();
-        self.ops.retain(|op, _| going.contains_key(op));
+        self.ops.retain(|op, _| running.contains_key(op));
         self.observed.overdue.clear();
         let mut next = None;
-        for (id, time) in going {
+        for (id, time) in running {
             let until = self.ops.entry(id).or_insert(now).plus(time);
             if until <= now {
                 self.observed.overdue.insert(id);
@@ -451,21 +453,21 @@ impl VolatileState {
         next
     }
 
-    /// Finds stalled jobs. Returns when the next one may be stalled.
+    /// Marks the stalled jobs, and returns the next time at which a job may stall.
     fn watch_jobs(&mut self, state: &State, now: Millis) -> Option<Millis> {
         self.observed.standing.clear();
-        let going: BTreeMap<JobId, plan::JobProgress> = state
+        let running: BTreeMap<JobId, plan::JobProgress> = state
             .jobs
             .iter()
             .filter(|(_, job)| !job.status.is_final())
             .map(|(id, job)| (*id, plan::progress(state, &self.observed, job)))
             .collect();
-        self.jobs.retain(|id, _| going.contains_key(id));
+        self.jobs.retain(|id, _| running.contains_key(id));
         let mut next = None;
-        for (id, left) in going {
-            let known = self.jobs.entry(id).or_insert((left, now));
-            if known.0 != left {
-                *known = (left, now);
+        for (id, progress) in running {
+            let known = self.jobs.entry(id).or_insert((progress, now));
+            if known.0 != progress {
+                *known = (progress, now);
             }
             let until = known.1.plus(STALLED_AFTER);
             if until <= now {
@@ -477,8 +479,8 @@ impl VolatileState {
         next
     }
 
-    /// Finds tablets that have been offline for long, and notes whether no tablet has come or gone recently. Returns
-    /// when that may change.
+    /// Marks the tablets that have been offline long enough to be replaced, and records whether the set of healthy
+    /// tablets is stable. Returns the next time at which either may change.
     fn watch_health(&mut self, state: &State, now: Millis) -> Option<Millis> {
         let tablets = state.tablets.iter().map(|(id, t)| (*id, (t.incarnation, t.healthy)));
         let tablets: BTreeMap<_, _> = tablets.collect();
@@ -501,25 +503,26 @@ impl VolatileState {
         due.chain((now < settled).then_some(settled)).min()
     }
 
-    /// An operation has failed. Nothing is spread for some time, so that one that fails every time does little harm.
+    /// Records a failed operation. Rebalancing is suspended for a while, so that an operation that always fails does
+    /// little harm.
     pub fn unsettle(&mut self, now: Millis) {
         (self.health.changed, self.health.failed) = (now, Some(now));
         self.revision += 1;
     }
 
-    /// Changes the elections that operators have ordered. The next plan takes them into account.
+    /// Returns the manual elections for modification, and invalidates the last plan.
     pub fn by_hand(&mut self) -> &mut ByHand {
         self.revision += 1;
         &mut self.by_hand
     }
 
-    /// How many steps of a job are left.
+    /// Returns the number of steps that a job has left.
     #[must_use]
     pub fn remaining(&self, state: &State, job: &Job) -> usize {
         plan::remaining(state, &self.observed, job)
     }
 
-    /// What an open job waits for, in words.
+    /// Describes what an unfinished job is waiting for.
     #[must_use]
     pub fn waits_for(&self, state: &State, job: &Job) -> String {
         plan::waits_for(state, &self.observed, job)
@@ -534,13 +537,13 @@ impl VolatileState {
         }));
     }
 
-    /// Grants leases again: the proposal is applied, or certainly never will be.
+    /// Lifts the lease denials once the proposal has been applied or definitely never will be.
     pub fn allow_leases(&mut self) {
         self.denied_leases.clear();
     }
 
-    /// The lease that a run may get now, ms; `None`: none. One that is stuck gets none: it counts as silent, so its
-    /// leases have to end.
+    /// Returns the lease that may be granted to the incarnation now, if any. A stuck tablet gets none, because it
+    /// counts as silent and its leases must therefore expire.
     #[must_use]
     pub fn lease(
         &self,
@@ -554,14 +557,14 @@ impl VolatileState {
         (registered && !denied && !self.detector.is_stuck(tablet, now)).then_some(self.timing.lease)
     }
 
-    /// The last report of a replica, if the registered run made it.
+    /// Returns the last report of a replica, if it came from the registered incarnation.
     #[must_use]
     pub fn report_of(&self, state: &State, key: PartitionKey, tablet: TabletId) -> Option<&Report> {
         let registered = state.tablets.get(&tablet)?.incarnation;
         self.observed.replicas.get(&(key, tablet)).filter(|r| r.incarnation == registered)
     }
 
-    /// Returns whether the registered run of that tablet has an open stream and was heard recently.
+    /// Returns whether the tablet's registered incarnation has an open stream and a recent heartbeat.
     #[must_use]
     pub fn is_alive(&self, state: &State, tablet: TabletId, now: Millis) -> bool {
         state
@@ -571,7 +574,7 @@ impl VolatileState {
     }
 }
 
-/// The part of a report that can change a decision.
+/// Returns the fields of a report that can change a decision.
 fn decisive(report: Report) -> (Incarnation, Epoch, [bool; 6], Epoch, Option<Offset>) {
     let Report { incarnation, epoch, leading, serving, surrendered, start, .. } = report;
     let Report { waits_for_others, quarantined, set_aside, unproven, .. } = report;
@@ -744,7 +747,7 @@ pub(crate) mod tests {
         assert_eq!(volatile.plan(&state, Millis(10)).len(), 1);
         volatile.report(&state, TabletId(1), [(KEY, report)]);
         assert_eq!(volatile.plan(&state, Millis(10)), []);
-        // Changes of the state and of the time count, too.
+        // Changes of the state and the passing of time also invalidate the plan.
         (state.applied, state.tablets.get_mut(&TabletId(2)).unwrap().healthy) = (9, false);
         assert_eq!(volatile.plan(&state, Millis(10)).len(), 1);
         (state.applied, state.tablets.get_mut(&TabletId(2)).unwrap().healthy) = (10, true);

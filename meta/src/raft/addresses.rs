@@ -1,14 +1,14 @@
-//! Where the nameservers answer today. A member is its directory, which has a uuid. Its address may change at a
-//! restart.
+//! Tracks the current addresses of the nameservers. A member is identified by its directory UUID, and its address may
+//! change at a restart.
 //!
 //! **Invariants**
-//! * An address counts once the nameserver there has named its directory, and until another one answers there.
-//! * The leader writes new addresses into the membership. Until then the members find each other by asking the
-//!   addresses of their lists, of the membership, and those from which members have asked. So a group also finds itself
-//!   if all of its addresses have changed at once.
-//! * A name may lead to another nameserver than the one that runs under it, until it is resolved anew. Such an answer does
-//!   not count.
-//! * Of two processes with the same directory, the one that answers where the group knows the directory stays.
+//! * An address is associated with a directory once the nameserver there reports that UUID, and until a different one
+//!   responds there.
+//! * The leader writes new addresses into the membership. Until then, members discover each other by polling the
+//!   addresses in their configured list, in the membership, and of members that contacted them. A group therefore
+//!   recovers even if all of its addresses change simultaneously.
+//! * A host name may lead to the wrong nameserver until it is resolved again. Such replies are ignored.
+//! * If two processes run with the same directory, the one at the address known to the group keeps running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -27,51 +27,51 @@ use super::node::RaftNode;
 use super::types::Peer;
 use crate::bootstrap::{Answers, ask};
 
-/// The pause between two rounds of questions while the group has a leader.
+/// The interval between discovery rounds while the group has a leader.
 const CALM: Duration = Duration::from_secs(10);
-/// The same while it has none.
+/// The interval between discovery rounds while the group has no leader.
 const SEARCHING: Duration = Duration::from_millis(300);
-/// At most this many addresses from which members have asked are kept for the next round.
+/// The maximum number of address hints kept for the next round.
 const HINTS: usize = 16;
 
-/// The addresses that were found. Clones share them.
+/// The discovered addresses of the members. Clones share the same data.
 #[derive(Clone, Default)]
 pub struct Addresses(Arc<Mutex<KnownAddresses>>);
 
 #[derive(Default)]
 struct KnownAddresses {
     by_uuid: BTreeMap<String, String>,
-    /// The version of the process with each directory, as it has said last.
+    /// The last reported software version, by directory UUID.
     versions: BTreeMap<String, String>,
     hints: BTreeSet<String>,
 }
 
 impl Addresses {
-    /// The address at which this member answers; the one in the membership if no other was found.
+    /// Returns the member's discovered address, or the one in the membership if none was discovered.
     #[must_use]
     pub fn of(&self, peer: &Peer) -> String {
         self.0.lock().by_uuid.get(&peer.dir_uuid).unwrap_or(&peer.endpoint).clone()
     }
 
-    /// The nameserver there has named its directory.
+    /// Records that the nameserver at `endpoint` reported this directory UUID.
     pub(super) fn learn(&self, dir_uuid: &str, endpoint: &str) {
         let mut found = self.0.lock();
         found.by_uuid.retain(|uuid, at| uuid == dir_uuid || at != endpoint);
         found.by_uuid.insert(dir_uuid.to_owned(), endpoint.to_owned());
     }
 
-    /// The version that the member with this directory runs; empty: not known, or an earlier one that does not say it.
+    /// Returns the member's software version, or an empty string if it has not reported one.
     #[must_use]
     pub fn version_of(&self, dir_uuid: &str) -> String {
         self.0.lock().versions.get(dir_uuid).cloned().unwrap_or_default()
     }
 
-    /// The process with this directory has told its version.
+    /// Records the software version of the process with this directory.
     pub(super) fn runs(&self, dir_uuid: &str, version: &str) {
         self.0.lock().versions.insert(dir_uuid.to_owned(), version.to_owned());
     }
 
-    /// A member says that it answers there. It is asked in the next round.
+    /// Records an address that a member claims, to be verified in the next round.
     pub(super) fn hint(&self, endpoint: &str) {
         let mut found = self.0.lock();
         if found.hints.len() < HINTS && endpoint::check(endpoint).is_ok() {
@@ -84,17 +84,17 @@ impl Addresses {
     }
 }
 
-/// Asks regularly, until the member ends.
+/// Runs discovery rounds until the node stops.
 pub(super) async fn run(node: Weak<RaftNode>) {
     let Some(mut leadership) = node.upgrade().map(|node| node.leadership()) else { return };
     loop {
-        let led = {
+        let has_leader = {
             let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) else { return };
             node.look_around().await;
             leadership.borrow_and_update().leader.is_some()
         };
         tokio::select! {
-            () = sleep(if led { CALM } else { SEARCHING }) => {}
+            () = sleep(if has_leader { CALM } else { SEARCHING }) => {}
             changed = leadership.changed() => if changed.is_err() { return },
         }
     }
@@ -102,13 +102,14 @@ pub(super) async fn run(node: Weak<RaftNode>) {
 
 impl RaftNode {
     async fn look_around(self: &Arc<Self>) {
-        let mut asked = self.addresses().take_hints();
-        asked.extend(self.config().list());
+        let mut endpoints = self.addresses().take_hints();
+        endpoints.extend(self.config().list());
         self.with_membership(|m| {
-            asked.extend(m.nodes().flat_map(|(_, p)| [p.endpoint.clone(), self.addresses().of(p)]))
+            endpoints
+                .extend(m.nodes().flat_map(|(_, p)| [p.endpoint.clone(), self.addresses().of(p)]))
         });
-        asked.remove(self.endpoint());
-        let question = pb::IntroduceRequest {
+        endpoints.remove(self.endpoint());
+        let request = pb::IntroduceRequest {
             from: Some(pb::Identity {
                 cluster: self.cluster().to_owned(),
                 dir_uuid: self.dir_uuid().to_owned(),
@@ -118,11 +119,11 @@ impl RaftNode {
             version: version::with_commit(),
             ..Default::default()
         };
-        let mut answers = ask(self.channels(), asked.clone(), &question).await;
-        asked.insert(self.endpoint().to_owned());
+        let mut answers = ask(self.channels(), endpoints.clone(), &request).await;
+        endpoints.insert(self.endpoint().to_owned());
         for (endpoint, answer) in &mut answers {
             let Some(own) = answer.as_ref().map(|answer| &answer.endpoint) else { continue };
-            let is_right = !misleads(endpoint, own, &asked);
+            let is_right = !misleads(endpoint, own, &endpoints);
             self.channels().answered(endpoint, is_right);
             answer.take_if(|_| !is_right);
         }
@@ -148,8 +149,8 @@ impl RaftNode {
         }
     }
 
-    /// Returns whether the leader has removed this directory from the members. One that does not know it yet has an
-    /// older membership than this nameserver.
+    /// Returns whether the leader has removed this directory from the membership. A leader whose membership is older
+    /// than the local one may simply not know the directory yet, and is ignored.
     fn is_removed(&self, answers: &Answers) -> bool {
         let Some(member) = self.member() else { return false };
         let stored = member.raft.metrics().borrow().membership_config.clone();
@@ -187,12 +188,13 @@ impl RaftNode {
     }
 }
 
-/// Whether a name has led to a nameserver that runs under another one of the `known` endpoints.
-fn misleads(asked: &str, its_own: &str, known: &BTreeSet<String>) -> bool {
-    asked.parse::<SocketAddr>().is_err() && asked != its_own && known.contains(its_own)
+/// Returns whether a host name led to a nameserver that identifies itself as a different `known` endpoint.
+fn misleads(contacted: &str, reported: &str, known: &BTreeSet<String>) -> bool {
+    contacted.parse::<SocketAddr>().is_err() && contacted != reported && known.contains(reported)
 }
 
-/// Where each directory answers. Of two processes with the same directory, the one at the stored address counts.
+/// Maps each directory UUID to the endpoint that responded with it. If two processes have the same directory, the one
+/// at the stored address wins.
 fn found(answers: &Answers, cluster: &str, members: Vec<Peer>) -> BTreeMap<String, String> {
     let ours = |(endpoint, answer): (&String, &Option<pb::IntroduceReply>)| {
         let answer = answer.as_ref().filter(|answer| answer.cluster == cluster)?;
@@ -208,7 +210,7 @@ fn found(answers: &Answers, cluster: &str, members: Vec<Peer>) -> BTreeMap<Strin
     found
 }
 
-/// The address of another process with the same directory, if the group knows the directory there.
+/// Returns the address of another process with the same directory, if that is the address known to the group.
 pub(crate) fn replaced_at(answers: &Answers, dir_uuid: &str) -> Option<String> {
     let known: BTreeSet<&str> =
         answers.values().flatten().map(|answer| answer.known_at.as_str()).collect();
@@ -231,7 +233,7 @@ mod tests {
         assert_eq!(addresses.of(&a), "old:1");
         addresses.learn("a", "new:1");
         assert_eq!((addresses.of(&a), addresses.of(&b)), ("new:1".into(), "old:2".into()));
-        // The second takes the address of the first, which is nowhere to be found now.
+        // The second member takes over the address of the first, which falls back to its stored address.
         addresses.learn("b", "new:1");
         assert_eq!((addresses.of(&a), addresses.of(&b)), ("old:1".into(), "new:1".into()));
     }

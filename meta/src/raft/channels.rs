@@ -1,12 +1,11 @@
 //! Connections to other nameservers, one for each purpose.
 //!
 //! **Invariants**
-//! * There is one connection per endpoint and lane, shared by all callers, as the library asks for a new client for
-//!   every read (O3). Snapshots have their own lane, so that heartbeats never wait behind them.
-//! * A connection is opened when there is something to send, and again after it broke. Keep-alives detect a peer that
-//!   has disappeared.
-//! * A name is resolved when a connection is opened. So the connections to a name that has led to the wrong nameserver
-//!   are opened again.
+//! * There is one connection per endpoint and lane, shared by all callers, because openraft requests a new client for
+//!   every read (O3). Snapshots have their own lane, so that heartbeats never queue behind them.
+//! * Connections are opened lazily, and reopened after a failure. Keep-alives detect a peer that has disappeared.
+//! * A host name is resolved only when a connection is opened. Connections to a name that led to the wrong nameserver
+//!   are therefore reopened.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -20,37 +19,37 @@ use tonic::transport::Endpoint;
 
 use crate::config::RaftConfig;
 
-/// The longest message between nameservers (O19).
+/// The maximum size of a message between nameservers (O19).
 pub const MESSAGE: usize = 64 << 20;
-/// The time that a connection between near nameservers may take to open.
+/// The connect timeout on a local network.
 const CONNECT: Duration = Duration::from_millis(300);
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 const KEEP_ALIVE_ANSWER: Duration = Duration::from_secs(1);
-/// The same where the question waits behind a part of a snapshot, on a slow line.
+/// The keep-alive timeout of the snapshot lane, where a ping may queue behind a snapshot chunk on a slow link.
 const KEEP_ALIVE_BEHIND: Duration = Duration::from_secs(10);
 
 /// The purpose of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Lane {
-    /// Short messages.
+    /// Short Raft and control messages.
     Talk,
     /// Snapshots.
     Bulk,
-    /// Requests of clients that are forwarded to the leader.
+    /// Client requests that are forwarded to the leader.
     Requests,
 }
 
-/// The connections of this process. Clones share them.
+/// The pool of connections to other nameservers. Clones share the pool.
 #[derive(Clone)]
 pub struct Channels {
     made: Arc<Mutex<HashMap<(String, Lane), Channel>>>,
-    /// The endpoints at which the wrong nameserver has answered last.
+    /// The endpoints whose last reply came from the wrong nameserver.
     misleading: Arc<Mutex<HashSet<String>>>,
     raft: RaftConfig,
 }
 
 impl Channels {
-    /// No connections yet, for nameservers with this timing.
+    /// Creates an empty pool that derives its timeouts from `raft`.
     #[must_use]
     pub fn new(raft: &RaftConfig) -> Self {
         Self { made: Arc::default(), misleading: Arc::default(), raft: *raft }
@@ -58,11 +57,11 @@ impl Channels {
 
     /// See [`RaftConfig::stretched`].
     #[must_use]
-    pub fn stretched(&self, usual: Duration) -> Duration {
-        self.raft.stretched(usual)
+    pub fn stretched(&self, base: Duration) -> Duration {
+        self.raft.stretched(base)
     }
 
-    /// A client of the nameserver at `endpoint`.
+    /// Returns a client for the nameserver at `endpoint`.
     ///
     /// # Errors
     /// The endpoint is not a valid address.
@@ -72,26 +71,27 @@ impl Channels {
             .max_encoding_message_size(MESSAGE))
     }
 
-    /// Notes whether the right nameserver has answered at `endpoint`. The connections are given up while it is the wrong
-    /// one, and once more afterwards, since each lane may have resolved the name at another moment.
+    /// Records whether the expected nameserver responded at `endpoint`. The connections are dropped after every wrong
+    /// reply and once more after the first correct one, because each lane may have resolved the name at a different
+    /// time.
     pub fn answered(&self, endpoint: &str, is_right: bool) {
-        let mut misleading = self.misleading.lock();
-        let was_wrong = misleading.remove(endpoint);
+        let mut misresolved = self.misleading.lock();
+        let was_wrong = misresolved.remove(endpoint);
         if !is_right {
-            misleading.insert(endpoint.to_owned());
+            misresolved.insert(endpoint.to_owned());
         }
         if was_wrong || !is_right {
             self.made.lock().retain(|(to, _), _| to != endpoint);
         }
     }
 
-    /// The connection to the nameserver at `endpoint`.
+    /// Returns the shared connection to the nameserver at `endpoint`.
     ///
     /// # Errors
     /// The endpoint is not a valid address.
     pub fn channel(&self, endpoint: &str, lane: Lane) -> Result<Channel, Status> {
-        let mut made = self.made.lock();
-        Ok(match made.get(&(endpoint.to_owned(), lane)) {
+        let mut connections = self.made.lock();
+        Ok(match connections.get(&(endpoint.to_owned(), lane)) {
             Some(channel) => channel.clone(),
             None => {
                 let address = Endpoint::from_shared(format!("http://{endpoint}"))
@@ -109,7 +109,7 @@ impl Channels {
                     })
                     .keep_alive_while_idle(true);
                 let channel = secure::connect_lazy(&address);
-                made.insert((endpoint.to_owned(), lane), channel.clone());
+                connections.insert((endpoint.to_owned(), lane), channel.clone());
                 channel
             }
         })

@@ -1,24 +1,25 @@
 //! Lets concurrent callers share one round.
 //!
-//! **Invariant**: a caller gets the result of a round that began after its call. All calls that arrive while a round
-//! runs share the next one (R17).
+//! **Invariant**: a caller gets the result of a round that started after its call. All calls that arrive during a round
+//! share the next one (R17).
 
 use std::future::Future;
 
 use tokio::sync::{mpsc, oneshot};
 
-/// The callers of one kind of round. When this is dropped, the rounds end.
+/// Coalesces concurrent calls into shared rounds. Dropping it stops the background task.
 pub struct Coalesce<T> {
     callers: mpsc::UnboundedSender<oneshot::Sender<T>>,
 }
 
 impl<T: Clone + Send + 'static> Coalesce<T> {
-    /// Starts the rounds.
+    /// Spawns a task that runs `round` whenever callers are waiting.
     pub fn start<F>(mut round: impl FnMut() -> F + Send + 'static) -> Self
     where
         F: Future<Output = T> + Send,
     {
-        // Unbounded: each element is a waiting caller, and the number of callers is bounded elsewhere.
+        // The channel is unbounded because each element is a waiting caller, and the number of callers is bounded
+        // elsewhere.
         let (callers, mut waiting) = mpsc::unbounded_channel::<oneshot::Sender<T>>();
         tokio::spawn(async move {
             while let Some(first) = waiting.recv().await {
@@ -28,14 +29,14 @@ impl<T: Clone + Send + 'static> Coalesce<T> {
                 }
                 let result = round().await;
                 for caller in present {
-                    let _ = caller.send(result.clone()); // one that has gone does not matter
+                    let _ = caller.send(result.clone()); // the caller may have been cancelled
                 }
             }
         });
         Self { callers }
     }
 
-    /// Joins the next round; `None`: the rounds have ended.
+    /// Waits for the result of the next round. Returns `None` if the background task has stopped.
     pub async fn join(&self) -> Option<T> {
         let (caller, result) = oneshot::channel();
         self.callers.send(caller).ok()?;

@@ -1,6 +1,6 @@
-//! The types of the Raft library in protobuf (`raft.proto`), for the wire and the disk.
+//! Converts between openraft's types and their protobuf form (`raft.proto`), which is used on the wire and on disk.
 //!
-//! Input is not trusted: conditions that the library assumes (consecutive entries, a candidate that votes for itself)
+//! Input is untrusted. The conditions that openraft assumes (consecutive entries, a candidate that votes for itself)
 //! are checked here, and a message that violates them is [`Malformed`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,7 +57,7 @@ pub fn membership(m: &Membership) -> pb::Membership {
     }
 }
 
-/// Decodes a membership, in which every voter must be described.
+/// Decodes a membership, and checks that every voter has a node description.
 pub fn membership_of(m: &pb::Membership) -> Result<Membership, Malformed> {
     let configs: Vec<BTreeSet<u64>> =
         m.configs.iter().map(|set| set.ids.iter().copied().collect()).collect();
@@ -96,7 +96,7 @@ pub fn entry(e: &Entry) -> pb::Entry {
     pb::Entry { log_id: Some(log_id(&e.log_id)), payload: Some(payload) }
 }
 
-/// Decodes an entry. With `check`, for entries from other nameservers, its commands are decoded, too.
+/// Decodes an entry. If `check` is set, as for entries from other nameservers, its commands are validated too.
 pub fn entry_of(e: pb::Entry, check: bool) -> Result<Entry, Malformed> {
     let log_id = log_id_of(&e.log_id.ok_or(Malformed("entry.log_id"))?);
     let payload = match e.payload.ok_or(Malformed("entry.payload"))? {
@@ -110,7 +110,7 @@ pub fn entry_of(e: pb::Entry, check: bool) -> Result<Entry, Malformed> {
     Ok(Entry { log_id, payload })
 }
 
-/// The bytes of an entry in the log.
+/// Serializes an entry for the log.
 pub fn entry_bytes(e: &Entry) -> Vec<u8> {
     entry(e).encode_to_vec()
 }
@@ -120,7 +120,7 @@ pub fn entry_from(bytes: Bytes) -> Result<Entry, Malformed> {
     entry_of(pb::Entry::decode(bytes).map_err(|_| Malformed("entry"))?, false)
 }
 
-/// Encodes the description of a snapshot.
+/// Encodes snapshot metadata.
 pub fn snapshot_meta(m: &SnapshotMeta) -> pb::SnapshotMeta {
     pb::SnapshotMeta {
         last: m.last_log_id.as_ref().map(log_id),
@@ -129,7 +129,7 @@ pub fn snapshot_meta(m: &SnapshotMeta) -> pb::SnapshotMeta {
     }
 }
 
-/// Decodes the description of a snapshot.
+/// Decodes snapshot metadata.
 pub fn snapshot_meta_of(m: &pb::SnapshotMeta) -> Result<SnapshotMeta, Malformed> {
     let membership = m.membership.as_ref().ok_or(Malformed("snapshot_meta.membership"))?;
     Ok(SnapshotMeta {
@@ -139,7 +139,7 @@ pub fn snapshot_meta_of(m: &pb::SnapshotMeta) -> Result<SnapshotMeta, Malformed>
     })
 }
 
-/// Encodes an AppendEntries request. `level` is the format level in force.
+/// Encodes an AppendEntries request. `level` is the active format level.
 pub fn append(
     from: pb::Identity,
     r: &AppendEntriesRequest<TypeConfig>,
@@ -188,8 +188,8 @@ pub fn append_of(
     })
 }
 
-/// Encodes the answer to AppendEntries, with this nameserver's report about the format level.
-pub fn append_reply(r: &AppendEntriesResponse<u64>, said: Said) -> pb::AppendReply {
+/// Encodes an AppendEntries response, including this nameserver's format level report.
+pub fn append_reply(r: &AppendEntriesResponse<u64>, report: Said) -> pb::AppendReply {
     use pb::append_reply::Outcome;
     let (outcome, partial_none) = match r {
         AppendEntriesResponse::Success => (Some(Outcome::Success(true)), false),
@@ -204,12 +204,12 @@ pub fn append_reply(r: &AppendEntriesResponse<u64>, said: Said) -> pb::AppendRep
         outcome,
         status: stela_types::wire::ok(),
         partial_none,
-        level: said.known.0,
-        holds: said.holds,
+        level: report.known.0,
+        holds: report.holds,
     }
 }
 
-/// Decodes the answer to AppendEntries.
+/// Decodes an AppendEntries response.
 pub fn append_reply_of(r: &pb::AppendReply) -> Result<AppendEntriesResponse<u64>, Malformed> {
     use pb::append_reply::Outcome;
     Ok(match &r.outcome {
@@ -222,7 +222,7 @@ pub fn append_reply_of(r: &pb::AppendReply) -> Result<AppendEntriesResponse<u64>
     })
 }
 
-/// Encodes a request for a vote.
+/// Encodes a RequestVote request.
 pub fn vote_request(from: pb::Identity, r: &VoteRequest<u64>) -> pb::VoteRequest {
     pb::VoteRequest {
         from: Some(from),
@@ -231,7 +231,7 @@ pub fn vote_request(from: pb::Identity, r: &VoteRequest<u64>) -> pb::VoteRequest
     }
 }
 
-/// Decodes a request for a vote of node `sender`.
+/// Decodes a RequestVote request from node `sender`.
 pub fn vote_request_of(r: &pb::VoteRequest, sender: u64) -> Result<VoteRequest<u64>, Malformed> {
     let vote = vote_of(r.vote.as_ref().ok_or(Malformed("vote.vote"))?);
     if vote.committed || vote.leader_id.node_id != sender {
@@ -240,7 +240,7 @@ pub fn vote_request_of(r: &pb::VoteRequest, sender: u64) -> Result<VoteRequest<u
     Ok(VoteRequest::new(vote, r.last.as_ref().map(log_id_of)))
 }
 
-/// Encodes an answer to a request for a vote.
+/// Encodes a RequestVote response.
 pub fn vote_reply(r: &VoteResponse<u64>) -> pb::VoteReply {
     pb::VoteReply {
         vote: Some(vote(&r.vote)),
@@ -250,7 +250,7 @@ pub fn vote_reply(r: &VoteResponse<u64>) -> pb::VoteReply {
     }
 }
 
-/// Decodes an answer to a request for a vote.
+/// Decodes a RequestVote response.
 pub fn vote_reply_of(r: &pb::VoteReply) -> Result<VoteResponse<u64>, Malformed> {
     let vote = vote_of(r.vote.as_ref().ok_or(Malformed("vote_reply.vote"))?);
     Ok(VoteResponse::new(vote, r.last.as_ref().map(log_id_of), r.granted))

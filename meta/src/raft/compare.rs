@@ -1,13 +1,13 @@
 //! Detects that this nameserver's state differs from that of the others, and repairs it.
 //!
-//! All nameservers apply the same entries, so they have the same state after each. A fault of a version, the memory or
-//! the disk can break that, and nothing else would detect it.
+//! All nameservers apply the same entries, so their states must be equal after each entry. A software bug, faulty
+//! memory or a faulty disk can break that, and nothing else would detect it.
 //!
 //! **Invariants**
-//! * The state of the majority is right. Without a majority it is the state of the leader.
-//! * A nameserver with a wrong state answers no reads and makes no decisions as leader until it has copied the state of
-//!   a member that is right, and agrees with the others.
-//! * Members of the first version are not asked, as they do not know the request.
+//! * The state of the majority is authoritative. Without a majority, the leader's state is.
+//! * A nameserver with a mismatching state serves no reads and makes no decisions as leader, until it has copied the
+//!   authoritative state and its checksum matches again.
+//! * Members of the first released version are not queried, because they do not support the request.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -27,11 +27,11 @@ use super::types::{CodecError, Image, SnapshotMeta};
 
 /// The interval between two comparisons.
 const EVERY: Duration = Duration::from_secs(10);
-/// The interval before the first one, and while the state here is wrong.
+/// The delay before the first comparison, and the interval while the local state mismatches.
 const SOON: Duration = Duration::from_secs(1);
-/// Another nameserver must answer within this time. It may have to apply the entry first.
+/// The timeout of a checksum request. The other nameserver may have to apply the entry first.
 const ANSWER: Duration = Duration::from_secs(2);
-/// A whole state must arrive within this time.
+/// The timeout for transferring the full state.
 const STATE: Duration = Duration::from_secs(60);
 
 /// The reason why another member's state cannot be fetched or installed.
@@ -53,7 +53,7 @@ pub(super) enum StateTransferError {
     Task(#[from] tokio::task::JoinError),
 }
 
-/// The answer of another member.
+/// The checksum that another member reported.
 struct Answer {
     endpoint: String,
     identity: pb::Identity,
@@ -63,15 +63,15 @@ struct Answer {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Verdict {
-    /// No member answered whose state could be compared.
+    /// The replies are not enough to determine the authoritative state.
     Unknown,
-    /// The state here is right.
+    /// The local state is the authoritative one.
     Right,
-    /// The state here is wrong, and that of this member is right.
+    /// The local state differs from the authoritative state, which has this checksum.
     Wrong(u64),
 }
 
-/// Compares the own checksum with those of the others. The leader's is marked.
+/// Compares the local checksum with those of the other members. The flag in `others` marks the leader.
 fn judge(own: u64, leads: bool, others: &[(u64, bool)]) -> Verdict {
     if others.is_empty() {
         return Verdict::Unknown;
@@ -89,17 +89,17 @@ fn judge(own: u64, leads: bool, others: &[(u64, bool)]) -> Verdict {
     }
 }
 
-/// Compares at intervals, until the node is gone.
+/// Compares checksums periodically until the node stops.
 pub(super) async fn run(node: Weak<RaftNode>) {
-    let mut pause = SOON;
+    let mut delay = SOON;
     let mut compared = 0;
     loop {
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
         let Some(node) = node.upgrade() else { return };
         if node.is_stopping() {
             return;
         }
-        pause = if node.is_wrong() { SOON } else { EVERY };
+        delay = if node.is_wrong() { SOON } else { EVERY };
         let StateChecksum { index, sum: own } = node.store().digest();
         if index == compared && !node.is_wrong() {
             continue;
@@ -119,7 +119,7 @@ pub(super) async fn run(node: Weak<RaftNode>) {
                 }
             }
             Verdict::Wrong(right) => {
-                pause = SOON;
+                delay = SOON;
                 if !node.set_wrong(true) {
                     tracing::error!(
                         index,
@@ -142,7 +142,7 @@ pub(super) async fn run(node: Weak<RaftNode>) {
 }
 
 impl RaftNode {
-    /// The checksums of all other members that know the request, after the entry at `index`.
+    /// Fetches the checksum after entry `index` from every other member that supports the request.
     async fn ask_digests(&self, index: u64) -> Vec<Answer> {
         let leader = self.leadership().borrow().leader.clone();
         let ask = |(endpoint, identity): (String, pb::Identity)| {
@@ -160,7 +160,7 @@ impl RaftNode {
         join_all(self.others().into_iter().map(ask)).await.into_iter().flatten().collect()
     }
 
-    /// The whole state of another member, which includes at least the entry at `index`.
+    /// Fetches the full state of another member, applied at least up to `index`.
     pub(super) async fn state_of(
         &self,
         endpoint: &str,

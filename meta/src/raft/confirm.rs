@@ -1,9 +1,10 @@
-//! Confirms that this nameserver leads, for leases and linearizable reads (R17).
+//! Confirms this nameserver's leadership, for leases and linearizable reads (R17).
 //!
-//! The library handles one thing at a time, and waits for each sync of the log. Its confirmation therefore queues behind
-//! every entry, on the leader and on the followers. So the leader first asks the voters for their current vote directly,
-//! which needs no disk. A member changes its vote in memory before it grants it, so no other leader can have been elected
-//! before a majority answered with this leader's term. If that round fails, the library decides.
+//! openraft processes one event at a time and waits for each log sync, so its leadership check queues behind every
+//! entry, on the leader and on the followers. The leader therefore first asks the voters directly for their current
+//! vote, which needs no disk access. A member updates its vote in memory before granting it, so if a majority reports
+//! this leader's term, no other leader can have been elected before then. If this fast path fails, openraft's check is
+//! used.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -20,7 +21,8 @@ use super::error::{DEADLINE, NotLeading};
 use super::node::RaftNode;
 use super::types::{Peer, Raft, Vote};
 
-/// One round of confirmation. Returns an index up to which the state here has everything that was committed before.
+/// Runs one confirmation round. Returns a read index: the local state is applied up to it, and it covers everything
+/// committed before the call.
 pub(super) async fn round(node: Weak<RaftNode>, raft: Raft) -> Result<u64, NotLeading> {
     if let Some(node) = node.upgrade()
         && let Ok(Some(index)) = timeout(
@@ -31,7 +33,7 @@ pub(super) async fn round(node: Weak<RaftNode>, raft: Raft) -> Result<u64, NotLe
     {
         return Ok(index);
     }
-    // Without an answer of a quorum, it asks once more (O2).
+    // Retry once if no quorum responded within openraft's short deadline (O2).
     for _ in 0..2 {
         match timeout(DEADLINE, raft.ensure_linearizable()).await {
             Ok(Ok(id)) => return Ok(id.map_or(0, |id| id.index)),
@@ -46,8 +48,9 @@ pub(super) async fn round(node: Weak<RaftNode>, raft: Raft) -> Result<u64, NotLe
 }
 
 impl RaftNode {
-    /// Returns `None` if this round cannot decide: the leader has committed nothing in its term yet, the membership is
-    /// changing, or too few voters agree. Nameservers of 0.3 and earlier do not answer.
+    /// Confirms leadership by polling the voters. Returns `None` if the result is inconclusive: the leader has
+    /// committed nothing in its term yet, the membership is changing, or too few voters agree. Nameservers of version
+    /// 0.3 and earlier do not support the request.
     async fn confirm_by_votes(&self, raft: &Raft) -> Option<u64> {
         let (id, vote, committed) =
             (self.member()?.id, self.log().vote()?, self.log().committed()?);

@@ -1,10 +1,9 @@
-//! A checksum of the whole state after each entry, by which nameservers detect that their states differ.
+//! A checksum of the entire state after each entry, with which nameservers detect that their states differ.
 //!
 //! **Invariants**
-//! * It depends on the state alone: it is the sum of one hash per object, over the bytes that every version at this
-//!   format level writes for it. An update costs only as much as the objects that changed.
-//! * The checksums after the last entries are remembered, so that members can compare them at an index that all have
-//!   applied.
+//! * The checksum depends only on the state. It is the sum of one hash per object, computed over the bytes that every
+//!   version writes at this format level. An update only rehashes the changed objects.
+//! * The checksums of recent entries are retained, so that members can compare them at an index that all have applied.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,7 +12,7 @@ use stela_meta_state::state::State;
 
 use super::applied::hash_of;
 
-/// Checksums are remembered for this many entries.
+/// The number of entries for which checksums are retained.
 const REMEMBERED: usize = 4096;
 
 /// The checksum of the state after a log entry.
@@ -25,17 +24,17 @@ pub struct StateChecksum {
     pub sum: u64,
 }
 
-/// The checksum, and earlier ones.
+/// The incrementally maintained state checksum and its recent history.
 #[derive(Clone, Debug)]
 pub struct Digest {
     sum: u64,
     objects: BTreeMap<Key, u64>,
-    /// Entries and the checksums after them, the oldest first.
+    /// The checksums after recent entries, oldest first.
     past: VecDeque<StateChecksum>,
 }
 
 impl Digest {
-    /// The checksum of a state that is applied up to `index`.
+    /// Computes the checksum of a state that is applied up to `index`.
     #[must_use]
     pub fn of(state: &State, index: u64) -> Self {
         let objects: BTreeMap<Key, u64> =
@@ -44,7 +43,7 @@ impl Digest {
         Self { sum, objects, past: VecDeque::from([StateChecksum { index, sum }]) }
     }
 
-    /// An entry changed these objects.
+    /// Updates the checksum for the objects that the entry at `index` changed.
     pub fn applied(&mut self, state: &State, index: u64, changed: &Changed) {
         for key in changed {
             let old = match hash(state, key) {
@@ -62,21 +61,21 @@ impl Digest {
         }
     }
 
-    /// The last entry that changed the state, and the checksum after it.
+    /// Returns the last entry that changed the state, and the checksum after it.
     #[must_use]
     pub fn last(&self) -> StateChecksum {
         self.past.back().copied().unwrap_or_default()
     }
 
-    /// The checksum at `index`, which is applied; `None`: it is forgotten.
+    /// Returns the checksum at an applied `index`, or `None` if it is no longer retained.
     #[must_use]
     pub fn at(&self, index: u64) -> Option<u64> {
-        let behind = self.past.partition_point(|past| past.index <= index);
-        self.past.get(behind.checked_sub(1)?).map(|past| past.sum)
+        let end = self.past.partition_point(|past| past.index <= index);
+        self.past.get(end.checked_sub(1)?).map(|past| past.sum)
     }
 }
 
-/// `None`: there is no such object.
+/// Returns the hash of an object, or `None` if it does not exist.
 fn hash(state: &State, key: &Key) -> Option<u64> {
     let object = state.get(key)?;
     // An object that cannot be encoded cannot be stored either, which is reported elsewhere.

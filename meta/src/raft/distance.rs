@@ -1,7 +1,7 @@
-//! Measures how long the other nameservers take to answer, and says so when that is too long.
+//! Measures the round-trip time to the other nameservers, and logs a warning if it is too long.
 //!
-//! Every message between nameservers has a deadline (O2). Members that are too far apart for it elect leaders that can
-//! decide nothing, and nothing else would show why.
+//! Every message between nameservers has a deadline (O2). If the members are too far apart for that deadline, they
+//! elect leaders that cannot commit anything, and nothing else would reveal the cause.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -17,50 +17,50 @@ use crate::config::RaftConfig;
 
 /// The interval between two rounds.
 const EVERY: Duration = Duration::from_secs(5);
-/// The longest round trip that is measured.
+/// The timeout of a ping, and therefore the longest measurable round trip.
 const LONGEST: Duration = Duration::from_secs(2);
-/// Questions in a round. The fastest answer counts, as a busy machine delays some.
+/// The number of pings per round. The fastest one counts, because a busy machine delays some.
 const QUESTIONS: usize = 3;
-/// It is said again when the time differs by that many ms.
+/// The warning is logged again when the round-trip time grows into a higher multiple of this value.
 const STEP: u64 = 10;
 
-/// Measures at intervals, until the node is gone.
+/// Measures the round-trip time periodically until the node stops.
 pub(super) async fn run(node: Weak<RaftNode>) {
-    let (mut last, mut told) = (None, 0);
+    let (mut last, mut warned_ms) = (None, 0);
     loop {
         sleep(EVERY).await;
-        // The node may end while others are asked.
+        // Do not keep the node alive while waiting for replies.
         let (channels, others, raft) = match node.upgrade() {
             Some(node) if !node.is_stopping() => {
                 (node.channels().clone(), node.others(), node.config().raft)
             }
             _ => return,
         };
-        let asked = others.into_iter().map(|(endpoint, from)| ask(&channels, endpoint, from));
-        let farthest = join_all(asked).await.into_iter().flatten().max();
+        let pings = others.into_iter().map(|(endpoint, from)| ask(&channels, endpoint, from));
+        let farthest = join_all(pings).await.into_iter().flatten().max();
         let Some(node) = node.upgrade() else { return };
         let now = farthest.as_ref().map(|(time, _)| *time);
-        // One round may have met a busy moment.
+        // Use the minimum of two rounds, because one may have hit a load spike.
         let steady = last.zip(now).map(|(last, now): (Duration, Duration)| last.min(now));
         last = now;
         node.set_distance(steady);
         let Some((time, (_, endpoint))) = steady.zip(farthest) else { continue };
         let ms = time.as_millis() as u64;
         match advice(ms, &raft) {
-            Some(advice) if ms / STEP > told / STEP => {
+            Some(advice) if ms / STEP > warned_ms / STEP => {
                 tracing::warn!(endpoint, "{advice}");
-                told = ms;
+                warned_ms = ms;
             }
-            None if told > 0 => {
+            None if warned_ms > 0 => {
                 tracing::info!(endpoint, "the nameservers answer in time again");
-                told = 0;
+                warned_ms = 0;
             }
             _ => {}
         }
     }
 }
 
-/// The time that a nameserver takes for a short answer, and its address; `None`: it does not answer.
+/// Returns the round-trip time to a nameserver together with its endpoint, or `None` if it does not respond.
 async fn ask(
     channels: &Channels,
     endpoint: String,
@@ -69,12 +69,12 @@ async fn ask(
     let mut client = channels.client(&endpoint, Lane::Talk).ok()?;
     let mut fastest = None;
     for _ in 0..QUESTIONS {
-        // It looks for none of no tablets.
-        let question = pb::ReachRequest { from: Some(from.clone()), tablets: Vec::new() };
-        let begun = Instant::now();
-        let answered = match timeout(LONGEST, client.reach(Request::new(question))).await {
+        // A `Reach` request without tablets does no work, so it serves as a ping.
+        let ping = pb::ReachRequest { from: Some(from.clone()), tablets: Vec::new() };
+        let started_at = Instant::now();
+        let answered = match timeout(LONGEST, client.reach(Request::new(ping))).await {
             Ok(Ok(_)) => true,
-            // A refusal is an answer, too.
+            // A rejection also completes a round trip.
             Ok(Err(status)) => {
                 matches!(status.code(), Code::PermissionDenied | Code::Unimplemented)
             }
@@ -83,21 +83,21 @@ async fn ask(
         if !answered {
             break;
         }
-        let time = begun.elapsed();
+        let time = started_at.elapsed();
         fastest = Some(fastest.map_or(time, |fastest: Duration| fastest.min(time)));
     }
     Some((fastest?, endpoint))
 }
 
-/// What to do about a round trip of that time, if the deadline is too short for it.
+/// Returns advice for the operator if the message deadline is too short for a round trip of `ms`.
 fn advice(ms: u64, raft: &RaftConfig) -> Option<String> {
     let limit = raft.deadline_ms();
     if RaftConfig::needed_for(ms) <= limit {
         return None;
     }
-    let cure = RaftConfig::cure_for(ms);
+    let remedy = RaftConfig::cure_for(ms);
     Some(format!(
-        "a round trip to this nameserver takes {ms} ms, and messages have {limit} ms: a leader may be unable to decide anything; {cure}"
+        "a round trip to this nameserver takes {ms} ms, and messages have {limit} ms: a leader may be unable to decide anything; {remedy}"
     ))
 }
 

@@ -1,11 +1,12 @@
-//! Detects that the group has gone on without committed entries of this directory.
+//! Detects that the group's log has diverged from entries that this directory has committed.
 //!
-//! That happens when an operator lets other nameservers go on alone, or when nobody that was asked knew of the entries
-//! (O20). The library assumes that it never does: it would panic, or take the leader's entries for those in this log.
+//! This happens when an operator recovers the group from other nameservers, or when no witness knew of the entries
+//! (O20). openraft assumes that it never happens, and would either panic or mistake the leader's entries for the local
+//! ones.
 //!
-//! Invariant: the library gets no message of a present leader that contradicts what is applied here. The process ends
-//! instead, with an error that says what both sides have, and how to keep either. A leader of an earlier term may have
-//! entries that were never committed: it hears of the later term from the library, and steps down.
+//! Invariant: openraft never receives a message from a current leader that contradicts the locally applied entries.
+//! Instead, the process exits with an error that describes both sides and how to keep either. A leader of an earlier
+//! term may legitimately have uncommitted entries; openraft tells it the later term, and it steps down.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,22 +25,23 @@ type LeaderId = openraft::LeaderId<u64>;
 
 use crate::error::StartError;
 
-/// The other side has this time to say what it has.
+/// The timeout for fetching the other side's state.
 const ANSWER: Duration = Duration::from_secs(3);
-/// At most this many tables are named.
+/// The maximum number of tables listed in the error.
 const NAMED: usize = 5;
 
-/// The leader of the group that has gone on.
+/// The leader whose log has diverged from the local one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Rival {
-    /// Its number.
+    /// The leader's node ID.
     pub(super) node: u64,
-    /// Its first entry that contradicts one here, as far as it is known.
+    /// The index of the first entry known to conflict with a local one.
     pub(super) from: u64,
 }
 
-/// The first of these entries that contradicts what is applied here, up to `applied`. `ours` are the entries of this
-/// log, if it still has them. Terms never decrease in a log, so an earlier entry with a later term is another one.
+/// Returns the index of the first entry in `theirs` that conflicts with the local entries up to `applied`. `ours` looks
+/// up the local entries that have not been purged. Terms never decrease in a log, so an entry at or before `applied`
+/// with a later term conflicts even if the local one was purged.
 fn contradicts(
     applied: LogId,
     leader: LeaderId,
@@ -56,7 +58,7 @@ fn contradicts(
     theirs.into_iter().find(differs).map(|id| id.index)
 }
 
-/// What one side has: the index of its last entry, and the names of its tables.
+/// A summary of one side's metadata: the index of its last entry and the names of its tables.
 struct Side {
     last: u64,
     tables: BTreeSet<String>,
@@ -68,7 +70,7 @@ impl Side {
         Self { last, tables: tables.map(|t| format!("{}.{}", t.db, t.name)).collect() }
     }
 
-    /// Says what it has, and what the other side lacks.
+    /// Describes this side, including the tables that the other side lacks.
     fn describe(&self, other: Option<&Self>) -> String {
         let Self { last, tables } = self;
         let mut text = format!("{} tables, up to entry {last}", tables.len());
@@ -87,7 +89,7 @@ impl Side {
 }
 
 impl RaftNode {
-    /// Refuses entries of a leader that contradict what is applied here.
+    /// Rejects a leader's entries if they conflict with the locally applied ones.
     pub(super) fn check_entries(
         &self,
         append: &AppendEntriesRequest<TypeConfig>,
@@ -96,7 +98,7 @@ impl RaftNode {
         self.check_ids(append.vote.leader_id, append.prev_log_id.into_iter().chain(entries))
     }
 
-    /// The same for a snapshot that ends with this entry.
+    /// Rejects a snapshot whose last entry conflicts with the locally applied ones.
     pub(super) fn check_snapshot(
         &self,
         leader: LeaderId,
@@ -115,15 +117,15 @@ impl RaftNode {
             return Ok(());
         };
         self.set_rival(Rival { node: leader.node_id, from });
-        // The sender waits before it tries again.
+        // This status makes the sender back off before retrying.
         let text = format!("this nameserver has committed another entry {from}");
         Err(Status::permission_denied(text))
     }
 
-    /// The reason why this nameserver ends.
-    pub(super) async fn diverged(&self, rival: &Rival) -> StartError {
-        let there = self.others().into_iter().find(|(_, identity)| identity.to == rival.node);
-        let theirs = match &there {
+    /// Builds the error with which this nameserver exits, describing both sides.
+    pub(super) async fn diverged(&self, leader: &Rival) -> StartError {
+        let peer = self.others().into_iter().find(|(_, identity)| identity.to == leader.node);
+        let theirs = match &peer {
             Some((endpoint, identity)) => {
                 timeout(ANSWER, self.state_of(endpoint, identity.clone(), 0)).await
             }
@@ -137,9 +139,9 @@ impl RaftNode {
         let ours = self.store().read(|state| Side::of(state, self.store().applied()));
         StartError::Diverged {
             dir: self.config().dir.clone(),
-            from: rival.from,
+            from: leader.from,
             ours: ours.describe(theirs.as_ref().ok()),
-            endpoint: there.map_or_else(|| rival.node.to_string(), |(endpoint, _)| endpoint),
+            endpoint: peer.map_or_else(|| leader.node.to_string(), |(endpoint, _)| endpoint),
             theirs: match &theirs {
                 Ok(theirs) => theirs.describe(Some(&ours)),
                 Err(why) => format!("an unknown state ({why})"),

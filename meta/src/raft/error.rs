@@ -5,34 +5,35 @@ use std::time::Duration;
 
 use stela_types::code::{Code, Refusal};
 
-/// After this time the outcome of a command is unknown, and a read fails.
+/// The timeout of proposals and linearizable reads. When it expires, the outcome of a command is unknown and a read
+/// fails.
 pub const DEADLINE: Duration = Duration::from_secs(5);
-/// The longest command, encoded (O19).
+/// The maximum encoded size of a command (O19).
 pub const COMMAND: usize = 1 << 20;
 
-/// The reason why a command has no reply.
+/// The reason why a proposal failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// It was not proposed: this nameserver does not lead.
+    /// The command was not proposed, because this nameserver is not the leader.
     #[error("nameserver is not leader")]
     NotLeading {
         /// The endpoint of the leader, if known.
         hint: Option<String>,
     },
-    /// It was not proposed: there was no leader to propose it to, or no room, until its deadline.
+    /// The command was not proposed before its deadline, because there was no leader or the queue was full.
     #[error("not proposed: {0}")]
     Unsent(String),
-    /// It was not proposed: it is too long.
+    /// The command was not proposed, because it is too large.
     #[error("a command of {bytes} bytes is too large, the limit is {COMMAND}")]
     TooLarge {
-        /// Its length, encoded.
+        /// The encoded size of the command.
         bytes: usize,
     },
-    /// It was not proposed: it needs a format level that is not in force yet. The text names the processes that prevent
-    /// it.
+    /// The command was not proposed, because it needs a format level that is not active yet. The text names the
+    /// blocking processes.
     #[error("{0}")]
     Level(String),
-    /// It may or may not take effect, now or later.
+    /// The command may have taken effect, or may still take effect later.
     #[error("no quorum of nameservers within the deadline; the outcome is unknown")]
     Unknown,
 }
@@ -51,7 +52,7 @@ impl From<ProposeError> for Refusal {
     }
 }
 
-/// This nameserver does not lead, or no quorum confirms that it does.
+/// This nameserver is not the leader, or no quorum confirmed its leadership.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("nameserver is not leader, or has no quorum")]
 pub struct NotLeading {
@@ -76,23 +77,23 @@ pub enum ReadError {
         /// The error of the operating system.
         source: std::io::Error,
     },
-    /// The file is damaged.
+    /// The file is corrupt.
     #[error("snapshot {} is damaged: {what}", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The check that failed.
         what: &'static str,
     },
-    /// It was written by a newer version.
+    /// The file was written by a newer version.
     #[error("snapshot {} has format {found}", path.display())]
     Newer {
         /// The file.
         path: PathBuf,
-        /// Its format.
+        /// The format version of the file.
         found: u32,
     },
-    /// A newer snapshot has replaced it.
+    /// The requested snapshot has been replaced by a newer one.
     #[error("snapshot {} was replaced by a newer one", path.display())]
     Replaced {
         /// The file.

@@ -1,10 +1,11 @@
-//! Commands and reads at any nameserver: the leader handles them itself, others ask the leader.
+//! Commands and linearizable reads on any nameserver. The leader handles them locally, and followers forward them to
+//! the leader.
 //!
 //! **Invariants**
-//! * A command is retried only if the last attempt certainly had no effect, or if the command has a request id, by
-//!   which applying it recognises a repetition. Once an attempt may have taken effect, the answer is `Unknown`, unless
-//!   a later attempt has a definite one.
-//! * Each attempt gets only a part of the time, so that a leader that does not answer does not use all of it.
+//! * A command is retried only if the last attempt definitely had no effect, or if it has a request ID by which the
+//!   state machine detects duplicates. Once an attempt may have taken effect, the result is `Unknown` unless a later
+//!   attempt gets a definite reply.
+//! * Each retryable attempt gets only part of the total timeout, so that an unresponsive leader cannot use all of it.
 
 use std::time::Duration;
 
@@ -22,9 +23,9 @@ use super::committed::Committed;
 use super::error::{DEADLINE, NotLeading, ProposeError};
 use super::node::RaftNode;
 
-/// The pause between attempts when nothing is known to have changed.
+/// The delay between attempts, unless leadership changes sooner.
 const PAUSE: Duration = Duration::from_millis(20);
-/// The longest duration of an attempt that can be repeated.
+/// The timeout of one retryable attempt.
 const TRY: Duration = Duration::from_millis(1500);
 
 impl RaftNode {
@@ -40,39 +41,39 @@ impl RaftNode {
         let proposal = Proposal { request, now: wall_ms(), command };
         let deadline = Instant::now() + DEADLINE;
         let mut leadership = self.leadership();
-        let mut exposed = false;
+        let mut may_have_applied = false;
         let mut last = ProposeError::NotLeading { hint: None };
         loop {
             let known = leadership.borrow_and_update().clone();
             let until =
                 if request.is_some() { deadline.min(Instant::now() + TRY) } else { deadline };
-            let tried = if known.here {
+            let attempt = if known.here {
                 self.propose_one(proposal.clone(), until).await
             } else {
                 self.forward(&proposal, until).await
             };
-            match tried {
+            match attempt {
                 Err(ProposeError::Unknown) if request.is_none() => {
                     return Err(ProposeError::Unknown);
                 }
-                Err(ProposeError::Unknown) => exposed = true,
+                Err(ProposeError::Unknown) => may_have_applied = true,
                 Err(e @ (ProposeError::NotLeading { .. } | ProposeError::Unsent(_))) => last = e,
                 done => return done,
             }
             if Instant::now() + PAUSE >= deadline || self.is_stopping() {
                 return Err(match last {
-                    _ if exposed => ProposeError::Unknown,
+                    _ if may_have_applied => ProposeError::Unknown,
                     ProposeError::NotLeading { .. } => {
                         ProposeError::Unsent("no leader is known".into())
                     }
                     last => last,
                 });
             }
-            let _ = tokio::time::timeout(PAUSE, leadership.changed()).await; // either way: once more
+            let _ = tokio::time::timeout(PAUSE, leadership.changed()).await; // retry in either case
         }
     }
 
-    /// Proposes one command here.
+    /// Proposes one command on this nameserver, without forwarding it.
     pub(crate) async fn propose_one(
         &self,
         proposal: Proposal,
@@ -80,8 +81,8 @@ impl RaftNode {
     ) -> Result<Committed, ProposeError> {
         let Committed { reply: mut replies, index } =
             self.propose_here_until(vec![proposal], deadline).await?;
-        // The state machine answers each command. If the entry had been applied before the answer was requested, there
-        // is none.
+        // The state machine replies to each command. There is no reply if the entry was applied before the reply was
+        // requested.
         replies.pop().map(|reply| Committed { reply, index }).ok_or(ProposeError::Unknown)
     }
 
@@ -121,11 +122,11 @@ impl RaftNode {
             Request::new(pb::ForwardRequest { from: Some(from), command: Bytes::from(command) });
         request.set_timeout(until.saturating_duration_since(Instant::now()));
         let sent = timeout_at(until, client.forward(request));
-        let repeatable = proposal.request.is_some();
+        let retryable = proposal.request.is_some();
         let reply = tokio::select! {
             reply = sent => reply,
-            // A leader that was replaced may never answer, but the new one will.
-            () = self.replaced(&leader), if repeatable => return Err(ProposeError::Unknown),
+            // A deposed leader may never reply, so retry at the new one.
+            () = self.replaced(&leader), if retryable => return Err(ProposeError::Unknown),
         };
         let reply = match reply {
             Err(_) => return Err(ProposeError::Unknown),
@@ -156,11 +157,11 @@ impl RaftNode {
         }
     }
 
-    /// On any nameserver: afterwards [`store`](Self::store) shows everything that was acknowledged before the call. Returns
-    /// the applied index.
+    /// Waits until [`store`](Self::store) reflects everything that was acknowledged before the call, and returns the
+    /// applied index. Works on any nameserver.
     ///
     /// # Errors
-    /// No leader with a quorum was found before the deadline, or this nameserver did not catch up.
+    /// Fails if no leader with a quorum is found, or this nameserver does not catch up, before the deadline.
     pub async fn linearizable(&self) -> Result<u64, NotLeading> {
         let deadline = Instant::now() + DEADLINE;
         let mut leadership = self.leadership();
@@ -185,11 +186,11 @@ impl RaftNode {
             if Instant::now() + PAUSE >= deadline || self.is_stopping() {
                 return Err(NotLeading { hint: known.leader });
             }
-            let _ = tokio::time::timeout(PAUSE, leadership.changed()).await; // either way: once more
+            let _ = tokio::time::timeout(PAUSE, leadership.changed()).await; // retry in either case
         }
     }
 
-    /// Asks the leader once for the index that a read that begins now has to wait for.
+    /// Requests a read index from the leader, without retrying.
     pub(crate) async fn ask_index(&self) -> Option<u64> {
         let (leader, from) = self.leader()?;
         let mut client = self.channels().client(&leader, Lane::Talk).ok()?;
@@ -204,7 +205,7 @@ impl RaftNode {
         }
     }
 
-    /// Waits until another nameserver leads than the one at that endpoint.
+    /// Waits until a nameserver other than `leader` is the leader.
     async fn replaced(&self, leader: &str) {
         let mut leadership = self.leadership();
         let _ = leadership
@@ -213,8 +214,8 @@ impl RaftNode {
     }
 }
 
-/// Returns whether the other side certainly did not act: the connection was refused, or the call was refused before the
-/// command was looked at.
+/// Returns whether the request definitely had no effect, because the connection was refused or the call was rejected
+/// before the command was processed.
 fn is_definite(status: &Status) -> bool {
     matches!(
         status.code(),

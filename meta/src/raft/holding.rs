@@ -1,12 +1,13 @@
-//! Tells the other nameservers whether operators hold the format level back, and hears it from them.
+//! Propagates the operator's hold on the format level between nameservers.
 //!
 //! **Invariants**
-//! * A decision is on disk here before another nameserver or an operator is told that it is known here.
-//! * An operator gets the answer when every nameserver that answers has stored the decision. One that is away hears of
-//!   it when it returns. From then on no loss of one disk loses it, unless all other nameservers are away or too old.
-//! * A nameserver that starts asks the others before it reports that it is ready. So an operator who replaces one after
-//!   the other never replaces the only one that knows.
-//! * The level is never raised after a hold is stored on the nameserver that leads ([`RaftNode::no_hold`]).
+//! * A decision is persisted locally before it is reported to another nameserver or acknowledged to the operator.
+//! * The operator gets a reply once every reachable nameserver has stored the decision. An unreachable one learns of it
+//!   when it returns. From then on the decision survives the loss of any one disk, unless all other nameservers are
+//!   unreachable or too old.
+//! * A starting nameserver queries the others before it reports readiness. An operator who replaces nameservers one by
+//!   one therefore never removes the only one that has the decision.
+//! * The level is never raised after the leader has stored a hold ([`RaftNode::no_hold`]).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -25,9 +26,10 @@ use crate::hold::Hold;
 
 /// How long another nameserver may take to store a decision.
 const ANSWER: Duration = Duration::from_secs(1);
-/// The pause before nameservers that do not know the newest decision are told again.
+/// The interval at which the newest decision is resent to nameservers that lack it.
 const AGAIN: Duration = Duration::from_secs(1);
-/// An operator's decision is repeated if it turns out that another nameserver knows a later one.
+/// The maximum number of attempts at an operator's decision, which is retried if another nameserver turns out to have a
+/// later one.
 const ATTEMPTS: usize = 3;
 
 /// The reason why a decision to hold or release the format level was not stored.
@@ -56,36 +58,36 @@ impl From<pb::Held> for Hold {
     }
 }
 
-/// Hears from the others what they know, and from then on tells them each change, until the member ends.
+/// Exchanges decisions with the other nameservers, then spawns a task that propagates changes until the node stops.
 pub(crate) async fn begin(node: &Arc<RaftNode>) {
-    let told = node.exchange(node.others()).await;
-    tokio::spawn(run(Arc::downgrade(node), told));
+    let peer_holds = node.exchange(node.others()).await;
+    tokio::spawn(run(Arc::downgrade(node), peer_holds));
 }
 
-/// `told` is the decision that each member has stored, as far as it is known.
-async fn run(node: Weak<RaftNode>, mut told: BTreeMap<u64, Hold>) {
+/// Resends the newest decision to members that lack it. `peer_holds` has the last known decision of each member.
+async fn run(node: Weak<RaftNode>, mut peer_holds: BTreeMap<u64, Hold>) {
     loop {
         sleep(AGAIN).await;
         let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) else { return };
         node.hear_older_versions().await;
         let known = node.hold();
         let mut others = node.others();
-        others.retain(|(_, identity)| told.get(&identity.to) != Some(&known));
-        told.extend(node.exchange(others).await);
+        others.retain(|(_, identity)| peer_holds.get(&identity.to) != Some(&known));
+        peer_holds.extend(node.exchange(others).await);
     }
 }
 
 impl RaftNode {
-    /// The newest decision that is known here.
+    /// Returns the newest decision that this nameserver has stored.
     pub(crate) fn hold(&self) -> Hold {
         self.owner().get().hold
     }
 
-    /// An operator holds the format level back (`true`), or releases it. Returns when every nameserver that answers has
-    /// stored that, unless its version is too old.
+    /// Holds the format level back (`true`) or releases it, at an operator's request. Returns once every reachable
+    /// nameserver that supports holds has stored the decision.
     ///
     /// # Errors
-    /// The disk refused, or another operator has decided otherwise meanwhile.
+    /// Fails if the decision cannot be stored, or a concurrent opposite decision took precedence.
     pub async fn hold_level(&self, holds: bool) -> Result<(), HoldError> {
         for _ in 0..ATTEMPTS {
             self.store_hold(move |known| known.followed_by(holds, wall_ms())).await?;
@@ -97,19 +99,23 @@ impl RaftNode {
         Err(HoldError::Conflict)
     }
 
-    /// Another nameserver knows this decision. Returns the newest one, which is stored here.
+    /// Merges a decision received from another nameserver, and returns the newest one after storing it.
     ///
     /// # Errors
-    /// The disk refused.
-    pub(super) async fn merge_hold(&self, heard: Hold) -> Result<Hold, HoldError> {
-        if heard > self.hold() {
-            tracing::info!(holds = heard.holds, "hearing whether the format level is held back");
-            self.store_hold(move |known| known.max(heard)).await?;
+    /// Fails if the decision cannot be stored.
+    pub(super) async fn merge_hold(&self, received: Hold) -> Result<Hold, HoldError> {
+        if received > self.hold() {
+            tracing::info!(
+                holds = received.holds,
+                "received a newer hold decision for the format level"
+            );
+            self.store_hold(move |known| known.max(received)).await?;
         }
         Ok(self.hold())
     }
 
-    /// Until the guard is dropped, this nameserver stores no hold of the format level. `None`: there is one.
+    /// Returns a guard that prevents this nameserver from storing a hold until it is dropped, or `None` if the level is
+    /// already held.
     pub async fn no_hold(&self) -> Option<MutexGuard<'_, ()>> {
         let deciding = self.deciding.lock().await;
         (!self.hold().holds).then_some(deciding)
@@ -125,7 +131,8 @@ impl RaftNode {
         Ok(tokio::task::spawn_blocking(change).await??)
     }
 
-    /// Tells these nameservers what is known here, and stores what they know. Returns that of each one that answers.
+    /// Sends the local decision to these nameservers and merges theirs. Returns the decision of each one that
+    /// responded.
     async fn exchange(&self, others: Vec<(String, pb::Identity)>) -> BTreeMap<u64, Hold> {
         let known = self.hold();
         let ask = |(endpoint, identity): (String, pb::Identity)| async move {
@@ -148,7 +155,7 @@ impl RaftNode {
         answers
     }
 
-    /// A nameserver of an older version that holds the level back only says so to the one that leads.
+    /// Adopts a hold from a nameserver of an older version, which reports its hold only to the leader.
     async fn hear_older_versions(&self) {
         let holds = || self.levels().iter().any(|(_, said)| said.is_some_and(|said| said.holds));
         if Hold::UNDATED > self.hold()

@@ -1,9 +1,11 @@
 //! Adds empty directories to the group, as learners.
 //!
 //! **Invariants**
-//! * A directory is known by its uuid. A wiped directory gets another uuid, and so is another member with another
-//!   number. Votes and acknowledgements of the old directory do not bind it, and it never votes in its place (O13).
-//! * Numbers are never reused (O11): the number of a learner is the index of an entry that was committed for it.
+//! * A member is identified by its directory UUID. A wiped directory gets a new UUID and therefore becomes a new member
+//!   with a new node ID. It is not bound by the old directory's votes and acknowledgements, and never votes in its name
+//!   (O13).
+//! * Node IDs are never reused (O11), because a learner's ID is derived from the index of an entry that was committed
+//!   for it.
 //! * The membership changes one step at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,30 +25,31 @@ use super::error::{DEADLINE, ProposeError};
 use super::node::{RaftNode, SOON};
 use super::types::{Membership, Peer};
 
-/// The highest number of a founding member. Learners have higher ones.
+/// The highest node ID of a bootstrap member. Learners get higher IDs.
 const FOUNDERS: u64 = 7;
 
-/// At most this many nameservers that are too old are logged, once each.
+/// The maximum number of nameservers that are logged, once each, as too old to join.
 const REFUSED: usize = 100;
 
-/// One change of the membership at a time.
+/// Ensures that only one membership change runs at a time.
 #[derive(Default)]
 pub(super) struct Admission {
     busy: Arc<Mutex<()>>,
-    /// Nameservers that were logged already: they ask many times a second.
+    /// The rejected nameservers that were already logged. They retry many times per second.
     refused: parking_lot::Mutex<BTreeSet<String>>,
 }
 
 impl Admission {
-    /// Begins a change of the membership; `None`: another one is going on. It ends when the guard is dropped.
+    /// Starts a membership change, which lasts until the guard is dropped. Returns `None` if another one is in
+    /// progress.
     pub(super) fn begin(&self) -> Option<OwnedMutexGuard<()>> {
         self.busy.clone().try_lock_owned().ok()
     }
 
-    /// Logs that a nameserver with a version that is too old asks to join.
+    /// Logs that a nameserver cannot join because its version is too old.
     fn refused(&self, endpoint: &str, level: Level) {
-        let mut refused = self.refused.lock();
-        if refused.len() < REFUSED && refused.insert(endpoint.to_owned()) {
+        let mut rejected = self.refused.lock();
+        if rejected.len() < REFUSED && rejected.insert(endpoint.to_owned()) {
             tracing::warn!(
                 endpoint,
                 %level,
@@ -68,22 +71,25 @@ enum AddLearnerError {
 }
 
 impl RaftNode {
-    /// The answer to a nameserver that introduces itself.
-    pub(super) fn introduce(self: &Arc<Self>, asker: &pb::IntroduceRequest) -> pb::IntroduceReply {
-        let uuid = asker.from.as_ref().map(|f| f.dir_uuid.clone()).unwrap_or_default();
-        let ours = asker.from.as_ref().is_some_and(|f| f.cluster == self.cluster());
+    /// Handles an `Introduce` request, and starts adding the sender as a learner if it asks to join.
+    pub(super) fn introduce(
+        self: &Arc<Self>,
+        request: &pb::IntroduceRequest,
+    ) -> pb::IntroduceReply {
+        let uuid = request.from.as_ref().map(|f| f.dir_uuid.clone()).unwrap_or_default();
+        let ours = request.from.as_ref().is_some_and(|f| f.cluster == self.cluster());
         let admitted = if ours && !uuid.is_empty() { self.number_of(&uuid) } else { 0 };
         let stored = if ours { self.stored_address(&uuid) } else { None };
-        if stored.is_some() && !asker.member_at.is_empty() {
-            self.addresses().hint(&asker.member_at);
-            self.addresses().runs(&uuid, &asker.version);
+        if stored.is_some() && !request.member_at.is_empty() {
+            self.addresses().hint(&request.member_at);
+            self.addresses().runs(&uuid, &request.version);
         }
         let level = self.store().read(|state| state.level);
-        if ours && admitted == 0 && !uuid.is_empty() && !asker.endpoint.is_empty() {
-            if Level::of_message(asker.level) >= level {
-                self.admit(Peer { endpoint: asker.endpoint.clone(), dir_uuid: uuid });
+        if ours && admitted == 0 && !uuid.is_empty() && !request.endpoint.is_empty() {
+            if Level::of_message(request.level) >= level {
+                self.admit(Peer { endpoint: request.endpoint.clone(), dir_uuid: uuid });
             } else if self.leadership().borrow().here {
-                self.admission.refused(&asker.endpoint, level);
+                self.admission.refused(&request.endpoint, level);
             }
         }
         let state = if self.is_empty() { pb::DirState::Empty } else { pb::DirState::Group };
@@ -107,33 +113,33 @@ impl RaftNode {
         }
     }
 
-    /// The address of a member's directory in the membership.
+    /// Returns the address that the membership records for a directory.
     fn stored_address(&self, dir_uuid: &str) -> Option<String> {
         self.with_membership(|m| {
             m.nodes().find(|(_, p)| p.dir_uuid == dir_uuid).map(|(_, p)| p.endpoint.clone())
         })?
     }
 
-    /// The number that the group gave to a directory, if that is final: the entry is applied, or it is the one that
-    /// founded the group.
+    /// Returns the node ID of a directory, or 0 unless the assignment is final: its membership entry must be applied or
+    /// be the bootstrap entry.
     fn number_of(&self, dir_uuid: &str) -> u64 {
-        let of = |m: &Membership| {
+        let find_id = |m: &Membership| {
             m.nodes().find(|(_, peer)| peer.dir_uuid == dir_uuid).map(|(id, _)| *id)
         };
         let applied = self.store().membership();
-        let found = of(applied.membership()).or_else(|| {
+        let found = find_id(applied.membership()).or_else(|| {
             let stored = self.member()?.raft.metrics().borrow().membership_config.clone();
             stored
                 .log_id()
                 .as_ref()
                 .filter(|id| id.index == 0)
-                .and_then(|_| of(stored.membership()))
+                .and_then(|_| find_id(stored.membership()))
         });
         found.unwrap_or(0)
     }
 
-    /// Adds a directory as a learner, if this nameserver leads and adds no other one. The directory asks again, so a
-    /// failure only costs time.
+    /// Adds a directory as a learner, if this nameserver is the leader and no other membership change is in progress.
+    /// The joining nameserver retries, so a failure only causes a delay.
     fn admit(self: &Arc<Self>, peer: Peer) {
         if !self.leadership().borrow().here {
             return;
@@ -166,7 +172,7 @@ impl RaftNode {
         let member = self.member().ok_or(AddLearnerError::NotMember)?;
         let deadline = Instant::now() + SOON;
         let Committed { index, .. } = self.propose_here_until(Vec::new(), deadline).await?;
-        // Everything that an earlier leader or an earlier attempt began is applied by now.
+        // Any membership change started by an earlier leader or attempt has been applied by now.
         let known = self.number_of(&peer.dir_uuid);
         if known != 0 {
             return Ok(known);
@@ -174,7 +180,7 @@ impl RaftNode {
         let id = index + FOUNDERS;
         let add = ChangeMembers::AddNodes(BTreeMap::from([(id, peer.clone())]));
         member.raft.change_membership(add, true).await?;
-        // Earlier learners at that endpoint are gone for good: their directories do not exist any more.
+        // Remove earlier learners at the same endpoint, because their directories no longer exist.
         let gone = self.with_membership(|m| {
             let voters: BTreeSet<u64> = m.voter_ids().collect();
             let same = m.nodes().filter(|(n, p)| {

@@ -1,7 +1,7 @@
-//! The format level that each nameserver knows, by its last answer.
+//! The format level that each nameserver supports, according to its last reply.
 //!
-//! Invariant: a report counts only as long as the nameserver keeps answering. If it is gone, or was replaced by an
-//! older version, its level is unknown.
+//! Invariant: a report is valid only while the nameserver keeps responding. If it is down or was replaced by an older
+//! version, its level is unknown.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,19 +12,19 @@ use stela_types::level::Level;
 
 use crate::config::RaftConfig;
 
-/// Near members answer several heartbeats in this time.
+/// How long a report stays valid on a local network. This spans several heartbeats.
 const FRESH: Duration = Duration::from_secs(1);
 
-/// What a nameserver reports about the format level.
+/// A nameserver's report about the format level.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Said {
-    /// The highest level that it knows.
+    /// The highest level that the nameserver supports.
     pub known: Level,
-    /// Operators hold the level back, as far as it knows.
+    /// Whether the nameserver has stored an operator's hold on the level.
     pub holds: bool,
 }
 
-/// The reports of the other nameservers. Clones share them.
+/// The level reports of the other nameservers. Clones share the same data.
 #[derive(Clone)]
 pub struct Levels {
     heard: Arc<Mutex<BTreeMap<u64, (Said, Instant)>>>,
@@ -32,18 +32,18 @@ pub struct Levels {
 }
 
 impl Levels {
-    /// No reports yet, from nameservers with this timing.
+    /// Creates an empty set of reports, whose TTL is scaled to the Raft timing.
     #[must_use]
     pub fn new(raft: &RaftConfig) -> Self {
         Self { heard: Arc::default(), fresh: raft.stretched(FRESH) }
     }
 
-    /// A member answered.
-    pub fn heard(&self, node: u64, said: Said) {
-        self.heard.lock().insert(node, (said, Instant::now()));
+    /// Records a member's report.
+    pub fn heard(&self, node: u64, report: Said) {
+        self.heard.lock().insert(node, (report, Instant::now()));
     }
 
-    /// The report of a member, if it still answers.
+    /// Returns a member's report, unless it has expired.
     #[must_use]
     pub fn of(&self, node: u64) -> Option<Said> {
         let known = self.heard.lock();

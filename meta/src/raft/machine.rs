@@ -1,11 +1,11 @@
-//! The state machine: the state in memory, which all reads use, and its copies on disk.
+//! The Raft state machine: the in-memory state that serves all reads, and its copies on disk.
 //!
 //! **Invariants**
-//! * Memory is authoritative. sled ([`applied`](mod@super::applied)) is written behind it, and a snapshot from time to
-//!   time. Either can be rebuilt from the other and the log.
+//! * The in-memory state is authoritative. The sled copy ([`applied`](mod@super::applied)) is written asynchronously,
+//!   and a snapshot periodically. Either can be rebuilt from the other and the log.
 //! * The applied entry, the membership and the state change together, under one lock. Waiters for an index are woken
 //!   afterwards.
-//! * An entry that cannot be decoded ends the process: a nameserver that skipped it would have another state.
+//! * An entry that cannot be decoded stops the process, because skipping it would make this nameserver's state diverge.
 //! * Before anything of a new format level is stored, the directory is marked with that level ([`Keeper::raise`]).
 
 use std::collections::VecDeque;
@@ -32,10 +32,10 @@ use super::types::{
 use crate::error::StartError;
 use crate::identity::Keeper;
 
-/// This many changed keys are remembered, for tablets that ask for changes since an index.
+/// The number of changed keys that are retained for tablets that request the changes since an index.
 const REMEMBERED: usize = 65_536;
 
-/// The state for readers.
+/// The applied state, shared with readers.
 pub struct Store {
     inner: RwLock<Applied>,
     applied: watch::Sender<u64>,
@@ -43,12 +43,12 @@ pub struct Store {
     digest: Mutex<Digest>,
 }
 
-/// The objects that changed at each of the last indexes.
+/// The keys that changed at each recent index.
 #[derive(Default)]
 pub struct Changes {
     at: VecDeque<(u64, Vec<Key>)>,
     keys: usize,
-    /// Changes after this index are remembered.
+    /// The history is complete for all indexes after this one.
     from: u64,
 }
 
@@ -64,42 +64,44 @@ impl Store {
         }
     }
 
-    /// Reads the state. `look` must be short, as nothing is applied meanwhile.
-    pub fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.inner.read().state)
+    /// Reads the state. `reader` must be fast, because it blocks applying entries.
+    pub fn read<T>(&self, reader: impl FnOnce(&State) -> T) -> T {
+        reader(&self.inner.read().state)
     }
 
-    /// The last index applied.
+    /// Returns the last applied index.
     pub fn applied(&self) -> u64 {
         *self.applied.borrow()
     }
 
-    /// The last entry applied.
+    /// Returns the ID of the last applied entry.
     pub fn last(&self) -> Option<LogId> {
         self.inner.read().last
     }
 
-    /// Notified of each applied index.
+    /// Subscribes to the applied index.
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
     }
 
-    /// The objects that changed after `index`; `None`: changes that old are forgotten, and any object may have changed.
+    /// Returns the keys that changed after `index`, or `None` if the history does not reach back that far and any
+    /// object may have changed.
     pub fn changed_since(&self, index: u64) -> Option<Vec<Key>> {
         self.changes.lock().since(index)
     }
 
-    /// The last applied membership, which is committed.
+    /// Returns the last applied membership, which is committed.
     pub fn membership(&self) -> StoredMembership {
         self.inner.read().membership.clone()
     }
 
-    /// The last entry that changed the state, and the checksum of the state after it.
+    /// Returns the last entry that changed the state, and the checksum after it.
     pub fn digest(&self) -> StateChecksum {
         self.digest.lock().last()
     }
 
-    /// The checksum after the entry at `index`; `None`: the entry is not applied yet, or its checksum is forgotten.
+    /// Returns the checksum after the entry at `index`, or `None` if the entry is not applied yet or its checksum is no
+    /// longer retained.
     pub fn digest_at(&self, index: u64) -> Option<u64> {
         if index > self.applied() { None } else { self.digest.lock().at(index) }
     }
@@ -110,7 +112,7 @@ impl Store {
 }
 
 impl Changes {
-    /// The objects that changed after `index`, each once; `None`: changes that old are forgotten.
+    /// Returns the distinct keys that changed after `index`, or `None` if the history does not reach back that far.
     #[must_use]
     pub fn since(&self, index: u64) -> Option<Vec<Key>> {
         if index < self.from {
@@ -124,7 +126,7 @@ impl Changes {
         Some(keys)
     }
 
-    /// The entry at `index` changed these objects.
+    /// Records the keys that the entry at `index` changed.
     pub fn note(&mut self, index: u64, keys: &Changed) {
         let keys: Vec<Key> =
             keys.iter().filter(|k| !matches!(k, Key::Meta | Key::Session(_))).cloned().collect();
@@ -140,7 +142,7 @@ impl Changes {
         }
     }
 
-    /// Forgets all changes up to `index`.
+    /// Discards the history up to `index`.
     pub fn forget(&mut self, index: u64) {
         *self = Self { from: index, ..Self::default() };
     }
@@ -158,7 +160,7 @@ pub struct Machine {
 /// The reason why the state cannot be captured or replaced.
 #[derive(Debug, thiserror::Error)]
 pub enum MachineError {
-    /// The Raft library has shut down.
+    /// openraft has shut down.
     #[error("the nameserver is stopping")]
     Stopping,
     /// The state cannot be encoded or decoded.
@@ -181,7 +183,7 @@ pub enum MachineError {
     NotApplied(u64),
 }
 
-/// A reference that does not keep the state machine open after the Raft library has ended.
+/// A weak reference that does not keep the state machine open after openraft has stopped.
 pub struct WeakMachine {
     store: Arc<Store>,
     snapshots: WeakSnapshots,
@@ -190,10 +192,10 @@ pub struct WeakMachine {
 }
 
 impl WeakMachine {
-    /// The state machine, if the library still runs.
+    /// Returns the state machine, if openraft is still running.
     ///
     /// # Errors
-    /// It has ended.
+    /// Fails if openraft has stopped.
     pub fn upgrade(&self) -> Result<Machine, MachineError> {
         let snapshots = self.snapshots.upgrade().ok_or(MachineError::Stopping)?;
         let (store, copy, owner) = (self.store.clone(), self.copy.clone(), self.owner.clone());
@@ -209,11 +211,12 @@ impl Machine {
         WeakMachine { store, snapshots: snapshots.downgrade(), copy, owner }
     }
 
-    /// Opens the state machine: from sled if possible, else from the snapshot `found`. The log continues from there
-    /// (R31).
+    /// Opens the state machine from the sled copy if it is usable, and otherwise from the snapshot `found`. The log is
+    /// replayed from there (R31).
     ///
     /// # Errors
-    /// Neither reaches the first entry of the log, or there is a state without a log, so that votes may be forgotten.
+    /// Fails if neither source reaches the first entry of the log, or if there is a state but no log, in which case
+    /// votes may have been lost.
     pub fn open(
         dir: &Path,
         (snapshots, found): (Snapshots, Option<(SnapshotMeta, Image)>),
@@ -227,7 +230,7 @@ impl Machine {
         let fit = |last: Option<LogId>| {
             let same = |id: LogId| log.id_at(id.index).is_none_or(|known| known == id);
             match last {
-                // Without a log nothing is judged here. The check below refuses any state then.
+                // Without a log there is nothing to compare with. The check below then rejects any state.
                 _ if ends.pristine => Fit::Fits,
                 _ if last > upper || !last.is_none_or(same) => Fit::Foreign,
                 _ if last < ends.purged || last < in_snapshot => Fit::Older,
@@ -247,10 +250,10 @@ impl Machine {
         let start = match (copied, found) {
             (Some(copied), _) => copied,
             (None, Some((meta, image))) => {
-                let damaged = |what| StartError::Damaged { dir: dir.to_owned(), what };
+                let corrupt = |what| StartError::Damaged { dir: dir.to_owned(), what };
                 let state = image
                     .state()
-                    .map_err(|e| damaged(format!("its snapshot does not decode ({e})")))?;
+                    .map_err(|e| corrupt(format!("its snapshot does not decode ({e})")))?;
                 Applied {
                     state: (*state).clone(),
                     last: meta.last_log_id,
@@ -271,20 +274,20 @@ impl Machine {
             return Err(StartError::Damaged { dir: dir.to_owned(), what });
         }
         let store = Arc::new(Store::new(start));
-        let whole = {
+        let full_state = {
             let store = store.clone();
             Arc::new(move || store.whole())
         };
-        let copy = Arc::new(applied::start(stored, dir, whole, fresh, keep)?);
+        let copy = Arc::new(applied::start(stored, dir, full_state, fresh, keep)?);
         Ok(Self { store, snapshots, copy, owner })
     }
 
-    /// The state for readers.
+    /// Returns the applied state for readers.
     pub fn store(&self) -> Arc<Store> {
         self.store.clone()
     }
 
-    /// The copy in sled, to be closed.
+    /// Returns the writer of the sled copy, so that it can be closed.
     pub fn copy(&self) -> Arc<Copy> {
         self.copy.clone()
     }
@@ -296,7 +299,7 @@ impl Machine {
         let mut inner = self.store.inner.write();
         for entry in entries {
             let id = entry.log_id;
-            let mut answer = Vec::new();
+            let mut entry_replies = Vec::new();
             match entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Membership(m) => {
@@ -307,14 +310,14 @@ impl Machine {
                         .batch()
                         .map_err(|e| StorageIOError::apply(id, AnyError::error(e)))?;
                     let mut changed = Changed::new();
-                    answer = inner.state.apply_tracked(id.index, &batch, &mut changed);
+                    entry_replies = inner.state.apply_tracked(id.index, &batch, &mut changed);
                     self.store.digest.lock().applied(&inner.state, id.index, &changed);
                     all.extend(changed.iter().cloned());
                     by_index.push((id.index, changed));
                 }
             }
             inner.last = Some(id);
-            replies.push(answer);
+            replies.push(entry_replies);
         }
         let objects = all.into_iter().map(|key| (key.clone(), inner.state.get(&key))).collect();
         let delta = Delta { last: inner.last, membership: inner.membership.clone(), objects };
@@ -332,10 +335,10 @@ impl Machine {
         Ok(replies)
     }
 
-    /// The state as it is now, in the form of a snapshot. Blocks.
+    /// Captures the current state as a snapshot. This call blocks.
     ///
     /// # Errors
-    /// It cannot be encoded.
+    /// Fails if the state cannot be encoded.
     pub fn capture(&self) -> Result<(SnapshotMeta, Image), CodecError> {
         let Applied { state, last, membership } = self.store.whole();
         let image = Image::encode(&state)?;
@@ -352,17 +355,17 @@ impl Machine {
     }
 
     fn build(&self) -> Result<Snapshot, StorageError> {
-        let wrong = |e: AnyError| StorageError::from(StorageIOError::write_snapshot(None, e));
-        let (meta, image) = self.capture().map_err(|e| wrong(AnyError::error(e)))?;
-        self.snapshots.store(&meta, &image).map_err(|e| wrong(AnyError::new(&e)))?;
+        let write_error = |e: AnyError| StorageError::from(StorageIOError::write_snapshot(None, e));
+        let (meta, image) = self.capture().map_err(|e| write_error(AnyError::error(e)))?;
+        self.snapshots.store(&meta, &image).map_err(|e| write_error(AnyError::new(&e)))?;
         Ok(Snapshot { meta, snapshot: Box::new(image) })
     }
 
-    /// Replaces the state, which differs from that of the other members, with another member's state. The snapshot and
-    /// the copy on disk follow. Entries that were applied here since are applied to it again, from the log.
+    /// Replaces a state that differs from the other members' with one fetched from another member, and updates the
+    /// snapshot and the sled copy. Entries applied locally after the fetched state are reapplied from the log.
     ///
     /// # Errors
-    /// It is newer than the state here, or the log does not reach back to it.
+    /// Fails if the fetched state is ahead of the local one, or the log does not reach back to it.
     pub fn replace(
         &self,
         log: &LogStore,
@@ -394,14 +397,14 @@ impl Machine {
     }
 
     fn install(&self, meta: &SnapshotMeta, image: &Image) -> Result<(), StorageError> {
-        let wrong = |e: AnyError| {
+        let write_error = |e: AnyError| {
             StorageError::from(StorageIOError::write_snapshot(Some(meta.signature()), e))
         };
-        let image = &image.read(meta).map_err(|e| wrong(AnyError::new(&e)))?;
-        let state = image.state().map_err(|e| wrong(AnyError::error(e)))?;
-        self.owner.raise(state.level).map_err(|e| wrong(AnyError::new(&e)))?;
+        let image = &image.read(meta).map_err(|e| write_error(AnyError::new(&e)))?;
+        let state = image.state().map_err(|e| write_error(AnyError::error(e)))?;
+        self.owner.raise(state.level).map_err(|e| write_error(AnyError::new(&e)))?;
         failpoint::pass(|| Some("raft.install.received".into()));
-        self.snapshots.store(meta, image).map_err(|e| wrong(AnyError::new(&e)))?;
+        self.snapshots.store(meta, image).map_err(|e| write_error(AnyError::new(&e)))?;
         failpoint::pass(|| Some("raft.install.stored".into()));
         let index = meta.last_log_id.map_or(0, |l| l.index);
         {
@@ -421,7 +424,7 @@ impl Machine {
     }
 }
 
-/// Runs blocking work on a thread for it.
+/// Runs `work` on the blocking thread pool.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, StorageError> {
@@ -455,9 +458,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let mut raised = None;
         for entry in &mut entries {
             if let EntryPayload::Normal(payload) = &mut entry.payload {
-                let looked = payload.look();
+                let entry_level = payload.look();
                 let wrong = |e| StorageIOError::apply(entry.log_id, AnyError::error(e));
-                raised = raised.max(looked.map_err(wrong)?);
+                raised = raised.max(entry_level.map_err(wrong)?);
             }
         }
         if let Some(level) = raised {
@@ -488,7 +491,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         blocking(move || machine.install(&meta, &snapshot)).await
     }
 
-    /// The library asks for the snapshot each time it tries to reach an absent member, so it is not read here.
+    /// Returns a lazily loaded snapshot, because openraft requests it on every attempt to contact an unreachable
+    /// member.
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
         let image = self.snapshots.lazy_image();
         Ok(self.snapshots.meta().map(|meta| Snapshot { meta, snapshot: Box::new(image) }))

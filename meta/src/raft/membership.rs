@@ -1,10 +1,10 @@
-//! The position of this nameserver in the group: the leader, the members, and the check of incoming calls.
+//! This nameserver's view of the Raft group: the leader, the members, and the validation of incoming calls.
 //!
 //! **Invariants**
-//! * A call of another nameserver is accepted only if it names this cluster, this number and this directory, and comes
-//!   from the directory that the group knows under the sender's number (O13). An unknown sender is accepted, as the
-//!   group may have added it meanwhile.
-//! * A change of leadership is published as soon as the library reports it.
+//! * A call from another nameserver is accepted only if it is addressed to this cluster, node ID and directory, and
+//!   comes from the directory that the membership records for the sender's ID (O13). An unknown sender is accepted,
+//!   because the group may have added it in the meantime.
+//! * A change of leadership is published as soon as openraft reports it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,25 +21,25 @@ use super::types::{Membership, Metrics, Peer};
 /// The leader of the group, as far as this nameserver knows.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Leadership {
-    /// The endpoint of the leader; `None`: there is none, or none is known.
+    /// The endpoint of the leader, or `None` if no leader is known.
     pub leader: Option<String>,
-    /// This nameserver leads. It may have lost the leadership without knowing:
-    /// [`RaftNode::confirm`] finds out (O5).
+    /// Whether this nameserver is the leader. It may have lost leadership without knowing, which [`RaftNode::confirm`]
+    /// detects (O5).
     pub here: bool,
-    /// The Raft term, for display only: no check uses it (O8).
+    /// The Raft term. It is not used for fencing outside the group (O8).
     pub term: u64,
 }
 
 impl RaftNode {
-    /// The nameservers, voters and learners, as the group knows them here: each endpoint once, in the order of their
-    /// numbers. Empty before this nameserver is a member.
+    /// Returns the voters and learners in the local membership, once per endpoint and ordered by node ID. The list is
+    /// empty until this nameserver is a member.
     #[must_use]
     pub fn members(&self) -> Vec<(NodeId, String)> {
         let mut by_endpoint: BTreeMap<String, (bool, NodeId)> = BTreeMap::new();
         self.with_membership(|m| {
             let voters: BTreeSet<u64> = m.voter_ids().collect();
-            // A directory that was replaced is known under its old and its new number. Whoever votes counts, or else the
-            // new one.
+            // An endpoint whose directory was replaced appears under its old and its new ID. Prefer the voter, and
+            // otherwise the newer ID.
             for (id, peer) in m.nodes() {
                 let known = by_endpoint.entry(self.addresses().of(peer)).or_default();
                 *known = (*known).max((voters.contains(id), NodeId(*id)));
@@ -50,7 +50,7 @@ impl RaftNode {
         members.into_iter().collect()
     }
 
-    /// The version that each nameserver runs, by its address; empty: it has not told one.
+    /// Returns the software version of each nameserver by endpoint, or an empty string if it has not reported one.
     pub fn versions(&self) -> BTreeMap<String, String> {
         let version = |(_, peer): (&u64, &Peer)| {
             (self.addresses().of(peer), self.addresses().version_of(&peer.dir_uuid))
@@ -58,13 +58,13 @@ impl RaftNode {
         self.with_membership(|m| m.nodes().map(version).collect()).unwrap_or_default()
     }
 
-    /// The numbers of the voters that the newest committed change left, as far as it is known here. A change in force
-    /// that is not committed is not shown: if the leader died, the others might still need the voters before it.
+    /// Returns the IDs of the voters in the last applied membership. An active but uncommitted change is ignored,
+    /// because if the leader died, the others might still need the previous voters.
     pub fn voters(&self) -> BTreeSet<u64> {
         self.store().membership().membership().voter_ids().collect()
     }
 
-    /// Returns whether this member has a vote, as far as it knows.
+    /// Returns whether this member is a voter in its local membership.
     #[must_use]
     pub fn is_voter(&self) -> bool {
         self.member().is_some_and(|me| {
@@ -72,15 +72,15 @@ impl RaftNode {
         })
     }
 
-    /// Reads the membership in force, whether it is committed or not.
-    pub(super) fn with_membership<T>(&self, look: impl FnOnce(&Membership) -> T) -> Option<T> {
+    /// Reads the active membership, whether or not it is committed.
+    pub(super) fn with_membership<T>(&self, reader: impl FnOnce(&Membership) -> T) -> Option<T> {
         self.member().map(|member| {
             let stored = member.raft.metrics().borrow().membership_config.clone();
-            look(stored.membership())
+            reader(stored.membership())
         })
     }
 
-    /// The address of the leader, if it is another nameserver, and the identity for calls to it.
+    /// Returns the leader's address and the identity for calls to it, if the leader is another nameserver.
     pub(super) fn leader(&self) -> Option<(String, pb::Identity)> {
         let member = self.member()?;
         let metrics = member.raft.metrics();
@@ -90,7 +90,7 @@ impl RaftNode {
         Some((self.addresses().of(peer), self.speaker(member.id).to(id, &peer.dir_uuid)))
     }
 
-    /// The other members, with the identities for calls to them.
+    /// Returns the address of every other member and the identity for calls to it.
     pub(super) fn others(&self) -> Vec<(String, pb::Identity)> {
         let Some(me) = self.member() else { return Vec::new() };
         let speaker = self.speaker(me.id);
@@ -101,12 +101,12 @@ impl RaftNode {
         all.unwrap_or_default()
     }
 
-    /// Accepts a call, or returns the reason why it is refused.
+    /// Validates the identity of an incoming call, and returns the local member.
     pub(super) fn check(&self, from: Option<&pb::Identity>) -> Result<&Member, Status> {
         let from = from.ok_or_else(|| Status::invalid_argument("a call without an identity"))?;
-        let refuse = |text: String| Err(Status::permission_denied(text));
+        let reject = |text: String| Err(Status::permission_denied(text));
         if from.cluster != self.cluster() {
-            return refuse(format!(
+            return reject(format!(
                 "this is a nameserver of cluster '{}', not '{}'",
                 self.cluster(),
                 from.cluster
@@ -116,7 +116,7 @@ impl RaftNode {
             return Err(Status::unavailable("this nameserver is in no group yet"));
         };
         if from.to != member.id || from.to_dir_uuid != self.dir_uuid() {
-            return refuse(format!(
+            return reject(format!(
                 "this is nameserver {} with another directory than the one meant",
                 member.id
             ));
@@ -125,7 +125,7 @@ impl RaftNode {
             .with_membership(|m| m.get_node(&from.node).map(|peer| peer.dir_uuid.clone()))
             .flatten();
         if known.is_some_and(|uuid| uuid != from.dir_uuid) {
-            return refuse(format!(
+            return reject(format!(
                 "nameserver {} has another directory than the group knows",
                 from.node
             ));
@@ -134,7 +134,7 @@ impl RaftNode {
     }
 }
 
-/// Publishes each change of leadership, until the library ends.
+/// Publishes each change of leadership until openraft stops.
 pub(super) async fn tell_leadership(
     mut metrics: watch::Receiver<Metrics>,
     leadership: watch::Sender<Leadership>,

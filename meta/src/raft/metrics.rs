@@ -1,4 +1,4 @@
-//! The figures of the Raft group.
+//! The metrics and quorum status of the Raft group.
 
 use openraft::ServerState;
 use stela_common::fs;
@@ -7,19 +7,19 @@ use stela_common::metrics::Text;
 
 use super::node::RaftNode;
 
-/// A leader counts as one until no majority has answered for so long, in milliseconds.
+/// A leader that has had no quorum acknowledgement for this long is reported as cut off.
 const SILENT: u64 = 5000;
-/// A majority that has answered nothing for this long may be gone, ms.
+/// A leader that has had no quorum acknowledgement for this long may have lost its majority.
 const SOON: u64 = 1000;
 
 impl RaftNode {
-    /// Whom this nameserver lets in.
+    /// Returns the authentication and authorization layer of this nameserver.
     #[must_use]
     pub fn guard(&self) -> &Guard {
         &self.config().guard
     }
 
-    /// Whether it was elected, and no majority has answered it for some time.
+    /// Returns whether this nameserver is the leader but has had no quorum acknowledgement for several seconds.
     #[must_use]
     pub fn is_cut_off(&self) -> bool {
         let Some(member) = self.member() else { return false };
@@ -29,7 +29,8 @@ impl RaftNode {
             && now.millis_since_quorum_ack.is_some_and(|silent| silent >= SILENT)
     }
 
-    /// Whether it follows a leader, or leads and is answered by a majority. `false` within a second after that has ended.
+    /// Returns whether this nameserver follows a leader, or leads and is acknowledged by a quorum. It returns `false`
+    /// within a second of that ceasing to hold.
     #[must_use]
     pub fn has_majority(&self) -> bool {
         let Some(member) = self.member() else { return false };
@@ -41,11 +42,11 @@ impl RaftNode {
         }
     }
 
-    /// Writes the figures of the Raft group.
+    /// Writes the metrics of the Raft group.
     pub(crate) fn raft_metrics(&self, text: &mut Text) {
         let Some(member) = self.member() else { return };
         let now = member.raft.metrics().borrow().clone();
-        // Only known at the leader.
+        // Only the leader tracks quorum acknowledgements.
         let silent = now.millis_since_quorum_ack.filter(|_| now.state == ServerState::Leader);
         let leads = now.state == ServerState::Leader && silent.is_none_or(|silent| silent < SILENT);
         let (voters, nodes) = {
@@ -57,7 +58,7 @@ impl RaftNode {
             ("is_leader", "1 at the nameserver that leads a majority.", f64::from(u8::from(leads))),
             (
                 "has_leader",
-                "1 while it votes and knows one that leads.",
+                "1 while this nameserver is a voter and knows a leader.",
                 f64::from(u8::from(
                     now.current_leader.is_some()
                         && now.state != ServerState::Learner
@@ -65,15 +66,23 @@ impl RaftNode {
                 )),
             ),
             ("term", "The term, which grows with each election.", now.current_term as f64),
-            ("last_index", "The last entry of its log.", now.last_log_index.unwrap_or(0) as f64),
-            ("applied_index", "The last entry that it has applied.", index(now.last_applied)),
-            ("snapshot_index", "The last entry in its snapshot.", index(now.snapshot)),
+            (
+                "last_index",
+                "The index of the last entry in the Raft log.",
+                now.last_log_index.unwrap_or(0) as f64,
+            ),
+            ("applied_index", "The index of the last applied entry.", index(now.last_applied)),
+            ("snapshot_index", "The index of the last entry in the snapshot.", index(now.snapshot)),
             ("voters", "The nameservers that vote.", voters as f64),
-            ("learners", "Those that only follow.", nodes.saturating_sub(voters) as f64),
-            ("log_bytes", "The files of its log.", self.log().bytes() as f64),
+            (
+                "learners",
+                "The nameservers that are non-voting learners.",
+                nodes.saturating_sub(voters) as f64,
+            ),
+            ("log_bytes", "The size of the Raft log on disk.", self.log().bytes() as f64),
             (
                 "deadline_seconds",
-                "The time that a message between nameservers has.",
+                "The deadline of a message between nameservers.",
                 self.config().raft.deadline_ms() as f64 / 1000.0,
             ),
         ] {
@@ -92,7 +101,7 @@ impl RaftNode {
             text.gauge("stela_raft_round_trip_seconds", help, distance.as_secs_f64());
         }
         if let Some(silent) = silent {
-            let help = "At the leading one: the time since a majority answered.";
+            let help = "The time since the leader was last acknowledged by a quorum.";
             text.gauge("stela_raft_quorum_silent_seconds", help, silent as f64 / 1000.0);
         }
         let help = "How long syncs of the log took.";

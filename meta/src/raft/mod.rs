@@ -1,16 +1,16 @@
-//! The Raft group of the nameservers. Only this module uses the Raft library and sled.
+//! The Raft group of the nameservers. No other module uses openraft or sled.
 //!
-//! * [`types`], [`codec`]: the types for the library, and their encoding on the wire and on disk.
+//! * [`types`], [`codec`]: the openraft type configuration, and the wire and disk encoding.
 //! * [`log`], [`machine`], [`applied`], [`snapshot`], [`stored`]: storage, and opening it after a restart.
-//! * [`channels`], [`network`], [`service`]: messages between nameservers. Each call names its sender and its receiver.
-//!   [`addresses`]: where they answer today.
-//! * [`node`]: this process as a member. [`propose`], [`forward`], [`coalesce`]: commands and reads.
-//! * [`learners`]: adding nameservers. [`voters`]: which of them vote. `witnesses`: which of them may be elected.
-//!   [`recovery`]: going on without a majority.
-//! * `compare`, [`digest`]: detecting a state that differs from the others. `diverged`: detecting other entries.
-//!   [`levels`]: the format levels of the members. `holding`: telling them that operators hold the level back.
-//!   [`retain`]: bounding the size of the log.
-#![allow(clippy::result_large_err)] // the library's own storage error
+//! * [`channels`], [`network`], [`service`]: RPCs between nameservers, each of which identifies its sender and
+//!   receiver. [`addresses`]: the current addresses of the members.
+//! * [`node`]: the local Raft member. [`propose`], [`forward`], [`coalesce`]: commands and reads.
+//! * [`learners`]: adding nameservers. [`voters`]: choosing the voters. `witnesses`: election eligibility.
+//!   [`recovery`]: recovery from loss of quorum.
+//! * `compare`, [`digest`]: detecting a state that differs from the other members'. `diverged`: detecting a diverged
+//!   log. [`levels`]: the members' format levels. `holding`: propagating the operator's hold on the level. [`retain`]:
+//!   bounding the size of the log.
+#![allow(clippy::result_large_err)] // openraft's storage error is large
 
 pub mod addresses;
 pub mod applied;

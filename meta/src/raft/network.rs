@@ -1,11 +1,13 @@
-//! The library's connections to the other members.
+//! The openraft network implementation, which sends RPCs to the other members.
 //!
 //! **Invariants**
-//! * Every call names the cluster, the sender and the directory of the receiver. Short ones have the library's deadline.
-//! * A snapshot may take any time, as long as it moves.
-//! * A member that cannot be reached, or that refuses because it is another one, counts as *unreachable*: the library
-//!   waits a little before it tries again (O18). After any other error it tries again at once.
-//! * A snapshot is read from disk when the connection asks for its first message, so an absent member causes no read.
+//! * Every call identifies the cluster, the sender and the receiver's directory. Calls other than snapshots use
+//!   openraft's deadline.
+//! * A snapshot transfer has no deadline as long as it makes progress.
+//! * A member that cannot be reached, or that rejects the call's identity, is reported as *unreachable*, so that
+//!   openraft backs off before retrying (O18). After any other error, openraft retries immediately.
+//! * A snapshot is read from disk only when the connection polls for its first message, so an unreachable member causes
+//!   no read.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -38,30 +40,30 @@ use super::levels::{Levels, Said};
 use super::machine::Store;
 use super::types::{Peer, Snapshot, StorageError, TypeConfig, Vote};
 
-/// The pause after a member could not be reached.
+/// The delay before retrying an unreachable member.
 const BACKOFF: Duration = Duration::from_millis(200);
-/// A snapshot is given up when the receiver has taken nothing of it for this long.
+/// A snapshot transfer is aborted if the receiver accepts no data for this long.
 const STANDS_STILL: Duration = Duration::from_secs(10);
-/// The receiver, which has the whole snapshot, may take this long to install it. Keep-alives detect that it is gone.
+/// How long the receiver may take to install a fully transferred snapshot. Keep-alives detect a dead receiver sooner.
 const INSTALLS: Duration = Duration::from_secs(600);
-/// A chunk of a snapshot, bytes.
+/// The size of a snapshot chunk.
 const CHUNK: usize = 256 << 10;
 
 type RpcError = RPCError<u64, Peer, RaftError<u64>>;
 
-/// The sender of a call.
+/// The identity of the sender of a call.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Speaker {
-    /// The cluster.
+    /// The cluster's name.
     pub cluster: String,
-    /// Its number in the group.
+    /// The sender's node ID.
     pub node: u64,
-    /// The uuid of its directory.
+    /// The UUID of the sender's directory.
     pub dir_uuid: String,
 }
 
 impl Speaker {
-    /// The identity for a call to a member.
+    /// Builds the identity header for a call to the given member.
     #[must_use]
     pub fn to(&self, node: u64, dir_uuid: &str) -> pb::Identity {
         pb::Identity {
@@ -74,7 +76,7 @@ impl Speaker {
     }
 }
 
-/// Creates the library's clients.
+/// Creates the per-member clients for openraft.
 #[derive(Clone)]
 pub struct Network {
     speaker: Arc<Speaker>,
@@ -85,16 +87,16 @@ pub struct Network {
 }
 
 impl Network {
-    /// The network for that sender. `levels` receives what the members report about the format level.
+    /// Creates the network for a sender. The members' format level reports are recorded in `levels`.
     #[must_use]
     pub fn new(
-        speaker: Speaker,
+        sender: Speaker,
         channels: Channels,
         addresses: Addresses,
         levels: Levels,
         store: Arc<Store>,
     ) -> Self {
-        Self { speaker: Arc::new(speaker), channels, addresses, levels, store }
+        Self { speaker: Arc::new(sender), channels, addresses, levels, store }
     }
 }
 
@@ -157,7 +159,7 @@ impl RaftNetwork<TypeConfig> for Line {
                 self.network.levels.heard(self.target, Said { known, holds: reply.holds });
                 codec::append_reply_of(reply).map_err(|e| Unreachable::new(&Status::from(e)).into())
             }
-            // O19: the message exceeds the limit of the receiver.
+            // The message exceeds the receiver's size limit, so make openraft send fewer entries (O19).
             Err(status) if status.code() == Code::OutOfRange && entries > 1 => {
                 Err(PayloadTooLarge::new_entries_hint(entries / 2).into())
             }
@@ -183,14 +185,14 @@ impl RaftNetwork<TypeConfig> for Line {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<u64>, StreamingError<TypeConfig, Fatal<u64>>> {
-        let wrong = |status: &Status| -> StreamingError<TypeConfig, Fatal<u64>> {
+        let to_streaming_error = |status: &Status| -> StreamingError<TypeConfig, Fatal<u64>> {
             if is_away(status) {
                 Unreachable::new(status).into()
             } else {
                 NetworkError::new(status).into()
             }
         };
-        let mut client = self.client(Lane::Bulk).map_err(|e| wrong(&e))?;
+        let mut client = self.client(Lane::Bulk).map_err(|e| to_streaming_error(&e))?;
         let head = pb::SnapshotChunk {
             from: Some(self.identity()),
             vote: Some(codec::vote(&vote)),
@@ -198,8 +200,8 @@ impl RaftNetwork<TypeConfig> for Line {
             ..Default::default()
         };
         let (fail, failed) = oneshot::channel();
-        let (moves, moved) = watch::channel(());
-        let chunks = messages(head, snapshot, fail).inspect(move |_| moves.send_replace(()));
+        let (progress_tx, progress) = watch::channel(());
+        let chunks = messages(head, snapshot, fail).inspect(move |_| progress_tx.send_replace(()));
         let sent = client.install_snapshot(chunks);
         tokio::select! {
             closed = cancel => Err(closed.into()),
@@ -207,12 +209,12 @@ impl RaftNetwork<TypeConfig> for Line {
                 ReadError::Replaced { .. } => NetworkError::new(&error).into(),
                 _ => StorageError::from(StorageIOError::read_snapshot(None, &error)).into(),
             }),
-            () = stands_still(moved, STANDS_STILL, INSTALLS) => {
-                Err(wrong(&Status::deadline_exceeded("the snapshot does not move any more")))
+            () = stands_still(progress, STANDS_STILL, INSTALLS) => {
+                Err(to_streaming_error(&Status::deadline_exceeded("the snapshot transfer stalled")))
             }
             reply = sent => {
-                let reply = reply.map_err(|e| wrong(&e))?.into_inner();
-                let vote = reply.vote.ok_or_else(|| wrong(&Status::internal("an answer without a vote")))?;
+                let reply = reply.map_err(|e| to_streaming_error(&e))?.into_inner();
+                let vote = reply.vote.ok_or_else(|| to_streaming_error(&Status::internal("an answer without a vote")))?;
                 Ok(SnapshotResponse::new(codec::vote_of(&vote)))
             }
         }
@@ -223,19 +225,24 @@ impl RaftNetwork<TypeConfig> for Line {
     }
 }
 
-/// Ends when nothing has moved for `still`. Once `moved` is closed, all has moved, and `rest` is left.
-async fn stands_still(mut moved: watch::Receiver<()>, still: Duration, rest: Duration) {
+/// Completes when there has been no progress for `stall_timeout`. Once `progress` is closed, everything has been sent,
+/// and the function completes after `install_timeout`.
+async fn stands_still(
+    mut progress: watch::Receiver<()>,
+    stall_timeout: Duration,
+    install_timeout: Duration,
+) {
     loop {
-        match timeout(still, moved.changed()).await {
+        match timeout(stall_timeout, progress.changed()).await {
             Ok(Ok(())) => {}
-            Ok(Err(_)) => return sleep(rest).await,
+            Ok(Err(_)) => return sleep(install_timeout).await,
             Err(_) => return,
         }
     }
 }
 
-/// The messages of a snapshot. It is read when the first one is requested. If that fails, there is none, and `fail`
-/// gets the error.
+/// Returns the message stream of a snapshot, which is read from disk when the first message is polled. If reading
+/// fails, the stream yields nothing and the error is sent to `fail`.
 fn messages(
     head: pb::SnapshotChunk,
     snapshot: Snapshot,
@@ -246,14 +253,14 @@ fn messages(
         match tokio::task::spawn_blocking(move || snapshot.read(&meta)).await {
             Ok(Ok(image)) => return std::iter::once(head).chain(chunks(image.bytes)),
             Ok(Err(error)) => drop(fail.send(error)),
-            Err(_) => {} // the process ends
+            Err(_) => {} // the process is exiting
         }
         std::future::pending().await
     };
     stream::once(read).flat_map(stream::iter)
 }
 
-/// The chunks of a snapshot, each with its checksum. The bytes are not copied.
+/// Splits a snapshot into checksummed chunks without copying the bytes.
 pub(super) fn chunks(bytes: Bytes) -> impl Iterator<Item = pb::SnapshotChunk> + Send + 'static {
     (0..bytes.len()).step_by(CHUNK).map(move |at| {
         let data = bytes.slice(at..bytes.len().min(at + CHUNK));
@@ -292,14 +299,14 @@ mod tests {
             sleep(still / 50).await;
         }
         waits.await.unwrap();
-        // The receiver has all of it.
+        // The receiver has the entire snapshot.
         let (moves, moved) = watch::channel(());
         drop(moves);
         let waits = stands_still(moved, Duration::ZERO, Duration::MAX);
         assert!(timeout(still / 10, waits).await.is_err());
     }
 
-    /// If no server listens, the file is not read. Here it does not even exist.
+    /// The file does not exist, so reading it fails. That must not happen while no server is listening.
     #[tokio::test]
     async fn a_snapshot_is_read_only_for_somebody_who_is_there() {
         let dir = tempfile::tempdir().unwrap();

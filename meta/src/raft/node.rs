@@ -1,12 +1,13 @@
-//! This process as a member of the group: its log and state from the start, and the running library once it is a
+//! The local Raft node. It owns the log and the state from process start, and runs openraft once the nameserver is a
 //! member.
 //!
 //! **Invariants**
-//! * The library runs under one number, which is written to the directory's identity first (O13).
-//! * When the library ends, the process ends (O15): [`RaftNode::died`].
-//! * The library owns the state machine. When the library ends, the log learns that no further snapshot will be stored.
-//! * A process that starts does not resume the leadership of the process before it, and knows no leader until it has
-//!   heard one ([`LogStore::forget_leadership`]). When it may stand for election is decided in `witnesses`.
+//! * openraft runs under a single node ID, which is first written to the directory's identity file (O13).
+//! * If openraft stops, the process exits (O15); see [`RaftNode::died`].
+//! * openraft owns the state machine. When openraft stops, the log therefore learns that no further snapshot will be
+//!   stored.
+//! * A restarted process does not resume its earlier leadership, and knows no leader until it receives a message from
+//!   one ([`LogStore::forget_leadership`]). The `witnesses` module decides when it may stand for election.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -53,37 +54,37 @@ use crate::config::{Config, RaftConfig};
 use crate::error::StartError;
 use crate::identity::Keeper;
 
-/// This process as a member of the group.
+/// The local node of the nameservers' Raft group.
 pub struct RaftNode {
     config: Config,
     dir_uuid: String,
     owner: Keeper,
     levels: Levels,
-    /// Locked while the format level is raised, and while an operator's decision to hold it back is stored.
+    /// Held while the format level is raised, and while an operator's hold is stored.
     pub(super) deciding: tokio::sync::Mutex<()>,
     /// The reason why the format level cannot be raised.
     level_waits: Mutex<String>,
-    /// Whether the leader names a format level. The first version does not.
+    /// Whether the leader's messages carry a format level. Those of the first released version do not.
     leader_names: AtomicBool,
-    /// The state here differs from that of the other members.
+    /// Whether the local state differs from that of the other members.
     wrong: AtomicBool,
-    /// A format level that is in force in the group and that this version does not know.
+    /// Set if the group's active format level is not supported by this version.
     unknown: SetOnce<Level>,
     log: LogStore,
     store: Arc<Store>,
     copy: Arc<Copy>,
     running: WeakMachine,
-    /// The state machine, until the library takes it.
+    /// The state machine, until it is handed to openraft.
     machine: Mutex<Option<Machine>>,
     channels: Channels,
-    /// The longest round trip to another member that answers.
+    /// The longest round-trip time to a reachable member.
     distance: Mutex<Option<Duration>>,
     addresses: Addresses,
-    /// The address of another process with the same directory, which the group knows there.
+    /// Set to the address of another process that has the same directory and is known to the group.
     replaced: SetOnce<String>,
-    /// The group has removed this member.
+    /// Set if the group has removed this member.
     removed: SetOnce<()>,
-    /// The leader of a group that has gone on without this directory.
+    /// Set if the leader's log has diverged from this directory.
     rival: SetOnce<Rival>,
     witnesses: Witnesses,
     member: SetOnce<Member>,
@@ -93,7 +94,7 @@ pub struct RaftNode {
     stop: CancellationToken,
 }
 
-/// The running library, and what works through it.
+/// The running openraft instance and the tasks that depend on it.
 pub(super) struct Member {
     pub(super) id: u64,
     pub(super) raft: Raft,
@@ -103,10 +104,10 @@ pub(super) struct Member {
 }
 
 impl RaftNode {
-    /// Opens the storage in the directory. `keep` lives as long as anything writes there.
+    /// Opens the storage in the data directory. `keep` is held for as long as anything can write there.
     ///
     /// # Errors
-    /// The directory cannot be opened, has a newer format, or has lost something; see [`StartError`].
+    /// Fails if the directory cannot be opened, has a newer format, or is corrupt; see [`StartError`].
     pub fn open(
         config: &Config,
         owner: Keeper,
@@ -153,27 +154,27 @@ impl RaftNode {
         })
     }
 
-    /// Returns whether neither a vote nor an entry was ever written: then the directory is in no group, whatever its
-    /// number.
+    /// Returns whether neither a vote nor an entry has ever been written. Such a directory belongs to no group, even if
+    /// it has a node ID.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.log.ends().pristine
     }
 
-    /// The same member under another identity: its directory is empty and was given a new uuid.
+    /// Reloads the directory UUID, after an empty directory was given a new identity.
     #[must_use]
     pub fn renamed(self) -> Self {
         Self { dir_uuid: self.owner.get().dir_uuid, ..self }
     }
 
-    /// Starts the library as member `id`. The number must be on disk before.
+    /// Starts openraft as member `id`. The ID must already be on disk.
     ///
     /// # Errors
-    /// The library refuses.
+    /// Fails if openraft cannot start, or was already started.
     pub async fn start(self: &Arc<Self>, id: u64) -> Result<(), StartError> {
-        let wrong = |what: String| StartError::Raft { dir: self.config.dir.clone(), what };
+        let raft_error = |what: String| StartError::Raft { dir: self.config.dir.clone(), what };
         let settings = openraft::Config { enable_elect: false, ..settings(&self.config) };
-        let settings = settings.validate().map_err(|e| wrong(e.to_string()))?;
+        let settings = settings.validate().map_err(|e| raft_error(e.to_string()))?;
         self.addresses.learn(&self.dir_uuid, self.endpoint());
         self.addresses.runs(&self.dir_uuid, &version::with_commit());
         let network = Network::new(
@@ -185,9 +186,9 @@ impl RaftNode {
         );
         self.log.forget_leadership();
         let machine = self.machine.lock().take();
-        let machine = machine.ok_or_else(|| wrong("it was started twice".into()))?;
+        let machine = machine.ok_or_else(|| raft_error("it was started twice".into()))?;
         let raft = Raft::new(id, Arc::new(settings), network, self.log.clone(), machine);
-        let raft = raft.await.map_err(|e| wrong(e.to_string()))?;
+        let raft = raft.await.map_err(|e| raft_error(e.to_string()))?;
         let confirms = {
             let (node, raft) = (Arc::downgrade(self), raft.clone());
             Coalesce::start(move || super::confirm::round(node.clone(), raft.clone()))
@@ -209,7 +210,7 @@ impl RaftNode {
         tokio::spawn(retain::run(raft.clone(), self.log.clone(), self.config.raft.segment_bytes));
         let metrics = raft.metrics();
         if self.member.set(Member { id, raft, proposer, confirms, asks }).is_err() {
-            return Err(wrong("it was started twice".into()));
+            return Err(raft_error("it was started twice".into()));
         }
         self.waiting.send_replace(None);
         tokio::spawn(compare::run(Arc::downgrade(self)));
@@ -224,17 +225,17 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Founds the group with these members. Once this is on disk here, this directory is one of them.
+    /// Bootstraps a new group with these members. This directory is a member once the entry is on its disk.
     ///
     /// # Errors
-    /// The library refuses.
+    /// Fails if the node has not been started, or openraft rejects the initialization.
     pub async fn bootstrap(&self, members: BTreeMap<u64, Peer>) -> Result<(), StartError> {
-        let wrong = |what: String| StartError::Raft { dir: self.config.dir.clone(), what };
-        let member = self.member().ok_or_else(|| wrong("it has no number yet".into()))?;
-        member.raft.initialize(members).await.map_err(|e| wrong(e.to_string()))
+        let raft_error = |what: String| StartError::Raft { dir: self.config.dir.clone(), what };
+        let member = self.member().ok_or_else(|| raft_error("it has no number yet".into()))?;
+        member.raft.initialize(members).await.map_err(|e| raft_error(e.to_string()))
     }
 
-    /// Waits until the library has ended after its start, and returns the reason.
+    /// Waits until openraft stops or this node must exit, and returns the reason.
     pub async fn died(&self) -> StartError {
         let rival = tokio::select! {
             rival = self.rival.wait() => rival,
@@ -262,7 +263,7 @@ impl RaftNode {
         StartError::Raft { dir: self.config.dir.clone(), what }
     }
 
-    /// A clean stop: first the library, then the storage that it writes to.
+    /// Shuts down cleanly: first openraft, then the storage that it writes to.
     pub async fn close(self: Arc<Self>) {
         if let Some(member) = self.member()
             && let Err(error) = member.raft.shutdown().await
@@ -300,19 +301,19 @@ impl RaftNode {
         &self.addresses
     }
 
-    /// Another process has the same directory, and the group knows it there: this one must end.
+    /// Makes this process exit, because the group knows another process with the same directory at `endpoint`.
     pub(super) fn set_replaced(&self, endpoint: String) {
-        let _ = self.replaced.set(endpoint); // it may have been found before
+        let _ = self.replaced.set(endpoint); // may already be set
     }
 
-    /// The leader does not know this directory as a member any more: it must end.
+    /// Makes this process exit, because the leader no longer lists this directory as a member.
     pub(super) fn set_removed(&self) {
-        let _ = self.removed.set(()); // it may have been found before
+        let _ = self.removed.set(()); // may already be set
     }
 
-    /// The group has committed other entries than this directory: it must end.
-    pub(super) fn set_rival(&self, rival: Rival) {
-        let _ = self.rival.set(rival); // it may have been found before
+    /// Makes this process exit, because the group has committed different entries than this directory.
+    pub(super) fn set_rival(&self, leader: Rival) {
+        let _ = self.rival.set(leader); // may already be set
     }
 
     pub(super) fn witnesses(&self) -> &Witnesses {
@@ -327,14 +328,14 @@ impl RaftNode {
         &self.config
     }
 
-    /// Returns whether the state here differs from that of the other members.
+    /// Returns whether the local state differs from that of the other members.
     pub(super) fn is_wrong(&self) -> bool {
         self.wrong.load(Ordering::Acquire)
     }
 
-    /// Returns the previous value.
-    pub(super) fn set_wrong(&self, wrong: bool) -> bool {
-        self.wrong.swap(wrong, Ordering::AcqRel)
+    /// Sets whether the local state differs, and returns the previous value.
+    pub(super) fn set_wrong(&self, differs: bool) -> bool {
+        self.wrong.swap(differs, Ordering::AcqRel)
     }
 
     /// See [`Machine::capture`].
@@ -351,22 +352,23 @@ impl RaftNode {
         self.running.upgrade()?.replace(&self.log, meta, image)
     }
 
-    /// The identity of the directory.
+    /// Returns the identity store of the directory.
     pub(crate) fn owner(&self) -> &Keeper {
         &self.owner
     }
 
-    /// What this nameserver reports about the format level.
+    /// Returns this nameserver's format level report.
     pub(super) fn said(&self) -> Said {
         Said { known: Level::KNOWN, holds: self.hold().holds }
     }
 
-    /// Returns whether that member answers this nameserver, which leads.
+    /// Returns whether the member has recently responded to this nameserver. Only meaningful on the leader.
     pub(super) fn answers(&self, id: u64) -> bool {
         self.levels.of(id).is_some()
     }
 
-    /// The format level that each nameserver reports; `None`: it does not answer. Only the leader asks.
+    /// Returns each nameserver's format level report, or `None` for one that does not respond. Only the leader collects
+    /// reports.
     #[must_use]
     pub fn levels(&self) -> Vec<(String, Option<Said>)> {
         let own = self.node();
@@ -375,22 +377,23 @@ impl RaftNode {
         self.members().into_iter().map(|(id, endpoint)| (endpoint, said(id))).collect()
     }
 
-    /// Stores why the format level cannot be raised, for requests that need a higher one.
-    pub fn set_level_waits(&self, waits: String) {
-        *self.level_waits.lock() = waits;
+    /// Stores the reason why the format level cannot be raised, for the errors of requests that need a higher level.
+    pub fn set_level_waits(&self, reason: String) {
+        *self.level_waits.lock() = reason;
     }
 
-    /// Returns whether the leader's messages name a format level.
+    /// Returns whether the leader's messages carry a format level.
     pub(super) fn leader_names_level(&self) -> bool {
         self.leader_names.load(Ordering::Relaxed)
     }
 
-    /// The leader names the format level in force. If this version does not know it, the nameserver must end.
-    pub(super) fn knows(&self, said: u32) -> bool {
-        self.leader_names.store(said != 0, Ordering::Relaxed);
-        let level = Level::of_message(said);
+    /// Records the active format level sent by the leader, and returns whether this version supports it. If not, the
+    /// process exits.
+    pub(super) fn knows(&self, reported_level: u32) -> bool {
+        self.leader_names.store(reported_level != 0, Ordering::Relaxed);
+        let level = Level::of_message(reported_level);
         if level > Level::KNOWN {
-            let _ = self.unknown.set(level); // it may have been told before
+            let _ = self.unknown.set(level); // may already be set
         }
         level <= Level::KNOWN
     }
@@ -422,11 +425,11 @@ impl RaftNode {
         }
     }
 
-    /// R17: a quorum confirms, after this call, that this nameserver leads. Returns an index; everything that was
-    /// acknowledged before the call is applied here up to it. Concurrent calls share one round.
+    /// Confirms this nameserver's leadership with a quorum round that starts after the call (R17). Returns a locally
+    /// applied index that covers everything acknowledged before the call. Concurrent calls share one round.
     ///
     /// # Errors
-    /// This nameserver does not lead, or no quorum answered twice.
+    /// Fails if this nameserver is not the leader, or no quorum responded in two attempts.
     pub async fn confirm(&self) -> Result<u64, NotLeading> {
         match self.member().filter(|_| !self.is_wrong()) {
             Some(member) => member.confirms.join().await.unwrap_or(Err(NotLeading { hint: None })),
@@ -434,62 +437,63 @@ impl RaftNode {
         }
     }
 
-    /// Joins a round that asks the leader for its index.
+    /// Fetches a read index from the leader. Concurrent calls share one request.
     pub(super) async fn index_from_leader(&self) -> Option<u64> {
         self.member()?.asks.join().await?
     }
 
-    /// The applied state of this nameserver.
+    /// Returns the applied state of this nameserver.
     #[must_use]
     pub fn store(&self) -> Arc<Store> {
         self.store.clone()
     }
 
-    /// The leader. Changes are published at once.
+    /// Subscribes to leadership changes.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.subscribe()
     }
 
-    /// What this nameserver waits for: to become a member, or for entries that its directory lacks; `None`: for nothing.
+    /// Subscribes to the reason why this nameserver is blocked: it is not a member yet, or its directory lacks
+    /// committed entries. The value is `None` if it is not blocked.
     #[must_use]
     pub fn waiting(&self) -> watch::Receiver<Option<String>> {
         self.waiting.subscribe()
     }
 
-    /// Stores what this nameserver waits for. Returns whether that has changed.
-    pub(crate) fn set_waiting(&self, what: String) -> bool {
+    /// Stores the reason why this nameserver is blocked. Returns whether the reason changed.
+    pub(crate) fn set_waiting(&self, reason: String) -> bool {
         self.waiting.send_if_modified(|now| {
-            let new = now.as_ref() != Some(&what);
-            *now = Some(what);
+            let new = now.as_ref() != Some(&reason);
+            *now = Some(reason);
             new
         })
     }
 
-    /// It waits for nobody.
+    /// Clears the reason why this nameserver is blocked.
     pub(super) fn end_waiting(&self) {
         self.waiting.send_if_modified(|now| now.take().is_some());
     }
 
-    /// The cluster's name.
+    /// Returns the cluster's name.
     #[must_use]
     pub fn cluster(&self) -> &str {
         &self.config.cluster
     }
 
-    /// The endpoint of this nameserver.
+    /// Returns the endpoint of this nameserver.
     #[must_use]
     pub fn endpoint(&self) -> &str {
         &self.config.endpoint
     }
 
-    /// The number of this nameserver in the group; `None`: it is not a member yet.
+    /// Returns the node ID of this nameserver, or `None` if it is not a member yet.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         self.member().map(|m| NodeId(m.id))
     }
 
-    /// Cancelled when this process must stop. Everything that was started with the group ends then.
+    /// Returns the token that is cancelled at shutdown. All tasks that were started with the group stop then.
     #[must_use]
     pub fn stop(&self) -> CancellationToken {
         self.stop.clone()
@@ -505,13 +509,13 @@ pub(super) fn settings(config: &Config) -> openraft::Config {
         config.raft;
     openraft::Config {
         cluster_name: config.cluster.clone(),
-        // The library checks its timers once in 3/2 of this interval, and sends no heartbeat in between.
+        // openraft checks its timers once per 3/2 of this interval, and sends no heartbeat in between.
         heartbeat_interval: config.raft.deadline_ms(),
         election_timeout_min: election_min_ms,
         election_timeout_max: election_max_ms,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(snapshot_every),
         max_in_snapshot_log_to_keep: keep_entries,
-        // Above the snapshot policy, as otherwise a snapshot might not end the lag.
+        // This must exceed the snapshot interval, or sending a snapshot might not resolve the lag.
         replication_lag_threshold: snapshot_every + keep_entries,
         max_payload_entries: 64,
         purge_batch_size: 256.min(keep_entries.max(1)),
@@ -519,5 +523,5 @@ pub(super) fn settings(config: &Config) -> openraft::Config {
     }
 }
 
-/// The time for answers that the library gives at once while it runs.
+/// The timeout for requests that a healthy openraft instance completes promptly.
 pub(super) const SOON: Duration = Duration::from_secs(2);

@@ -1,15 +1,14 @@
 //! Proposes commands at the leader. Concurrent commands share one entry.
 //!
-//! The library syncs once per entry and never answers without a quorum (O1, O6). So waiting commands are gathered into
-//! one entry whenever one of the two slots is free, and every command has a deadline.
+//! openraft syncs once per entry and never replies without a quorum (O1, O6). Waiting commands are therefore batched
+//! into one entry whenever one of two slots is free, and every command has a deadline.
 //!
 //! **Invariants**
-//! * At most two entries are in flight. A slot is free again when its entry is answered or all its deadlines have
-//!   passed.
+//! * At most two entries are in flight. A slot is released when its entry completes or all its deadlines have passed.
 //! * The commands of one call stay together and in order, in one entry.
-//! * The answer is [`ProposeError::Unknown`] exactly if the command may be in the log. A call that gives up takes its
-//!   commands back if they are in no entry yet. An entry that the library refused is unknown if it was logged
-//!   ([`Logged`](super::types::Logged)).
+//! * The result is [`ProposeError::Unknown`] if and only if the command may be in the log. A call that times out
+//!   withdraws its commands if they are not part of an entry yet. An entry that openraft rejected has an unknown
+//!   outcome if it was already logged ([`Logged`](super::types::Logged)).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -23,24 +22,24 @@ use super::committed::Committed;
 use super::error::{COMMAND, ProposeError};
 use super::types::{Payload, Raft};
 
-/// Entries in flight.
+/// The maximum number of entries in flight.
 const SLOTS: usize = 2;
-/// Calls that can wait.
+/// The maximum number of queued calls.
 const QUEUE: usize = 4096;
 
 type Outcome = Result<Committed<Vec<Reply>>, ProposeError>;
 
-/// The limits for proposals, in bytes of their encoding.
+/// The size limits for proposals, in encoded bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// For the commands of one call.
+    /// The maximum size of the commands of one call.
     pub call: usize,
-    /// An entry that reaches this size takes no further call.
+    /// The size beyond which no further call is added to an entry.
     pub entry: usize,
 }
 
 impl Limits {
-    /// The limits for a log with segments of that length.
+    /// Returns the limits for a log with segments of `bytes` bytes.
     #[must_use]
     pub fn for_segments(bytes: u64) -> Self {
         let segment = usize::try_from(bytes).unwrap_or(usize::MAX);
@@ -48,7 +47,7 @@ impl Limits {
     }
 }
 
-/// The queue of commands to be proposed. When it is dropped, nothing is proposed any more.
+/// The queue of commands to propose. Dropping it stops the proposer.
 pub struct Proposer {
     queue: mpsc::Sender<Call>,
     limits: Limits,
@@ -62,7 +61,7 @@ struct Call {
     answer: oneshot::Sender<Outcome>,
 }
 
-/// The owner of a call's commands: either the caller that gives up, or the entry that takes them.
+/// Decides atomically whether a call's commands are withdrawn by the caller or taken into an entry.
 #[derive(Default)]
 struct Ticket(AtomicU8);
 
@@ -85,7 +84,7 @@ impl Ticket {
 }
 
 impl Proposer {
-    /// Starts to propose.
+    /// Spawns the task that proposes the queued commands.
     #[must_use]
     pub fn start(raft: Raft, limits: Limits) -> Self {
         let (queue, calls) = mpsc::channel(QUEUE);
@@ -166,7 +165,7 @@ async fn run(raft: Raft, mut calls: mpsc::Receiver<Call>, limits: Limits) {
     }
 }
 
-/// One entry, from its proposal to the answers.
+/// Proposes one entry and distributes the replies to its calls.
 async fn write(raft: Raft, mut calls: Vec<Call>, slot: OwnedSemaphorePermit) {
     let counts: Vec<usize> = calls.iter().map(|c| c.proposals.len()).collect();
     let commands = calls.iter_mut().flat_map(|c| std::mem::take(&mut c.proposals)).collect();
@@ -197,7 +196,7 @@ async fn write(raft: Raft, mut calls: Vec<Call>, slot: OwnedSemaphorePermit) {
         }
         Err(e) => {
             for call in calls {
-                let _ = call.answer.send(Err(e.clone())); // a caller that has gone does not matter
+                let _ = call.answer.send(Err(e.clone())); // the caller may have timed out
             }
         }
     }

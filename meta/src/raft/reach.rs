@@ -1,6 +1,6 @@
-//! R19: asks another nameserver whether it reaches tablets that are silent here.
+//! Asks another nameserver whether it can reach tablets that appear silent to this one (R19).
 //!
-//! Invariant: only registered tablets are probed, at the addresses in the own state.
+//! Invariant: only registered tablets are probed, at the addresses in the prober's own metadata.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,13 +15,14 @@ use super::channels::Lane;
 use super::node::RaftNode;
 use crate::probe::{Handshake, probe};
 
-/// A nameserver that is alive answers within this time, as a handshake takes 400 ms at most.
+/// The timeout of a `Reach` request. A probe takes at most 400 ms, so a live nameserver responds in time.
 const ANSWER: Duration = Duration::from_millis(1000);
-/// Handshakes at a time.
+/// The maximum number of concurrent probes.
 const AT_ONCE: usize = 256;
 
 impl RaftNode {
-    /// R19: whether the first other nameserver that answers can reach any of these tablets; `None`: none answers.
+    /// Returns whether the first other nameserver to respond can reach any of these tablets, or `None` if none responds
+    /// (R19).
     pub async fn reached_by_another(&self, tablets: &BTreeSet<TabletId>) -> Option<bool> {
         let tablets: Vec<u32> = tablets.iter().map(|t| t.0).collect();
         let ask = |(endpoint, from): (String, pb::Identity)| {
@@ -43,19 +44,19 @@ impl RaftNode {
         None
     }
 
-    /// Returns whether any of these tablets answers this nameserver.
+    /// Returns whether this nameserver can reach any of these tablets.
     pub(super) async fn reaches(&self, tablets: &[u32]) -> bool {
         let asked: BTreeSet<TabletId> = tablets.iter().map(|t| TabletId(*t)).collect();
         let known: Vec<(String, Incarnation)> = self.store().read(|state| {
             let known = asked.iter().filter_map(|t| state.tablets.get(t));
             known.map(|t| (t.endpoint.clone(), t.incarnation)).collect()
         });
-        let looks = known
+        let probes = known
             .into_iter()
             .map(|(endpoint, run)| async move { probe(&endpoint, run).await == Handshake::There });
-        let mut found = stream::iter(looks).buffer_unordered(AT_ONCE);
-        while let Some(there) = found.next().await {
-            if there {
+        let mut found = stream::iter(probes).buffer_unordered(AT_ONCE);
+        while let Some(is_alive) = found.next().await {
+            if is_alive {
                 return true;
             }
         }

@@ -1,14 +1,15 @@
-//! `stela cluster recover`: one nameserver goes on alone, after a majority of the nameservers was lost for good.
-//! `stela cluster restore`: a new one begins with a copy of the metadata, after all were lost.
+//! Disaster recovery of the nameservers. `stela cluster recover` restarts the group from one survivor after a permanent
+//! loss of quorum. `stela cluster restore` creates a new nameserver from a metadata backup after all were lost.
 //!
 //! **Invariants**
-//! * The nameserver does not run meanwhile. Looking changes nothing.
-//! * Everything in its log counts, whether it was committed or not. What only the lost nameservers had is gone.
-//! * The new group begins with a snapshot whose index, term and epochs are higher than any of the old group. So tablets
-//!   obey it, whatever they know, and a nameserver of the old group that comes back after all is no member.
-//! * They are also higher than those of a group that was begun earlier in the same way, from another directory: the last
-//!   decision of the operator counts.
-//! * The vote is on disk before the snapshot. After a crash in between, the nameserver is what it was before.
+//! * The nameserver must not be running. Inspecting its directory does not change the metadata.
+//! * Every entry in the survivor's log is applied, whether or not it was committed. Entries that only the lost
+//!   nameservers had are lost.
+//! * The new group starts from a snapshot whose index, term and epochs are higher than any of the old group. Tablets
+//!   therefore accept its decisions, and a nameserver of the old group that returns is not a member.
+//! * These values are also higher than those of any group recovered earlier from another directory, so the operator's
+//!   latest recovery wins.
+//! * The vote is persisted before the snapshot. A crash in between leaves the nameserver with its previous state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -37,29 +38,30 @@ use crate::error::StartError;
 use crate::hold::Hold;
 use crate::identity::{Identity, Keeper};
 
-/// The lost nameservers have written fewer entries than this behind the last one here.
+/// An upper bound on the number of entries that the lost nameservers wrote after the survivor's last entry.
 const ENTRIES: u64 = 1 << 30;
 
-/// What a nameserver that is left has.
+/// A summary of the metadata of a surviving or restored nameserver.
 #[derive(Clone, Debug)]
 pub struct Left {
-    /// Its address.
+    /// The address of the nameserver.
     pub endpoint: String,
     /// The addresses of the other members.
     pub others: Vec<String>,
-    /// The cluster.
+    /// The cluster's name.
     pub cluster: String,
-    /// Its last entry.
+    /// The index of the last entry.
     pub last: u64,
-    /// Tables by name, with their database.
+    /// The table names, qualified by database.
     pub tables: Vec<String>,
     /// The addresses of the tablets.
     pub tablets: Vec<String>,
-    /// Everybody has to log in, and no admin can.
+    /// Whether authentication is required but no admin can log in.
     pub is_locked: bool,
 }
 
-/// Whether everybody has to log in, and no admin can: the metadata was saved without passwords.
+/// Returns whether authentication is required but no admin can log in, which happens if the metadata was saved without
+/// passwords.
 fn is_locked(state: &State) -> bool {
     let access = state.access();
     access.on && !access.users.values().any(|user| user.is_admin(wall_ms()))
@@ -106,10 +108,10 @@ impl Opened {
     }
 }
 
-/// Returns what the nameserver in that directory has. It must not run.
+/// Summarizes the metadata in a stopped nameserver's directory.
 ///
 /// # Errors
-/// The directory is not that of a member, or is damaged.
+/// Fails if the directory is corrupt or does not belong to a member.
 pub fn look(dir: &Path) -> BoxFuture<'_, Result<Left, StartError>> {
     Box::pin(left(dir))
 }
@@ -120,7 +122,7 @@ async fn left(dir: &Path) -> Result<Left, StartError> {
     let store = opened.machine.store();
     let others = store.membership();
     let others = others.nodes().filter(|(_, peer)| peer.dir_uuid != own);
-    let left = store.read(|state| Left {
+    let summary = store.read(|state| Left {
         endpoint: opened.identity.endpoint.clone(),
         others: others.map(|(_, peer)| peer.endpoint.clone()).collect(),
         cluster: state.cluster.clone(),
@@ -130,13 +132,14 @@ async fn left(dir: &Path) -> Result<Left, StartError> {
         is_locked: is_locked(state),
     });
     opened.close().map_err(StartError::io(dir))?;
-    Ok(left)
+    Ok(summary)
 }
 
-/// Makes the nameserver in that directory the only member of its group. It must not run.
+/// Makes the stopped nameserver in `dir` the only member of its group.
 ///
 /// # Errors
-/// The directory is not that of a member, or the disk refused. Then the nameserver is what it was before.
+/// Fails if the directory does not belong to a member or a disk write fails. The nameserver then keeps its previous
+/// state.
 pub fn recover(dir: &Path) -> BoxFuture<'_, Result<(), StartError>> {
     Box::pin(leave_others(dir))
 }
@@ -155,7 +158,7 @@ async fn leave_others(dir: &Path) -> Result<(), StartError> {
     opened.close().map_err(StartError::io(dir))
 }
 
-/// Begins a group with one member and this state, which the old group had at `last`.
+/// Starts a single-member group from `state`, which the old group had at entry `last`.
 async fn go_on_alone(
     dir: &Path,
     identity: &Identity,
@@ -167,15 +170,16 @@ async fn go_on_alone(
     let storage = |e: StorageError| refuse(dir, &e.to_string());
     let Identity { node, endpoint, dir_uuid, .. } = identity.clone();
     let now = wall_ms();
-    // Later than all terms of the old group, and of one that was begun from another directory: terms begin with the time
-    // in seconds (O21).
+    // Terms are seeded with the time in seconds (O21), so this term is later than those of the old group and of any
+    // group recovered from another directory.
     let term = match now / 1000 {
         time if time > last.leader_id.term => time,
         _ => last.leader_id.term + ENTRIES,
     };
     log.save_vote(&Vote::new(term, node)).await.map_err(storage)?;
 
-    // A group decides less than once in a millisecond, and begins less than one epoch in a second.
+    // A group commits less than one entry per millisecond and starts less than one epoch per second, so the current
+    // time exceeds all earlier values.
     let id = LogId::new(CommittedLeaderId::new(term, node), (last.index + ENTRIES).max(now));
     let peer = BTreeMap::from([(node, Peer { endpoint, dir_uuid })]);
     let members = Membership::new(vec![BTreeSet::from([node])], peer);
@@ -190,22 +194,22 @@ async fn go_on_alone(
     machine.install_snapshot(&meta, Box::new(image)).await.map_err(storage)
 }
 
-/// Raises all epochs to this one at least.
-fn begin_epochs(state: &mut State, least: u64) {
-    state.controller.epoch = state.controller.epoch.max(least);
+/// Raises all epochs to at least `min_epoch`.
+fn begin_epochs(state: &mut State, min_epoch: u64) {
+    state.controller.epoch = state.controller.epoch.max(min_epoch);
     for partition in state.partitions.values_mut() {
-        partition.epoch = partition.epoch.max(Epoch(least));
+        partition.epoch = partition.epoch.max(Epoch(min_epoch));
         if let Some(now) = partition.history.last_mut() {
             now.epoch = partition.epoch;
         }
     }
 }
 
-/// The metadata as a file from which a new group can begin: a snapshot. `passwords`: with the hashes of passwords and
-/// tokens.
+/// Encodes the metadata as a snapshot file from which a new group can be restored. Password and token hashes are
+/// included only if `passwords` is set.
 ///
 /// # Errors
-/// The encoder's error.
+/// Fails if the metadata cannot be encoded.
 pub fn save(store: &Store, passwords: bool) -> Result<Bytes, CodecError> {
     let (mut state, members) = (store.read(Clone::clone), store.membership());
     let access = state.access();
@@ -221,10 +225,11 @@ pub fn save(store: &Store, passwords: bool) -> Result<Bytes, CodecError> {
     Ok(snapshot::encode(&meta, &Image::encode(&state)?.bytes))
 }
 
-/// Makes the directory of a new nameserver, which is the only member of its group, from such a file.
+/// Creates the directory of a new single-member nameserver from a metadata backup file.
 ///
 /// # Errors
-/// The file is damaged, the directory is not empty, or the disk refused. Nothing is there then.
+/// Fails if the file is corrupt, the directory is not empty, or a disk write fails. A partially created directory is
+/// removed.
 pub fn begin_again<'a>(
     file: &'a Path,
     dir: &'a Path,
@@ -234,13 +239,13 @@ pub fn begin_again<'a>(
 }
 
 async fn begin(file: &Path, dir: &Path, endpoint: &str) -> Result<Left, StartError> {
-    let wrong = |what: &dyn std::fmt::Display| StartError::Config(format!("{what}"));
-    let (meta, image) = snapshot::read(file).map_err(|e| wrong(&e))?;
+    let config_error = |what: &dyn std::fmt::Display| StartError::Config(format!("{what}"));
+    let (meta, image) = snapshot::read(file).map_err(|e| config_error(&e))?;
     let state = image.state().map_err(|e| refuse(file, &e.to_string()))?;
     if state.level < Level(2) {
         return Err(refuse(file, "it has format level 1, from which no group can begin"));
     }
-    stela_types::endpoint::check(endpoint).map_err(|e| wrong(&e))?;
+    stela_types::endpoint::check(endpoint).map_err(|e| config_error(&e))?;
     if fs::exists(dir) && !fs::read_dir(dir).map_err(StartError::io(dir))?.is_empty() {
         return Err(refuse(dir, "it is not empty: name a new directory"));
     }
@@ -273,7 +278,8 @@ async fn begin(file: &Path, dir: &Path, endpoint: &str) -> Result<Left, StartErr
     };
     let made = made.await;
     if made.is_err() {
-        // It was empty, or not there. What stays is refused the next time.
+        // The directory was empty or absent before, so it is safe to remove. Any leftovers are rejected by the next
+        // attempt.
         let _ = fs::remove_dir_all(dir);
     }
     made

@@ -1,20 +1,20 @@
-//! Bounds the size of the log, also when its entries are large.
+//! Bounds the size of the log in bytes, even if its entries are large.
 //!
-//! The library makes a snapshot after a number of entries and purges the log behind it. This task watches the bytes:
-//! when the log exceeds its bound, it has a snapshot made at once, and everything behind it purged.
+//! openraft takes a snapshot and purges the log after a fixed number of entries. This task watches the size instead:
+//! when the log exceeds its limit, it triggers a snapshot immediately and purges all entries that the snapshot covers.
 //!
-//! **Invariant**: only entries that a snapshot on disk covers are purged. The library checks this again.
+//! **Invariant**: only entries that a snapshot on disk covers are purged. openraft also checks this.
 
 use std::time::Duration;
 
 use super::log::LogStore;
 use super::types::{LogId, Raft};
 
-/// The bound, in segments.
+/// The size limit of the log.
 const SEGMENTS: u64 = 8;
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Runs until the library ends.
+/// Enforces the size limit until openraft stops.
 pub(super) async fn run(raft: Raft, log: LogStore, segment_bytes: u64) {
     let bound = segment_bytes.saturating_mul(SEGMENTS);
     let mut metrics = raft.metrics();

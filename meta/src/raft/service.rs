@@ -1,9 +1,9 @@
 //! The gRPC service for other nameservers.
 //!
 //! **Invariants**
-//! * The library receives nothing before the identity of the caller and every field were checked. A malformed message
-//!   is an error for its sender.
-//! * An answer says that something was not done only if that is certain.
+//! * Nothing is passed to openraft until the caller's identity and every field have been validated. A malformed message
+//!   only causes an error for its sender.
+//! * A reply states that a request had no effect only if that is certain.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,18 +28,18 @@ use super::node::RaftNode;
 use super::types::CodecError;
 use super::types::{Image, Snapshot};
 
-/// The largest state that is accepted from a leader, bytes.
+/// The maximum size of a snapshot accepted from another nameserver.
 const SNAPSHOT: usize = 1 << 30;
 
-/// A healthy member applies an entry within this time after the others.
+/// How long a request waits for an entry to be applied locally. A healthy member lags by less than this.
 const APPLIES: Duration = Duration::from_secs(1);
 
-/// The service.
+/// The implementation of the Raft gRPC service.
 pub struct Service {
     node: Arc<RaftNode>,
 }
 
-/// The service, ready to be added to a server.
+/// Returns the service, ready to be added to a server.
 #[must_use]
 pub fn server(node: Arc<RaftNode>) -> RaftServer<impl Raft> {
     RaftServer::new(Service { node })
@@ -200,10 +200,10 @@ impl Raft for Service {
     ) -> Result<Response<pb::HoldReply>, Status> {
         let request = request.into_inner();
         self.node.check(request.from.as_ref())?;
-        let heard = request.held.ok_or(Malformed("hold.held"))?;
+        let received = request.held.ok_or(Malformed("hold.held"))?;
         let known = self
             .node
-            .merge_hold(heard.into())
+            .merge_hold(received.into())
             .await
             .map_err(|e| Status::internal(e.to_string()))?;
         Ok(Response::new(pb::HoldReply { held: Some(known.into()) }))
@@ -240,7 +240,7 @@ impl Raft for Service {
 }
 
 impl Service {
-    /// Waits a little until the entry is applied here.
+    /// Waits briefly for the entry at `index` to be applied locally.
     async fn applied(&self, index: u64) {
         let mut applied = self.node.store().watch();
         // In either case the caller checks the applied index next.
@@ -252,8 +252,8 @@ fn sender(from: Option<&pb::Identity>) -> Result<u64, Malformed> {
     from.map(|f| f.node).ok_or(Malformed("from"))
 }
 
-/// Receives the chunks after the head, verifies each, and decodes the state. One that cannot be decoded would end the
-/// library.
+/// Receives and verifies the chunks after the header, and decodes the state. Decoding here keeps an invalid snapshot
+/// from stopping openraft.
 pub(super) async fn receive(chunks: &mut Streaming<pb::SnapshotChunk>) -> Result<Image, Status> {
     let mut bytes = BytesMut::new();
     while let Some(chunk) = chunks.message().await? {

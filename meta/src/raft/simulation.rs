@@ -1,12 +1,12 @@
-//! A simulation of the members' decisions: nameservers fail, lose their disks, move, are copied, added and removed at
-//! random. The leader decides with [`addresses`](super::addresses) and [`voters`](super::voters); the rest of Raft is a
-//! model: a leader has a majority of the voters, and an entry is committed when a majority of each configuration has
-//! it.
+//! A randomized simulation of membership changes, in which nameservers crash, lose their disks, move, and are copied,
+//! added and removed. The leader uses the logic of [`addresses`](super::addresses) and [`voters`](super::voters). The
+//! rest of Raft is modelled: a leader has a majority of the voters, and an entry is committed once a majority of each
+//! configuration has it.
 //!
-//! Invariant: every committed entry is on the disk of a majority of the voters, as long as no fault alone has destroyed
-//! that. And at the end, when all nameservers run, every voter has everything at its present address.
+//! Invariant: every committed entry is on the disks of a majority of the voters, unless a fault alone has destroyed
+//! that. At the end, with all nameservers running, every voter is fully caught up at its current address.
 //!
-//! [`images`] simulates directories that are restored.
+//! [`images`] simulates directories that are restored from stale disk snapshots.
 
 mod images;
 
@@ -35,7 +35,7 @@ struct Disk {
 struct Group {
     random: StdRng,
     machines: Vec<Machine>,
-    /// The members by number.
+    /// The members by node ID.
     members: BTreeMap<u64, Peer>,
     voters: BTreeSet<u64>,
     committed: usize,
@@ -83,7 +83,7 @@ impl Group {
         Disk { uuid: format!("disk{}", self.number()), entries: 0 }
     }
 
-    /// The machine with the directory of that member.
+    /// Returns the machine that holds the member's directory.
     fn machine_of(&self, id: u64) -> Option<usize> {
         let uuid = &self.members.get(&id)?.dir_uuid;
         self.machines.iter().position(|m| m.disk.uuid == *uuid)
@@ -93,13 +93,13 @@ impl Group {
         voters.intersection(of).count() * 2 > voters.len()
     }
 
-    /// The members that run.
+    /// Returns the running members.
     fn running(&self) -> BTreeSet<u64> {
         let up = |id: &u64| self.machine_of(*id).is_some_and(|at| self.machines[at].up);
         self.members.keys().copied().filter(up).collect()
     }
 
-    /// The members with all committed entries.
+    /// Returns the members that have all committed entries.
     fn whole(&self) -> BTreeSet<u64> {
         let whole = |id: &u64| {
             self.machine_of(*id).is_some_and(|at| self.machines[at].disk.entries >= self.committed)
@@ -114,7 +114,7 @@ impl Group {
         if !Self::is_majority(&self.voters, &running) || !Self::is_majority(next, &running) {
             return false;
         }
-        // Some of them are slow, but a majority of each has it.
+        // Some members are slow, but a majority of each configuration gets the entry.
         let mut have = running.clone();
         for id in running {
             let without: BTreeSet<u64> =
@@ -134,7 +134,7 @@ impl Group {
         true
     }
 
-    /// The members as a leader sees them: each at the address where its directory answers.
+    /// Returns the members as the leader sees them, each at the current address of its directory.
     fn seen(&self) -> Vec<Member> {
         let leader = self.running().intersection(&self.voters).next().copied();
         let member = |(id, peer): (&u64, &Peer)| {
@@ -161,7 +161,7 @@ impl Group {
         }
     }
 
-    /// What the leader does by itself.
+    /// Performs the leader's automatic work: adding learners, updating addresses and replacing wiped voters.
     fn lead(&mut self) {
         let stay = self.voters.clone();
         if !self.commit(&stay) {
@@ -188,7 +188,7 @@ impl Group {
         }
     }
 
-    /// Whether a majority of the voters would still have everything without that disk.
+    /// Returns whether a majority of the voters would still have all entries without that disk.
     fn may_lose(&self, at: usize) -> bool {
         let mut whole = self.whole();
         whole.retain(|id| self.machine_of(*id) != Some(at));
@@ -245,7 +245,7 @@ fn whatever_comes_goes_and_moves_what_was_committed_is_on_a_majority() {
         }
         group.machines.iter_mut().for_each(|machine| machine.up = true);
         (0..10).for_each(|_| group.lead());
-        // One that lost its disk and its address at the same time is removed by an operator.
+        // An operator removes any voter that lost both its disk and its address.
         while let Some(gone) = group.seen().iter().find(|m| m.voter && !m.answers) {
             let voters = after(&group.seen(), &Change::Remove(gone.id.to_string()));
             group.change(voters.unwrap_or_else(|why| panic!("seed {seed}: {gone:?}: {why}")));

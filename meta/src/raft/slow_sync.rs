@@ -1,8 +1,9 @@
 //! Keeps a slow sync of the Raft log from causing an election.
 //!
-//! The library waits for each sync before it does anything else (O1). Meanwhile a leader sends no heartbeats, and the
-//! election timer of a follower expires before it reads the heartbeats that have arrived. If all disks are slow, the
-//! resulting election cannot finish either, because each vote needs a sync. One bookkeeping entry would then stop all leases.
+//! openraft waits for each sync before it does anything else (O1). Meanwhile a leader sends no heartbeats, and a
+//! follower's election timer expires before it reads the heartbeats that have arrived. If all disks are slow, the
+//! resulting election cannot finish either, because each vote needs a sync. One bookkeeping entry would then stop all
+//! leases.
 //!
 //! **Invariants**
 //! * A member does not stand for election during a slow append, or right after it.
@@ -25,7 +26,7 @@ use super::node::RaftNode;
 /// An append that takes longer than this counts as a hung disk.
 const HUNG_DISK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Watches the appends until the member ends. `is_appending` changes when one begins or ends.
+/// Watches the appends until the node stops. `is_appending` changes whenever an append starts or finishes.
 pub(super) async fn run(
     node: Weak<RaftNode>,
     mut is_appending: watch::Receiver<bool>,
@@ -52,7 +53,7 @@ pub(super) async fn run(
 }
 
 impl RaftNode {
-    /// Sends an empty `AppendEntries` request to every other member, if this one leads.
+    /// Sends an empty `AppendEntries` request to every other member, if this nameserver is the leader.
     async fn send_heartbeats(&self) -> Option<()> {
         let member = self.member()?;
         let vote = self

@@ -1,4 +1,4 @@
-//! The snapshot: one file, `snapshot`, with the whole state at one entry.
+//! The Raft snapshot: a single file, `snapshot`, that holds the entire state at one entry.
 //!
 //! ```text
 //! "STELASNP" | format u32 | length of meta u32 | length of body u64 | crc32c over meta and body u32 | crc32c of these u32
@@ -6,10 +6,11 @@
 //! ```
 //!
 //! **Invariants**
-//! * The file is replaced as a whole and is on disk before the library learns of it. It is read back and verified
-//!   before anything that it replaces is deleted (R28).
-//! * An older snapshot that is finished late does not replace a newer one.
-//! * The last entry that it covers is published once it is on disk ([`Covered`]). The log deletes nothing before.
+//! * The file is replaced atomically and is durable before openraft learns of it. It is read back and verified before
+//!   any entries that it covers are deleted (R28).
+//! * An older snapshot that finishes late does not replace a newer one.
+//! * The last covered entry is published once the snapshot is on disk ([`Covered`]). The log purges nothing before
+//!   then.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -30,13 +31,13 @@ use crate::error::StartError;
 const MAGIC: &[u8; 8] = b"STELASNP";
 const FORMAT: u32 = 1;
 const HEADER: usize = 8 + 4 + 4 + 8 + 4 + 4;
-/// The name of the file.
+/// The name of the snapshot file.
 const FILE: &str = "snapshot";
 
-/// The last entry that the snapshot on disk covers. It closes when nothing is left that could store another snapshot.
+/// A watch of the last entry that the snapshot on disk covers. It closes once no further snapshot can be stored.
 pub type Covered = watch::Receiver<Option<LogId>>;
 
-/// The snapshot of this directory. Clones share it.
+/// The snapshot store of a directory. Clones share it.
 #[derive(Clone)]
 pub struct Snapshots {
     disk: Disk,
@@ -45,7 +46,7 @@ pub struct Snapshots {
     covered: Arc<watch::Sender<Option<LogId>>>,
 }
 
-/// A reference that does not keep the snapshot open: waiting for a snapshot must not prevent its end.
+/// A weak reference to the snapshot store, so that waiting for a snapshot does not keep the store open.
 #[derive(Clone)]
 pub struct WeakSnapshots {
     disk: Disk,
@@ -55,7 +56,7 @@ pub struct WeakSnapshots {
 }
 
 impl WeakSnapshots {
-    /// The snapshot, if it is still open elsewhere.
+    /// Returns the snapshot store, if it is still open.
     #[must_use]
     pub fn upgrade(&self) -> Option<Snapshots> {
         let Self { disk, path, current, covered } = self.clone();
@@ -64,10 +65,10 @@ impl WeakSnapshots {
 }
 
 impl Snapshots {
-    /// Opens the snapshot of `dir` and returns its content. A damaged one is renamed, never deleted.
+    /// Opens the snapshot of `dir` and returns its content. A corrupt snapshot is renamed, never deleted.
     ///
     /// # Errors
-    /// It has a newer format, or the disk refused.
+    /// Fails if the snapshot has a newer format, or on a disk error.
     pub fn open(
         disk: Disk,
         dir: &Path,
@@ -94,7 +95,7 @@ impl Snapshots {
         Ok((Self { disk, path, current, covered: Arc::new(covered) }, found))
     }
 
-    /// The last entry that it covers for the log.
+    /// Subscribes to the last entry that the snapshot on disk covers.
     #[must_use]
     pub fn covered(&self) -> Covered {
         self.covered.subscribe()
@@ -107,7 +108,7 @@ impl Snapshots {
         WeakSnapshots { disk, path, current, covered: Arc::downgrade(&covered) }
     }
 
-    /// Returns whether a snapshot was ever renamed as damaged.
+    /// Returns whether a corrupt snapshot was ever renamed in this directory.
     #[must_use]
     pub fn lost_one(&self) -> bool {
         let aside = |path: PathBuf| {
@@ -117,16 +118,16 @@ impl Snapshots {
         files.is_ok_and(|files| files.into_iter().any(aside))
     }
 
-    /// The content of the current snapshot.
+    /// Returns the metadata of the current snapshot.
     #[must_use]
     pub fn meta(&self) -> Option<SnapshotMeta> {
         self.current.lock().clone()
     }
 
-    /// Makes this the current snapshot, unless there is a newer one. It is on disk and verified when this returns.
+    /// Stores a snapshot, unless a newer one exists. The snapshot is durable and verified when this returns.
     ///
     /// # Errors
-    /// The disk refused, or the content that was read back differs.
+    /// Fails on a disk error, or if the content that is read back differs.
     pub fn store(&self, meta: &SnapshotMeta, image: &Image) -> std::io::Result<()> {
         let mut current = self.current.lock();
         if current.as_ref().is_some_and(|c| c.last_log_id > meta.last_log_id) {
@@ -153,7 +154,7 @@ impl Snapshots {
         Image::lazy(Arc::new(move |meta| snapshots.load(meta)))
     }
 
-    /// Reads that snapshot from disk.
+    /// Reads the snapshot identified by `meta` from disk.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -167,7 +168,7 @@ impl Snapshots {
     }
 }
 
-/// Refuses a directory whose snapshot has a newer format, before anything in it is changed.
+/// Rejects a directory whose snapshot has a newer format, before anything in it is modified.
 ///
 /// # Errors
 /// The format is newer, or the file cannot be read.
@@ -184,10 +185,10 @@ pub fn refuse_newer(dir: &Path) -> Result<(), StartError> {
     }
 }
 
-/// Renames `path` to a free name beside it, `<name>.bad-<n>`, durably.
+/// Durably renames `path` to the first free name of the form `<name>.bad-<n>`.
 ///
 /// # Errors
-/// The disk refused.
+/// Fails if the rename or the directory sync fails.
 pub fn move_aside(disk: &Disk, path: &Path) -> Result<PathBuf, StartError> {
     let name = path.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
     let aside = (1..u32::MAX)
@@ -216,11 +217,11 @@ pub(super) fn encode(meta: &SnapshotMeta, body: &Bytes) -> Bytes {
 }
 
 pub(super) fn read(path: &Path) -> Result<(SnapshotMeta, Image), ReadError> {
-    let damaged = |what| ReadError::Damaged { path: path.to_owned(), what };
+    let corrupt = |what| ReadError::Damaged { path: path.to_owned(), what };
     let bytes = fs::read(path).map_err(|source| ReadError::Io { path: path.to_owned(), source })?;
     let mut bytes = Bytes::from(bytes);
     if bytes.len() < HEADER || &bytes[..8] != MAGIC {
-        return Err(damaged("it does not begin like a snapshot"));
+        return Err(corrupt("it does not begin like a snapshot"));
     }
     let header = bytes.split_to(HEADER);
     let mut fields = &header[8..];
@@ -231,15 +232,15 @@ pub(super) fn read(path: &Path) -> Result<(SnapshotMeta, Image), ReadError> {
     let (meta_len, body_len, crc) =
         (fields.get_u32_le() as usize, fields.get_u64_le(), fields.get_u32_le());
     if fields.get_u32_le() != crc32c::crc32c(&header[..HEADER - 4]) {
-        return Err(damaged("checksum of the header"));
+        return Err(corrupt("checksum of the header"));
     }
     if bytes.len() as u64 != (meta_len as u64).saturating_add(body_len)
         || crc32c::crc32c(&bytes) != crc
     {
-        return Err(damaged("length or checksum"));
+        return Err(corrupt("length or checksum"));
     }
-    let meta = pb::SnapshotMeta::decode(bytes.split_to(meta_len)).map_err(|_| damaged("meta"))?;
-    let meta = codec::snapshot_meta_of(&meta).map_err(|_| damaged("meta"))?;
+    let meta = pb::SnapshotMeta::decode(bytes.split_to(meta_len)).map_err(|_| corrupt("meta"))?;
+    let meta = codec::snapshot_meta_of(&meta).map_err(|_| corrupt("meta"))?;
     Ok((meta, Image::from(bytes)))
 }
 

@@ -1,5 +1,4 @@
-//! Opens the storage of a nameserver's directory in the order of its dependencies: the snapshot, the log behind it, and
-//! the state.
+//! Opens a nameserver's storage in dependency order: the snapshot, then the log, then the state machine.
 
 use std::any::Any;
 use std::io;
@@ -17,11 +16,11 @@ use crate::identity::Keeper;
 /// The directory of the log.
 pub const LOG: &str = "log";
 
-/// Opens the directory `dir`, which belongs to `owner`. `on_fatal` is called when a sync fails. `keep` lives as long as
-/// anything writes there.
+/// Opens the storage in `dir`, whose identity is `owner`. `on_fatal` is called if a sync fails. `keep` is held for as
+/// long as anything can write there.
 ///
 /// # Errors
-/// The directory cannot be opened, has a newer format, or has lost something; see [`StartError`].
+/// Fails if the directory cannot be opened, has a newer format, or is corrupt; see [`StartError`].
 pub fn open(
     disk: Disk,
     dir: &Path,

@@ -1,4 +1,4 @@
-//! The storage as the Raft library expects it, and what of it survives a restart.
+//! Tests that the storage meets openraft's contract and survives restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -34,7 +34,7 @@ fn fatal(error: std::io::Error) {
     panic!("a sync failed: {error}");
 }
 
-/// A log that waits for no snapshot.
+/// Opens a log whose purges never wait for a snapshot.
 pub(super) fn open_log(dir: &Path) -> Result<LogStore, StartError> {
     let covered = watch::Sender::new(None);
     let (keep, behind) = (Arc::new(()), covered.subscribe());
@@ -58,7 +58,7 @@ struct Builder;
 impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, LogStore, Machine), StorageError> {
         let dir = tempfile::tempdir().unwrap();
-        // It purges without ever making a snapshot.
+        // The suite purges without ever taking a snapshot.
         let log = open_log(dir.path()).unwrap();
         let snapshots = Snapshots::open(Disk::real(), dir.path()).unwrap();
         let machine = Machine::open(dir.path(), snapshots, &log, owner(dir.path()), Arc::new(()));
@@ -162,7 +162,7 @@ async fn a_purge_beyond_the_end_begins_anew_behind_it() {
     assert_eq!(all(&mut log).await, entries(2, 101..104));
 }
 
-/// Found by drill `crash-consistency`: the shorter purge replaced the longer one, and the log did not open again.
+/// If the shorter purge replaced the longer one, the log could not be reopened.
 #[tokio::test]
 async fn a_purge_that_is_owed_is_not_replaced_by_a_shorter_one() {
     let dir = tempfile::tempdir().unwrap();
@@ -183,7 +183,7 @@ async fn a_purge_that_is_owed_is_not_replaced_by_a_shorter_one() {
     assert_eq!(all(&mut log).await, entries(2, 11..13));
 }
 
-/// Entries 0 to `to`, written to a log and applied.
+/// Opens the storage, and appends and applies the entries 0 to `to`.
 async fn filled(dir: &Path, to: u64) -> (LogStore, Machine) {
     let (mut log, mut machine) = open(dir).unwrap();
     log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
@@ -214,7 +214,7 @@ async fn the_state_is_there_after_a_clean_stop_and_after_none() {
     assert_eq!(*membership.log_id(), Some(log_id(0, 0, 0)));
     log.blocking_append(entries(1, 21..31)).await.unwrap();
     machine.apply(log.try_get_log_entries(21..31).await.unwrap()).await.unwrap();
-    // No clean stop: the copy on disk may be behind, but never wrong.
+    // After an unclean stop the copy on disk may lag, but must be consistent.
     drop((log, machine));
     let (mut log, mut machine) = open(dir.path()).unwrap();
     let behind = last(&mut machine).await.unwrap().index;
@@ -298,7 +298,7 @@ async fn an_installed_snapshot_is_the_state_and_stays_it() {
     assert_eq!((last(&mut other).await, names(&other)), (Some(log_id(1, 1, 20)), 20));
 }
 
-/// From the second level on, the first version refuses the directory and everything that it is sent.
+/// From level 2 on, the first released version must reject the directory and any snapshot that it is sent.
 #[tokio::test]
 async fn a_directory_is_marked_before_anything_of_a_higher_level_is_in_it() {
     let dir = tempfile::tempdir().unwrap();
@@ -313,7 +313,7 @@ async fn a_directory_is_marked_before_anything_of_a_higher_level_is_in_it() {
     machine.apply(log.try_get_log_entries(6..7).await.unwrap()).await.unwrap();
     assert_eq!(Identity::read(dir.path()).unwrap().unwrap().level, Level(2));
     let second = machine.build_snapshot().await.unwrap().snapshot;
-    // As the first version reads it.
+    // Decode the snapshot as the first released version does.
     assert!(rmp_serde::from_slice::<State>(&second.bytes).is_err());
     assert_eq!(second.state().unwrap().level, Level(2));
     let other = tempfile::tempdir().unwrap();
@@ -323,7 +323,7 @@ async fn a_directory_is_marked_before_anything_of_a_higher_level_is_in_it() {
     assert_eq!(Identity::read(other.path()).unwrap().unwrap().level, Level(2));
 }
 
-/// The library asks for the purge without waiting for the installation before it.
+/// openraft requests the purge without waiting for the preceding snapshot installation.
 #[tokio::test]
 async fn entries_go_only_when_a_snapshot_on_disk_stands_for_them() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -343,7 +343,7 @@ async fn entries_go_only_when_a_snapshot_on_disk_stands_for_them() {
     assert_eq!(log.ends().purged, Some(log_id(1, 1, 20)));
     assert_eq!(all(&mut log).await, next);
 
-    // An installation that fails: nothing is left that could store the snapshot.
+    // The installation fails, because the state machine is dropped before it stores the snapshot.
     log.purge(log_id(1, 1, 30)).await.unwrap();
     other.copy().close();
     drop(other);
@@ -355,8 +355,8 @@ async fn entries_go_only_when_a_snapshot_on_disk_stands_for_them() {
     assert_eq!(last(&mut other).await, Some(log_id(1, 1, 20)));
 }
 
-/// The process ended between the installation and the purge. The log has entries that end before the snapshot, or
-/// entries that another leader has replaced.
+/// The process exited between the installation and the purge. The log either ends before the snapshot or has entries
+/// that another leader has replaced.
 #[tokio::test]
 async fn a_log_that_ends_before_the_snapshot_begins_anew_behind_it() {
     let from = tempfile::tempdir().unwrap();
@@ -398,7 +398,7 @@ async fn a_purge_that_came_too_early_is_taken_back() {
         log.blocking_append([entry(1, last + 1, "more")]).await.unwrap();
         machine.copy().close();
     }
-    // A damaged snapshot is another case: what it held had been acknowledged.
+    // The purge must not be undone if the snapshot is corrupt, because its entries had been acknowledged.
     let dir = tempfile::tempdir().unwrap();
     drop(filled(dir.path(), 5).await);
     open_log(dir.path()).unwrap().purge(log_id(2, 1, 100)).await.unwrap();
@@ -409,7 +409,7 @@ async fn a_purge_that_came_too_early_is_taken_back() {
     }
 }
 
-/// O15: if the library ends by itself, the process ends.
+/// If openraft stops on its own, the process exits (O15).
 #[tokio::test]
 async fn a_dead_core_ends_the_nameserver_with_an_error() {
     let dir = tempfile::tempdir().unwrap();

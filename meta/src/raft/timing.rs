@@ -1,7 +1,7 @@
-//! Measures how often a leader sends heartbeats, and how long after the last one the others stand for election: the
-//! library with our settings, and members that answer immediately.
+//! Measures the leader's heartbeat interval and the delay from the last heartbeat to an election. The tests run
+//! openraft with the production settings against peers that respond immediately.
 //!
-//! The clock is paused, and advances only while the member is idle, so the load of the machine affects no result.
+//! The clock is paused and advances only while the member is idle, so machine load does not affect the results.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -27,7 +27,7 @@ use super::tests::owner;
 use super::types::{Entry, Membership, Peer, Raft, Snapshot, TypeConfig, Vote};
 use crate::config::Config;
 
-/// What one member hears.
+/// The role of the sender of a received message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Heard {
     Leader,
@@ -88,13 +88,13 @@ struct Member {
 }
 
 impl Member {
-    /// Member 1 of three, with the defaults.
+    /// Starts member 1 of three with the default settings.
     async fn start() -> Self {
         let (clock_guard, released) = std::sync::mpsc::channel();
         tokio::task::spawn_blocking(move || released.recv());
         let dir = tempfile::tempdir().unwrap();
         let config = Config::new("a:1".into(), vec!["a:1".into()], dir.path().into(), "c".into());
-        // A disk that syncs at once: others may be busy with the real one.
+        // Skip physical syncs, because other tests may keep the real disk busy.
         let disk = Disk::recording(Arc::new(Recorder::new().without_physical_sync()));
         let snapshots = Snapshots::open(disk.clone(), dir.path()).unwrap();
         let (path, covered) = (dir.path().join("log"), snapshots.0.covered());
@@ -141,7 +141,7 @@ async fn a_leader_is_heard_every_150_ms() {
             }
         }
     };
-    // The first messages are its first entry and the news that it is committed.
+    // The first messages carry the leader's first entry and its commit index.
     let mut last = beat().await;
     for _ in 0..2 {
         last = beat().await;
@@ -153,7 +153,7 @@ async fn a_leader_is_heard_every_150_ms() {
     }
 }
 
-/// The time from the last heartbeat until the follower starts an election.
+/// Returns the time from the last heartbeat until the follower starts an election.
 async fn silence_before_an_election() -> Duration {
     let mut follower = Member::start().await;
     let members = Membership::new(vec![(1..=3).collect()], Member::members());

@@ -1,7 +1,7 @@
-//! The types for the Raft library.
+//! The type configuration for openraft.
 //!
-//! A command is sent and stored as the bytes that its proposer encoded. The decoded command is kept beside them, so
-//! that each nameserver encodes or decodes a batch once.
+//! A command batch is sent and stored as the bytes that its proposer encoded. The decoded form is cached alongside, so
+//! that each nameserver encodes or decodes a batch only once.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +14,7 @@ use stela_types::level::Level;
 use super::error::ReadError;
 
 openraft::declare_raft_types!(
-    /// The instantiation of the Raft library.
+    /// The type parameters of openraft.
     pub TypeConfig:
         D = Payload,
         R = Vec<Reply>,
@@ -33,15 +33,15 @@ pub type Entry = openraft::Entry<TypeConfig>;
 pub type Membership = openraft::Membership<u64, Peer>;
 /// A membership and the entry that set it.
 pub type StoredMembership = openraft::StoredMembership<u64, Peer>;
-/// The description of a snapshot.
+/// The metadata of a snapshot.
 pub type SnapshotMeta = openraft::SnapshotMeta<u64, Peer>;
 /// A snapshot.
 pub type Snapshot = openraft::Snapshot<TypeConfig>;
-/// An error of the storage, which ends the process (O15).
+/// A storage error, which stops the process (O15).
 pub type StorageError = openraft::StorageError<u64>;
-/// The running group member.
+/// A handle to the running openraft instance.
 pub type Raft = openraft::Raft<TypeConfig>;
-/// The library's metrics.
+/// openraft's metrics.
 pub type Metrics = openraft::RaftMetrics<u64, Peer>;
 
 /// The reason why a batch of commands or the state cannot be encoded or decoded.
@@ -61,16 +61,16 @@ pub enum CodecError {
     UnknownLevel(Level),
 }
 
-/// A nameserver as the group knows it.
+/// A nameserver as recorded in the Raft membership.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Peer {
-    /// Its address.
+    /// The address of the nameserver.
     pub endpoint: String,
-    /// The uuid of its directory (O13).
+    /// The UUID of the nameserver's directory, which identifies the member (O13).
     pub dir_uuid: String,
 }
 
-/// A batch of commands: its bytes and, once they were decoded, the commands.
+/// An encoded batch of commands, with the decoded form once it is available.
 #[derive(Clone)]
 pub struct Payload {
     bytes: Bytes,
@@ -78,13 +78,13 @@ pub struct Payload {
     logged: Option<Logged>,
 }
 
-/// Whether a payload is in the log of its proposer. Before that it cannot take effect. Afterwards it may be committed,
-/// whatever the library answers.
+/// A flag that shows whether a payload has been written to its proposer's log. Before that, it cannot take effect.
+/// Afterwards it may be committed, even if openraft returns an error.
 #[derive(Clone, Default, Debug)]
 pub struct Logged(Arc<AtomicBool>);
 
 impl Logged {
-    /// Returns whether it is.
+    /// Returns whether the payload has been logged.
     #[must_use]
     pub fn is(&self) -> bool {
         self.0.load(Ordering::Acquire)
@@ -95,7 +95,7 @@ impl Payload {
     /// Encodes a batch.
     ///
     /// # Errors
-    /// The encoder's error.
+    /// Fails if the batch cannot be encoded.
     pub fn encode(batch: Batch) -> Result<Self, CodecError> {
         let bytes = rmp_serde::to_vec_named(&batch)?;
         Ok(Self { bytes: bytes.into(), batch: Some(Arc::new(batch)), logged: None })
@@ -104,24 +104,24 @@ impl Payload {
     /// Decodes a batch from another nameserver or from the log.
     ///
     /// # Errors
-    /// The bytes are not a batch.
+    /// Fails if the bytes are not a valid batch.
     pub fn decode(bytes: Bytes) -> Result<Self, CodecError> {
         let batch = rmp_serde::from_slice(&bytes)?;
         Ok(Self { bytes, batch: Some(Arc::new(batch)), logged: None })
     }
 
-    /// A batch that is not decoded yet.
+    /// Wraps an encoded batch without decoding it.
     #[must_use]
     pub fn raw(bytes: Bytes) -> Self {
         Self { bytes, batch: None, logged: None }
     }
 
-    /// Returns a mark that shows from now on whether the batch is in the log.
+    /// Returns a flag that is set when the batch is written to the log.
     pub fn mark(&mut self) -> Logged {
         self.logged.get_or_insert_default().clone()
     }
 
-    /// The batch is written to the log now.
+    /// Records that the batch is being written to the log.
     pub fn set_logged(&self) {
         if let Some(logged) = &self.logged {
             logged.0.store(true, Ordering::Release);
@@ -134,10 +134,10 @@ impl Payload {
         &self.bytes
     }
 
-    /// Decodes the batch, if that has not been done, and returns the highest format level to which it raises the group.
+    /// Decodes and caches the batch, and returns the highest format level that it activates, if any.
     ///
     /// # Errors
-    /// The bytes are not a batch.
+    /// Fails if the bytes are not a valid batch.
     pub fn look(&mut self) -> Result<Option<Level>, CodecError> {
         let batch = self.batch()?;
         let raised = batch.commands.iter().filter_map(|proposal| match proposal.command {
@@ -149,10 +149,10 @@ impl Payload {
         Ok(raised)
     }
 
-    /// The batch.
+    /// Returns the batch, decoding it if necessary.
     ///
     /// # Errors
-    /// The bytes are not a batch.
+    /// Fails if the bytes are not a valid batch.
     pub fn batch(&self) -> Result<Arc<Batch>, CodecError> {
         match &self.batch {
             Some(batch) => Ok(batch.clone()),
@@ -176,11 +176,11 @@ impl std::fmt::Debug for Payload {
     }
 }
 
-/// The whole state in the form of a snapshot: its bytes and, once they were decoded, the state. The bytes of a snapshot
-/// on disk stay there until they are [`read`](Self::read).
+/// The encoded state of a snapshot, with the decoded form once it is available. The bytes of a stored snapshot stay on
+/// disk until they are [`read`](Self::read).
 ///
-/// At the first format level the bytes are the state alone. From the second level on they are the level and the state.
-/// The first version refuses that form, as it would ignore the fields that it does not know.
+/// At the first format level, only the state is encoded. From level 2 on, the level and the state are encoded as a
+/// pair. The first released version rejects that form, which keeps it from silently ignoring unknown fields.
 #[derive(Clone, Default)]
 pub struct Image {
     /// The encoded state.
@@ -190,7 +190,7 @@ pub struct Image {
     stored: Option<Reader>,
 }
 
-/// Reads that snapshot from disk. Blocks.
+/// A blocking callback that reads the given snapshot from disk.
 type Reader = Arc<dyn Fn(&SnapshotMeta) -> Result<Image, ReadError> + Send + Sync>;
 
 impl From<Bytes> for Image {
@@ -205,7 +205,8 @@ impl Image {
         Self { stored: Some(reader), ..Self::default() }
     }
 
-    /// The same image with its bytes. `meta` names the snapshot. Blocks if they are on disk.
+    /// Returns the image with its bytes loaded, blocking if they must be read from disk. `meta` identifies the
+    /// snapshot.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -216,7 +217,7 @@ impl Image {
     /// Encodes a state.
     ///
     /// # Errors
-    /// The encoder's error.
+    /// Fails if the state cannot be encoded.
     pub fn encode(state: &State) -> Result<Self, CodecError> {
         let bytes = if state.level.is_first() {
             rmp_serde::to_vec_named(state)
@@ -226,10 +227,10 @@ impl Image {
         Ok(Self::from(Bytes::from(bytes?)))
     }
 
-    /// Decodes the bytes, if that has not been done.
+    /// Returns the state, decoding it if necessary.
     ///
     /// # Errors
-    /// The bytes are not a state.
+    /// Fails if the bytes are not a valid state or have an unsupported format level.
     pub fn state(&self) -> Result<Arc<State>, CodecError> {
         match &self.state {
             Some(state) => Ok(state.clone()),
@@ -238,7 +239,7 @@ impl Image {
     }
 }
 
-/// The first byte of a state that is stored with its level: an array of two elements.
+/// The first byte of a state that is stored with its level: the MessagePack marker of a two-element array.
 const LEVELED: u8 = 0x92;
 
 fn decode_state(mut bytes: &[u8]) -> Result<State, CodecError> {

@@ -1,11 +1,11 @@
-//! Which nameservers vote: the commands of operators, and the return of a nameserver with an empty directory.
+//! Changes the set of voters, either at an operator's request or when a nameserver returns with an empty directory.
 //!
 //! **Invariants**
-//! * Only a learner that has caught up gets a vote. The voters change one step at a time, and a step that an earlier
-//!   leader began is ended first.
-//! * A change is refused if fewer than a majority of the voters after it would answer.
-//! * A directory that was wiped is another member. It takes the place of the old one, which loses its vote in the same
-//!   step: the nameserver at that address has shown that the old directory is not there (O13).
+//! * Only a learner that has caught up becomes a voter. The voters change one step at a time, and a change that an
+//!   earlier leader started is completed first.
+//! * A change is rejected unless a majority of the resulting voters is responsive.
+//! * A wiped directory is a new member. It replaces the old member as a voter in a single step, because the nameserver
+//!   at that address has shown that the old directory is gone (O13).
 
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -21,31 +21,32 @@ use super::error::{DEADLINE, NotLeading};
 use super::node::RaftNode;
 use super::types::{Peer, Raft};
 
-/// The interval at which the leader looks for members that have caught up.
+/// The interval at which the leader checks for members that have caught up.
 const LOOK: Duration = Duration::from_millis(500);
-/// A learner that lacks at most this many entries has caught up: it gets them with the next message.
+/// A learner that lags by at most this many entries counts as caught up, because it is about to receive them.
 const CLOSE: u64 = 100;
-/// The longest time for which a leader waits until another one has taken over.
+/// The timeout of a leadership transfer.
 const HANDS_OVER: Duration = Duration::from_secs(4);
-/// The longest time for which a leader waits until the others have answered it. Clients repeat a request after a second.
+/// How long a leader waits for the other voters to respond. This is shorter than the one second after which clients
+/// retry.
 const HEARS: Duration = Duration::from_millis(800);
-/// The pause between two attempts to be elected: the others refuse while the lease of the leader lasts.
+/// The delay between attempts to be elected. The others reject votes until the leader's lease expires.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// A member, as the leader sees it.
+/// The status of a Raft member, as the leader sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
-    /// Its number.
+    /// The node ID.
     pub id: u64,
-    /// Its address.
+    /// The current address.
     pub endpoint: String,
-    /// It votes.
+    /// Whether the member is a voter.
     pub voter: bool,
-    /// It leads.
+    /// Whether the member is the leader.
     pub leader: bool,
-    /// It answers the leader.
+    /// Whether the member responds to the leader.
     pub answers: bool,
-    /// The entries that it lacks; `None`: not known.
+    /// The replication lag in entries, or `None` if unknown.
     pub behind: Option<u64>,
 }
 
@@ -55,14 +56,14 @@ impl Member {
     }
 }
 
-/// A change that an operator orders.
+/// A membership change that an operator requests.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// The learner at that address gets a vote.
+    /// Promotes the learner at this address to a voter.
     Promote(String),
-    /// The nameserver at that address leaves the group.
+    /// Removes the nameserver at this address from the group.
     Remove(String),
-    /// A learner takes the place of a voter.
+    /// Replaces a voter with a learner.
     Replace {
         /// The address of the voter.
         old: String,
@@ -72,7 +73,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// The member that leaves.
+    /// Returns the member that the change removes, if any.
     fn removes(&self) -> Option<&str> {
         match self {
             Self::Promote(_) => None,
@@ -104,7 +105,7 @@ pub(super) enum ChangeError {
     NoQuorum { voters: usize, reachable: usize },
 }
 
-/// The learner at that address.
+/// Returns the learner at `endpoint`, if it has caught up.
 fn learner<'a>(members: &'a [Member], endpoint: &str) -> Result<&'a Member, ChangeError> {
     let at = || members.iter().filter(|m| m.endpoint == endpoint);
     let Some(learner) = at().find(|m| !m.voter) else {
@@ -121,16 +122,16 @@ fn learner<'a>(members: &'a [Member], endpoint: &str) -> Result<&'a Member, Chan
     }
 }
 
-/// The members that an operator names by their address or number. If one that answers has taken the address of another
-/// one, the other one is meant.
+/// Resolves an address or node ID given by an operator. If a responsive member has taken over the address of an
+/// unresponsive one, the unresponsive one is selected.
 fn named(members: &[Member], name: &str) -> BTreeSet<u64> {
     let named = members.iter().filter(|m| m.endpoint == name || m.id.to_string() == name);
-    let (there, gone): (Vec<&Member>, Vec<&Member>) = named.partition(|m| m.answers);
-    let meant = if gone.is_empty() { there } else { gone };
+    let (responsive, gone): (Vec<&Member>, Vec<&Member>) = named.partition(|m| m.answers);
+    let meant = if gone.is_empty() { responsive } else { gone };
     meant.into_iter().map(|m| m.id).collect()
 }
 
-/// The voters after a change.
+/// Validates a change and returns the resulting voters.
 pub(super) fn after(members: &[Member], change: &Change) -> Result<BTreeSet<u64>, ChangeError> {
     let mut voters: BTreeSet<u64> = members.iter().filter(|m| m.voter).map(|m| m.id).collect();
     match change {
@@ -146,14 +147,15 @@ pub(super) fn after(members: &[Member], change: &Change) -> Result<BTreeSet<u64>
         }
         voters.retain(|id| !gone.contains(id));
     }
-    let answer = members.iter().filter(|m| m.answers && voters.contains(&m.id)).count();
-    if answer * 2 <= voters.len() {
-        return Err(ChangeError::NoQuorum { voters: voters.len(), reachable: answer });
+    let reachable = members.iter().filter(|m| m.answers && voters.contains(&m.id)).count();
+    if reachable * 2 <= voters.len() {
+        return Err(ChangeError::NoQuorum { voters: voters.len(), reachable });
     }
     Ok(voters)
 }
 
-/// The voters after a nameserver that came back with an empty directory has taken its old place.
+/// Returns the voters after replacing an unresponsive voter with a caught-up learner at the same address, if there is
+/// such a pair.
 pub(super) fn with_returned(members: &[Member]) -> Option<BTreeSet<u64>> {
     let returned = members.iter().filter(|m| !m.voter && m.has_caught_up()).find_map(|new| {
         let old = members.iter().find(|m| m.voter && !m.answers && m.endpoint == new.endpoint)?;
@@ -164,8 +166,8 @@ pub(super) fn with_returned(members: &[Member]) -> Option<BTreeSet<u64>> {
     Some(voters.chain([new]).collect())
 }
 
-/// While this nameserver leads: ends changes that an earlier leader began, and gives a vote to nameservers that came
-/// back.
+/// Runs on the leader. Completes changes that an earlier leader started, and promotes nameservers that rejoined with an
+/// empty directory.
 pub(super) async fn run(node: Weak<RaftNode>) {
     let Some(mut leadership) = node.upgrade().map(|node| node.leadership()) else { return };
     while leadership.wait_for(|l| l.here).await.is_ok() {
@@ -178,13 +180,13 @@ pub(super) async fn run(node: Weak<RaftNode>) {
         let Some((voters, _alone)) = voters.zip(node.admission.begin()) else { continue };
         match node.set_voters(voters.clone()).await {
             Ok(()) => tracing::info!(?voters, "the voting nameservers have changed"),
-            Err(refusal) => tracing::warn!(%refusal, "the voting nameservers do not change yet"),
+            Err(refusal) => tracing::warn!(%refusal, "failed to change the voters; will retry"),
         }
     }
 }
 
 impl RaftNode {
-    /// The members as this nameserver sees them, which is the truth if it leads.
+    /// Returns the status of all members. The result is accurate only on the leader.
     pub(crate) fn seen_members(&self) -> Vec<Member> {
         let Some(me) = self.member() else { return Vec::new() };
         let metrics = me.raft.metrics().borrow().clone();
@@ -206,23 +208,23 @@ impl RaftNode {
         membership.nodes().map(member).collect()
     }
 
-    /// The same after all changes that are in force now are committed: an operator who reads that a new member votes may
-    /// stop another one.
+    /// Returns the status of all members once the active membership is committed. An operator who sees that a new
+    /// member is a voter can then safely stop another one.
     pub async fn committed_members(&self) -> Result<Vec<Member>, NotLeading> {
         self.linearizable().await?;
         let members = self.seen_members();
-        let in_force = self.member().and_then(|me| {
+        let membership_index = self.member().and_then(|me| {
             let metrics = me.raft.metrics();
             metrics.borrow().membership_config.log_id().map(|id| id.index)
         });
         let mut applied = self.store().watch();
-        match timeout(DEADLINE, applied.wait_for(|at| Some(*at) >= in_force)).await {
+        match timeout(DEADLINE, applied.wait_for(|at| Some(*at) >= membership_index)).await {
             Ok(Ok(_)) => Ok(members),
             _ => Err(NotLeading { hint: None }),
         }
     }
 
-    /// The voters of a change that an earlier leader began and did not end.
+    /// Returns the target voters of a joint configuration that an earlier leader left unfinished.
     fn unfinished(&self) -> Option<BTreeSet<u64>> {
         self.with_membership(|m| {
             let steps = m.get_joint_config();
@@ -231,14 +233,14 @@ impl RaftNode {
         .flatten()
     }
 
-    /// The members, after the other voters have had the time to answer: a nameserver that has just been elected has not
-    /// heard from all of them yet.
+    /// Returns the status of all members after giving the voters time to respond, because a newly elected leader has
+    /// not heard from all of them yet.
     async fn settled_members(&self) -> Vec<Member> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
             let members = self.seen_members();
             let is_silent = |m: &Member| m.voter && !(m.answers && m.behind.is_some());
-            let late = begun.elapsed() >= self.channels().stretched(HEARS);
+            let late = started_at.elapsed() >= self.channels().stretched(HEARS);
             if late || !members.iter().any(is_silent) {
                 return members;
             }
@@ -246,14 +248,14 @@ impl RaftNode {
         }
     }
 
-    /// Changes which nameservers vote. Only the leader can do this.
+    /// Changes the set of voters. Only the leader can do this.
     ///
     /// # Errors
-    /// It would do harm, or the group does not agree in time.
+    /// Fails if the change is invalid or unsafe, or is not committed in time.
     pub async fn change_members(&self, change: &Change) -> Result<(), Refusal> {
-        let refused = |text: String| Refusal::new(Code::InvalidParameter, text);
+        let rejected = |text: String| Refusal::new(Code::InvalidParameter, text);
         let members = self.settled_members().await;
-        let voters = after(&members, change).map_err(|e| refused(e.to_string()))?;
+        let voters = after(&members, change).map_err(|e| rejected(e.to_string()))?;
         let leads = members.iter().find(|m| m.leader).ok_or(Code::NotLeader)?;
         let gone = change.removes().map(|old| named(&members, old)).unwrap_or_default();
         if gone.contains(&leads.id) {
@@ -262,7 +264,7 @@ impl RaftNode {
             return Err(Code::NotLeader.into());
         }
         let Some(_alone) = self.admission.begin() else {
-            return Err(refused(
+            return Err(rejected(
                 "another change of the nameservers is in progress: try again".into(),
             ));
         };
@@ -289,22 +291,22 @@ impl RaftNode {
         }
     }
 
-    /// Lets another voter lead: the one at that address, or the one that lacks the least.
+    /// Transfers leadership to the voter at address `to`, or to the voter with the least lag.
     ///
     /// # Errors
-    /// There is none, or it has not taken over in time.
+    /// Fails if there is no eligible voter, or it does not take over in time.
     pub async fn hand_over(&self, to: Option<&str>) -> Result<(), Refusal> {
         self.hand_over_among(&self.settled_members().await, to).await
     }
 
     async fn hand_over_among(&self, members: &[Member], to: Option<&str>) -> Result<(), Refusal> {
-        let refused = |text: String| Refusal::new(Code::InvalidParameter, text);
+        let rejected = |text: String| Refusal::new(Code::InvalidParameter, text);
         let others = members.iter().filter(|m| m.voter && !m.leader && m.has_caught_up());
         let next = others
             .filter(|m| to.is_none_or(|to| to == m.endpoint))
             .min_by_key(|m| (m.behind, m.id))
             .ok_or_else(|| {
-                refused(match to {
+                rejected(match to {
                     Some(to) if members.iter().any(|m| m.leader && m.endpoint == to) => {
                         format!("{to} leads already")
                     }
@@ -318,32 +320,33 @@ impl RaftNode {
             .into_iter()
             .find(|(_, identity)| identity.to == next.id)
             .ok_or(Code::NotLeader)?;
-        let quiet = Quiet::new(&member.raft);
-        let asked = async {
+        let heartbeat_pause = Quiet::new(&member.raft);
+        let request = async {
             let mut client = self.channels().client(&endpoint, Lane::Talk)?;
             client.lead(pb::LeadRequest { from: Some(identity) }).await
         };
-        let took = timeout(self.channels().stretched(HANDS_OVER), asked).await;
-        drop(quiet);
+        let took = timeout(self.channels().stretched(HANDS_OVER), request).await;
+        drop(heartbeat_pause);
         match took {
             Ok(Ok(reply)) if reply.get_ref().leads => Ok(()),
-            Ok(Err(status)) => Err(refused(format!("{endpoint}: {}", status.message()))),
-            _ => Err(refused(format!("{endpoint} has not taken over in time"))),
+            Ok(Err(status)) => Err(rejected(format!("{endpoint}: {}", status.message()))),
+            _ => Err(rejected(format!("{endpoint} has not taken over in time"))),
         }
     }
 
-    /// Stands for election until this nameserver leads. Returns whether it does.
+    /// Stands for election repeatedly until this nameserver is the leader or the transfer times out. Returns whether it
+    /// is the leader.
     pub(super) async fn take_lead(&self) -> bool {
         let deadline = Instant::now() + self.channels().stretched(HANDS_OVER);
-        // Votes that arrive after the next attempt do not count.
-        let again = self.channels().stretched(AGAIN);
+        // Votes that arrive after the next attempt has started are ignored, so the delay must cover a round trip.
+        let retry_delay = self.channels().stretched(AGAIN);
         let Some(member) = self.member() else { return false };
         let mut leadership = self.leadership();
         while Instant::now() < deadline {
             if member.raft.trigger().elect().await.is_err() {
                 return false;
             }
-            if let Ok(Ok(_)) = timeout(again, leadership.wait_for(|l| l.here)).await {
+            if let Ok(Ok(_)) = timeout(retry_delay, leadership.wait_for(|l| l.here)).await {
                 return true;
             }
         }
@@ -351,8 +354,8 @@ impl RaftNode {
     }
 }
 
-/// A leader without heartbeats: its lease ends, and the others vote. They go on when this is dropped, also if the
-/// caller has given up: without them this nameserver could never lead again.
+/// A guard that suspends the leader's heartbeats, so that its lease expires and the others can vote. Heartbeats resume
+/// on drop, even if the caller was cancelled, because without them this nameserver could never lead again.
 struct Quiet<'a>(&'a Raft);
 
 impl<'a> Quiet<'a> {

@@ -1,15 +1,17 @@
-//! O20: whether a nameserver has what the group had committed, by what other nameservers and tablets know.
+//! Prevents the election of a nameserver that lacks committed entries, using other nameservers and tablets as witnesses
+//! (O20).
 //!
-//! A directory that was restored from an image lacks entries that it had confirmed. Together with a nameserver that
-//! never had them it is a majority, which would elect a leader without them.
+//! A directory restored from a stale disk snapshot lacks entries that it had acknowledged. Together with a nameserver
+//! that never had those entries, it forms a majority that would elect a leader without them.
 //!
 //! **Invariants**
-//! * A nameserver neither stands for election nor votes for another one while somebody knows of a committed entry that
-//!   the candidate lacks.
-//! * Until it has heard a leader, a nameserver that has started waits for the others and for one tablet, at most for
-//!   [`ALL`], or [`SOME`] if not all nameservers answer. Within that time only the longest log is elected.
-//! * What tablets say counts until then. Later the leader has told what is committed, and a tablet that belongs to an
-//!   earlier cluster cannot prevent an election.
+//! * A nameserver neither stands for election nor votes for a candidate while any witness knows of a committed entry
+//!   that the candidate lacks.
+//! * Until it hears from a leader, a restarted nameserver waits for the other nameservers and for one tablet. It waits
+//!   at most [`ALL`], or [`SOME`] if some nameserver does not respond. During that time only the longest log can be
+//!   elected.
+//! * Reports from tablets count only until a leader is heard. After that the leader reports what is committed, so a
+//!   tablet from an earlier cluster cannot block an election.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -26,80 +28,82 @@ use super::node::{Member, RaftNode};
 use super::types::{LogId, Peer, Vote};
 use crate::bootstrap::Answers;
 
-/// How long a nameserver that starts waits for another one or, if all others answer, for a tablet.
+/// How long a restarted nameserver waits for the other nameservers or, if all of them respond, for a tablet.
 const ALL: Duration = Duration::from_secs(1);
-/// How long it waits for a tablet if not all nameservers answer.
+/// How long a restarted nameserver waits for a tablet if some nameserver does not respond.
 const SOME: Duration = Duration::from_secs(3);
-/// The interval at which it checks whether it may stand for election.
+/// The interval between eligibility checks while the nameserver may not stand for election.
 const LOOK: Duration = Duration::from_millis(50);
-/// The same while it may.
+/// The interval between eligibility checks while the nameserver may stand for election.
 const CALM: Duration = Duration::from_millis(500);
 
-/// What another nameserver has.
+/// The log positions that another nameserver has reported.
 #[derive(Clone, Copy, Default, Debug)]
 struct Claim {
     committed: Option<LogId>,
     last: Option<LogId>,
 }
 
-/// The highest term and the highest index of decisions that tablets know.
+/// The highest term and the highest index of the decisions that tablets have received.
 #[derive(Clone, Debug)]
 struct Decided {
     term: u64,
     index: u64,
-    /// The address of a tablet that knows the latter.
+    /// The address of a tablet that reported `index`.
     endpoint: String,
 }
 
-/// What is known here of the logs of others.
+/// The evidence that witnesses have provided about the group's log.
 #[derive(Default, Debug)]
 pub(super) struct Known {
-    /// By the uuid of the directory.
+    /// The reports of the other nameservers, by directory UUID.
     members: BTreeMap<String, Claim>,
-    /// The directories of those that answered in the last round.
+    /// The directory UUIDs of the nameservers that responded in the last round.
     answering: BTreeSet<String>,
-    /// One of them has named a leader.
+    /// Whether one of the responding nameservers reported a leader.
     named: bool,
-    /// What the tablets know that have asked for a leader.
+    /// The combined reports of the tablets that have searched for a leader.
     tablets: Option<Decided>,
-    /// A leader was heard.
+    /// Whether this process has heard from a leader.
     led: bool,
 }
 
-/// What else the decision depends on.
+/// The inputs of the eligibility check other than the witnesses' evidence.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Situation {
-    /// The time since the start.
+    /// The time since the process started.
     pub(super) age: Duration,
     /// The other voters.
     pub(super) voters: Vec<Peer>,
-    /// The cluster has tablets.
+    /// Whether the cluster has healthy tablets.
     pub(super) tablets: bool,
 }
 
-/// Why the owner of a log must not be elected.
+/// The reason why a candidate must not be elected.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Objection {
-    /// Others may still answer, or have a longer log.
+    /// More witnesses may still respond, or another nameserver has a longer log.
     Early,
-    /// It lacks this committed entry. The nameserver with that directory, or the tablet at that address, knows it.
+    /// The candidate lacks the committed entry with this index. The string is the witness's directory UUID or tablet
+    /// address.
     Lacks(u64, String),
 }
 
 impl Known {
-    /// The nameserver with this directory has these entries.
+    /// Records the commit index and log end that a nameserver reported.
     pub(super) fn has(&mut self, dir_uuid: &str, committed: Option<LogId>, last: Option<LogId>) {
         let claim = self.members.entry(dir_uuid.to_owned()).or_default();
         claim.committed = claim.committed.max(committed);
         claim.last = last;
     }
 
-    /// These directories answer, and no other. `named`: one of them says that there is a leader.
-    pub(super) fn answer(&mut self, directories: BTreeSet<String>, named: bool) {
-        (self.answering, self.named) = (directories, named);
+    /// Records which nameservers responded in the last round, and whether one of them reported a leader.
+    pub(super) fn answer(&mut self, directories: BTreeSet<String>, leader_reported: bool) {
+        (self.answering, self.named) = (directories, leader_reported);
     }
 
-    /// A tablet knows decisions up to this term and index. 0: it knows none, or its version does not tell the term.
+    /// Records that a tablet has received decisions up to this term and index. 0 means that it has received none, or
+    /// that its version does not report the term.
     pub(super) fn tablet_has(&mut self, term: u64, index: u64, endpoint: &str) {
         if self.led || index == 0 {
             return;
@@ -112,7 +116,7 @@ impl Known {
         }
     }
 
-    /// The leader with this directory has committed this.
+    /// Records a message from the leader with this directory, and its commit index.
     pub(super) fn led(&mut self, dir_uuid: &str, committed: Option<LogId>) {
         self.led = true;
         if self.members.get(dir_uuid).is_none_or(|claim| claim.committed < committed) {
@@ -120,12 +124,12 @@ impl Known {
         }
     }
 
-    /// Why the owner of a log that ends with `last` must not be elected; `None`: it may be.
-    pub(super) fn objection(&self, last: Option<LogId>, now: &Situation) -> Option<Objection> {
+    /// Returns the reason why a candidate whose log ends with `last` must not be elected, if there is one.
+    pub(super) fn objection(&self, last: Option<LogId>, context: &Situation) -> Option<Objection> {
         let committed = self.members.iter().filter_map(|(who, c)| Some((c.committed?, who)));
         let member = committed.max().filter(|(id, _)| Some(*id) > last);
         let member = member.map(|(id, who)| (id.index, who));
-        // A log with everything that was committed ends with no lower term, and with no lower index.
+        // A log that has all committed entries ends with at least the tablets' term and at least their index.
         let (term, index) = last.map_or((0, 0), |id| (id.leader_id.term, id.index));
         let tablets = self.tablets.as_ref().filter(|_| !self.led);
         let tablets = tablets.filter(|known| known.term > term || known.index > index);
@@ -136,23 +140,25 @@ impl Known {
         if self.led {
             return None;
         }
-        let answers = |peer: &&Peer| self.answering.contains(&peer.dir_uuid);
-        let all = now.voters.iter().all(|peer| answers(&peer));
+        let responds = |peer: &&Peer| self.answering.contains(&peer.dir_uuid);
+        let all_responded = context.voters.iter().all(|peer| responds(&peer));
         let longer = |peer: &Peer| self.members.get(&peer.dir_uuid).is_some_and(|c| c.last > last);
-        let waits = ((!all || self.named) && now.age < ALL)
-            || (now.tablets && self.tablets.is_none() && now.age < if all { ALL } else { SOME })
-            || (now.age < SOME && now.voters.iter().filter(answers).any(longer));
-        waits.then_some(Objection::Early)
+        let too_early = ((!all_responded || self.named) && context.age < ALL)
+            || (context.tablets
+                && self.tablets.is_none()
+                && context.age < if all_responded { ALL } else { SOME })
+            || (context.age < SOME && context.voters.iter().filter(responds).any(longer));
+        too_early.then_some(Objection::Early)
     }
 }
 
-/// A leader sends something several times in that time.
+/// A leader counts as lost after this long without a message. It normally sends several in that time.
 const SILENCE: Duration = Duration::from_secs(2);
 
-/// What this process knows.
+/// The election eligibility state of this process.
 pub(super) struct Witnesses {
     started: Instant,
-    /// When a leader's message was last accepted.
+    /// The time when a leader's message was last accepted.
     heard: Mutex<Option<Instant>>,
     /// The member does not stand for election before this time.
     postponed_until: Mutex<Instant>,
@@ -170,39 +176,40 @@ impl Default for Witnesses {
     }
 }
 
-/// Lets the library stand for election while this nameserver may, until the member ends.
+/// Enables openraft's elections only while this nameserver is eligible. Runs until the node stops.
 pub(super) async fn run(node: Weak<RaftNode>) {
-    let mut begun = false;
+    let mut term_seeded = false;
     loop {
-        let pause = {
+        let delay = {
             let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) else { return };
             let Some(member) = node.member() else { return };
             if node.leadership().borrow().here {
                 node.witnesses().known.lock().led = true;
             }
             let objection = node.objection(node.log().ends().last);
-            if objection.is_none() && !std::mem::replace(&mut begun, true) {
+            if objection.is_none() && !std::mem::replace(&mut term_seeded, true) {
                 node.begin_terms(member).await;
             }
             let postponed_until = node.witnesses().postponed_until.lock();
             let may_stand = objection.is_none() && *postponed_until <= Instant::now();
             member.raft.runtime_config().elect(may_stand);
             drop(postponed_until);
-            let pause = if may_stand { CALM } else { LOOK };
+            let delay = if may_stand { CALM } else { LOOK };
             node.tell(objection);
-            pause
+            delay
         };
-        sleep(pause).await;
+        sleep(delay).await;
     }
 }
 
 impl RaftNode {
-    /// This directory was empty when the process started: it has forgotten nothing.
+    /// Skips the wait for witnesses, because the directory was empty at startup and cannot have lost entries.
     pub(crate) fn forgets_nothing(&self) {
         self.witnesses().known.lock().led = true;
     }
 
-    /// A tablet knows the decisions up to this term and index. A nameserver that has fewer is not elected (O20).
+    /// Records that a tablet has received decisions up to this term and index, so that no nameserver with a shorter log
+    /// is elected (O20).
     pub fn tablet_has(&self, term: u64, index: u64, endpoint: &str) {
         self.witnesses().known.lock().tablet_has(term, index, endpoint);
         let last = self.log().ends().last.map_or(0, |id| id.index);
@@ -225,14 +232,14 @@ impl RaftNode {
         }
     }
 
-    /// A leader's message was accepted.
+    /// Records that a leader's message was accepted.
     pub(super) fn heard_leader(&self, dir_uuid: &str, committed: Option<LogId>) {
         *self.witnesses().heard.lock() = Some(Instant::now());
         self.witnesses().known.lock().led(dir_uuid, committed);
     }
 
-    /// Whether it leads, or follows a leader that has sent something recently. One that was removed with its own consent
-    /// has a leader for ever, as it does not stand for election.
+    /// Returns whether this nameserver is the leader or has recently heard from one. Recency matters because a member
+    /// that knows of its own removal never stands for election, and would otherwise keep its last leader forever.
     pub(super) fn is_led(&self) -> bool {
         let leadership = self.leadership().borrow().clone();
         let silence = self.channels().stretched(SILENCE);
@@ -240,28 +247,28 @@ impl RaftNode {
         leadership.here || (leadership.leader.is_some() && heard)
     }
 
-    /// The members among those that were asked have answered what they have.
+    /// Records the log positions that members reported in a discovery round.
     pub(super) fn heard_members(&self, answers: &Answers, members: &[Peer]) {
         let ours = |answer: &&pb::IntroduceReply| {
             let member = members.iter().any(|peer| peer.dir_uuid == answer.dir_uuid);
             member && answer.cluster == self.cluster()
         };
         let answers: Vec<_> = answers.values().flatten().filter(ours).collect();
-        let mut known = self.witnesses().known.lock();
+        let mut evidence = self.witnesses().known.lock();
         for answer in &answers {
             let id = |id: &Option<pb::LogId>| id.as_ref().map(codec::log_id_of);
-            known.has(&answer.dir_uuid, id(&answer.committed), id(&answer.last));
+            evidence.has(&answer.dir_uuid, id(&answer.committed), id(&answer.last));
         }
         let named = answers.iter().any(|answer| !answer.leader.is_empty());
-        known.answer(answers.into_iter().map(|answer| answer.dir_uuid.clone()).collect(), named);
+        evidence.answer(answers.into_iter().map(|answer| answer.dir_uuid.clone()).collect(), named);
     }
 
-    /// The last entry that is known here to be committed.
+    /// Returns the last entry that this nameserver knows to be committed.
     pub(super) fn committed(&self) -> Option<LogId> {
         self.store().last().max(self.log().committed())
     }
 
-    /// The other voters.
+    /// Returns the voters other than this nameserver.
     fn other_voters(&self) -> Vec<Peer> {
         let others = self.with_membership(|m| {
             let voters = m.voter_ids().filter_map(|id| m.get_node(&id));
@@ -271,25 +278,25 @@ impl RaftNode {
     }
 
     fn objection(&self, last: Option<LogId>) -> Option<Objection> {
-        let now = Situation {
+        let context = Situation {
             age: self.witnesses().started.elapsed(),
             voters: self.other_voters(),
             tablets: self.store().read(|state| state.tablets.values().any(|t| t.healthy)),
         };
-        self.witnesses().known.lock().objection(last, &now)
+        self.witnesses().known.lock().objection(last, &context)
     }
 
-    /// The answer to a candidate that must not be elected; `None`: the library decides.
+    /// Returns the rejection for a candidate that must not be elected, or `None` to let openraft decide.
     pub(super) fn refuse_vote(&self, request: &VoteRequest<u64>) -> Option<VoteResponse<u64>> {
         let objection = self.objection(request.last_log_id)?;
-        tracing::debug!(?objection, candidate = %request.vote, "refuses to vote");
+        tracing::debug!(?objection, candidate = %request.vote, "rejecting a vote request");
         let vote = self.member()?.raft.metrics().borrow().vote;
         Some(VoteResponse::new(vote, self.log().ends().last, false))
     }
 
-    /// A restored directory has forgotten votes, too, and could give others in the same terms. So the terms after a
-    /// start without a leader are later than all before: they begin with the time in seconds. That is coarse enough for
-    /// nameservers that start together to have the same.
+    /// Seeds the term with the current time in seconds after a start without a leader. A restored directory has also
+    /// forgotten its votes and could otherwise vote twice in one term. Seconds are coarse enough that nameservers that
+    /// start together get the same term.
     async fn begin_terms(&self, member: &Member) {
         if self.witnesses().known.lock().led || !self.is_voter() {
             return;
@@ -297,14 +304,14 @@ impl RaftNode {
         let vote = Vote::new(wall_ms() / 1000, member.id);
         let voted = member.raft.vote(VoteRequest::new(vote, self.log().ends().last)).await;
         if let Err(error) = voted {
-            tracing::debug!(%error, "the member has ended");
+            tracing::debug!(%error, "cannot seed the term: raft has stopped");
         }
     }
 
-    /// Says why there is no leader, once for each reason.
+    /// Publishes why no leader can be elected, and logs each distinct reason once.
     fn tell(&self, objection: Option<Objection>) {
-        let led = self.leadership().borrow().leader.is_some();
-        let Some(Objection::Lacks(index, who)) = objection.filter(|_| !led) else {
+        let has_leader = self.leadership().borrow().leader.is_some();
+        let Some(Objection::Lacks(index, who)) = objection.filter(|_| !has_leader) else {
             return self.end_waiting();
         };
         let others = self.other_voters();
@@ -327,14 +334,14 @@ impl RaftNode {
     }
 }
 
-/// The text for a nameserver that lacks committed entries.
-fn lacking(last: u64, index: u64, who: &str, silent: &[String]) -> String {
+/// Builds the message for a nameserver that lacks committed entries.
+fn lacking(last: u64, index: u64, witness: &str, silent: &[String]) -> String {
     let start = match silent {
         [] => "the nameserver that has it".to_owned(),
         silent => silent.join(", "),
     };
     format!(
-        "{who} knows that entry {index} was committed, and this directory, which ends at entry {last}, lacks it: to lose nothing, this nameserver neither leads nor votes for one that lacks it; start {start}; if that is lost for good, stop all nameservers and run stela cluster recover on the directory with the highest last entry"
+        "{witness} knows that entry {index} was committed, and this directory, which ends at entry {last}, lacks it: to lose nothing, this nameserver neither leads nor votes for one that lacks it; start {start}; if that is lost for good, stop all nameservers and run stela cluster recover on the directory with the highest last entry"
     )
 }
 
@@ -350,7 +357,7 @@ mod tests {
         Peer { endpoint: format!("{name}:1"), dir_uuid: name.into() }
     }
 
-    /// The situation of one of three nameservers.
+    /// Returns the election context of one of three nameservers.
     fn after(age: Duration, tablets: bool) -> Situation {
         Situation { age, voters: vec![peer("b"), peer("c")], tablets }
     }
@@ -405,16 +412,16 @@ mod tests {
         assert_eq!(waits(&answering(&["b", "c"]), true), 1_000);
         assert_eq!(waits(&answering(&["b"]), false), 1_000);
         assert_eq!(waits(&answering(&["b"]), true), 3_000);
-        let mut told = answering(&["b"]);
-        told.tablet_has(0, 1, "t:1");
-        assert_eq!(waits(&told, true), 1_000);
-        told.answer(["b".to_owned(), "c".to_owned()].into(), false);
-        assert_eq!(waits(&told, true), 0);
-        told.answer(["b".to_owned(), "c".to_owned()].into(), true);
-        assert_eq!(waits(&told, true), 1_000, "a leader is about to be heard");
-        told.answer(["b".to_owned(), "c".to_owned()].into(), false);
-        told.has("b", None, at(1, 2));
-        assert_eq!(waits(&told, true), 3_000, "the longest log leads");
-        assert_eq!(told.objection(at(1, 2), &after(Duration::ZERO, true)), None);
+        let mut evidence = answering(&["b"]);
+        evidence.tablet_has(0, 1, "t:1");
+        assert_eq!(waits(&evidence, true), 1_000);
+        evidence.answer(["b".to_owned(), "c".to_owned()].into(), false);
+        assert_eq!(waits(&evidence, true), 0);
+        evidence.answer(["b".to_owned(), "c".to_owned()].into(), true);
+        assert_eq!(waits(&evidence, true), 1_000, "a leader is about to be heard");
+        evidence.answer(["b".to_owned(), "c".to_owned()].into(), false);
+        evidence.has("b", None, at(1, 2));
+        assert_eq!(waits(&evidence, true), 3_000, "the longest log leads");
+        assert_eq!(evidence.objection(at(1, 2), &after(Duration::ZERO, true)), None);
     }
 }

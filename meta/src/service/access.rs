@@ -1,4 +1,4 @@
-//! Users, and whether they have to log in.
+//! Manages users and switches authentication on or off.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,17 +26,17 @@ use super::NameserverService;
 use crate::group::Committed;
 use crate::group::Group;
 
-/// How long a server may take to say whether it knows this one.
+/// How long to wait for a server to confirm that it accepts this nameserver as a peer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a near nameserver may take to say whether the cluster is open.
+/// How long to wait for a nearby nameserver to report whether authentication is enabled.
 pub(crate) const ANSWER: Duration = Duration::from_millis(500);
-/// How often a nameserver makes sure that it knows the rules of its group.
+/// How often a nameserver confirms that its access policy is up to date.
 const CONFIRM: Duration = Duration::from_secs(2);
-/// And before it has done so for the first time.
+/// The retry delay until the access policy has been confirmed for the first time.
 const SOON: Duration = Duration::from_millis(50);
 
-/// Tells the guard of this nameserver what the metadata says, until the group ends.
+/// Keeps this nameserver's guard in sync with the access policy in the metadata, until the Raft group shuts down.
 pub(crate) async fn teach(group: Group, guard: Arc<Guard>) {
     let store = group.store();
     let mut applied = store.watch();
@@ -44,7 +44,7 @@ pub(crate) async fn teach(group: Group, guard: Arc<Guard>) {
     let mut confirmed = Box::pin(confirmed(group.clone(), Duration::ZERO));
     loop {
         applied.borrow_and_update();
-        // Entries come often, and users change seldom.
+        // Entries are applied often but users rarely change, so only parse a changed policy.
         let new = store.read(|state| {
             let set = state.config.get(ACCESS).map_or("", |set| set.value.as_str());
             let is_new = last.as_deref() != Some(set);
@@ -70,14 +70,14 @@ pub(crate) async fn teach(group: Group, guard: Arc<Guard>) {
     }
 }
 
-/// Whether this nameserver has applied everything that its group had decided after the pause.
+/// Waits for `pause`, then returns whether this nameserver has applied everything that its Raft group has committed.
 async fn confirmed(group: Group, pause: Duration) -> bool {
     tokio::time::sleep(pause).await;
     group.linearizable().await.is_ok()
 }
 
-/// Whether servers of a version may be in the cluster that know each other by the secret itself; `None`: it is new, and
-/// not known yet.
+/// Returns whether the cluster may contain older servers, which authenticate each other by sending the secret itself.
+/// Returns `None` for a new cluster, where this is not known yet.
 fn older_may_be_here(state: &State) -> Option<bool> {
     let is_new = state.tables.is_empty() && !state.access().on;
     (state.level >= PROOFS || !is_new).then_some(state.level < PROOFS)
@@ -92,21 +92,21 @@ fn send_secret(older: &Option<bool>) {
     }
 }
 
-/// Whether most of these nameservers say that nobody has to log in.
-pub(crate) async fn others_are_open(others: Vec<String>, answer: Duration) -> bool {
-    let asked = others.iter().map(|endpoint| async move {
-        let address = address(endpoint)?.connect_timeout(answer);
+/// Returns whether most of the nameservers that respond report that authentication is disabled.
+pub(crate) async fn others_are_open(others: Vec<String>, timeout: Duration) -> bool {
+    let probes = others.iter().map(|endpoint| async move {
+        let address = address(endpoint)?.connect_timeout(timeout);
         let channel = secure::Security::of_process().anonymous().connect(&address).await;
         let mut request = tonic::Request::new(pb::ClusterRequest {});
         request.metadata_mut().insert(WHO, MetadataValue::from_static("?"));
-        let mut there = NameserverClient::new(channel.ok()?);
-        match tokio::time::timeout(answer, there.cluster(request)).await.ok()? {
-            // The first version has no users, and says no name.
+        let mut client = NameserverClient::new(channel.ok()?);
+        match tokio::time::timeout(timeout, client.cluster(request)).await.ok()? {
+            // The first release has no users and does not return a caller name.
             Ok(reply) => reply.metadata().get(WHO).is_none_or(|who| who != UNKNOWN).then_some(true),
             Err(status) => (status.code() == tonic::Code::Unauthenticated).then_some(false),
         }
     });
-    let known: Vec<bool> = futures::future::join_all(asked).await.into_iter().flatten().collect();
+    let known: Vec<bool> = futures::future::join_all(probes).await.into_iter().flatten().collect();
     let open = known.iter().filter(|open| **open).count();
     open > known.len() - open
 }
@@ -122,20 +122,19 @@ fn refused<T>(text: impl Into<String>) -> Result<T, Refusal> {
 /// The reason why another server is not confirmed to accept this one as a peer.
 #[derive(Debug, thiserror::Error)]
 enum PeerCheckError {
-    #[error("it has no address")]
+    #[error("invalid address")]
     InvalidEndpoint,
-    #[error("it does not answer")]
+    #[error("the server does not answer")]
     Unreachable,
     #[error("{}", .0.message())]
     Rpc(tonic::Status),
-    #[error("it does not know the certificate or the secret of this server")]
+    #[error("the server does not accept this nameserver's certificate or secret")]
     NotAuthenticated,
-    #[error("its version has no users: upgrade it")]
+    #[error("the server's version does not support authentication: upgrade it")]
     VersionTooOld,
 }
 
-/// Whether a server takes this one for a server of the cluster.
-/// Returns whether the connection is encrypted.
+/// Checks that a server accepts this nameserver as a peer. Returns whether the connection is encrypted.
 async fn knows_us(endpoint: &str, is_tablet: bool) -> Result<bool, PeerCheckError> {
     let ask = async {
         let address = address(endpoint).ok_or(PeerCheckError::InvalidEndpoint)?;
@@ -186,9 +185,9 @@ impl NameserverService {
     pub(super) async fn set_access(&self, request: pb::SetAccessRequest) -> pb::WriteReply {
         let pb::SetAccessRequest { on, tls, request, users } = request;
         if !users.is_empty() {
-            let brought = self.bring(&users).await;
-            if brought.is_err() || (on, tls) == (None, None) {
-                return super::nameserver::written(brought);
+            let imported = self.bring(&users).await;
+            if imported.is_err() || (on, tls) == (None, None) {
+                return super::nameserver::written(imported);
             }
         }
         let mut encrypted = false;
@@ -205,13 +204,13 @@ impl NameserverService {
             let change = Command::ChangeAccess(AccessChange::ServersTls(true));
             let also = self.write(change, None).await;
             if let Err(refusal) = wire::outcome(also.status.as_ref()) {
-                tracing::warn!(%refusal, "servers may still talk to each other without TLS");
+                tracing::warn!(%refusal, "failed to require TLS between servers");
             }
         }
         reply
     }
 
-    /// Takes the users of a backup, as JSON.
+    /// Imports the users of a backup, given as JSON.
     async fn bring(&self, access: &str) -> Result<Committed, Refusal> {
         let access: Access = serde_json::from_str(access)
             .or_else(|e| refused(format!("the users of the backup cannot be read: {e}")))?;
@@ -220,7 +219,7 @@ impl NameserverService {
         wire::outcome(reply.status.as_ref()).map(|()| Committed::done(reply.index))
     }
 
-    /// Refuses if some server of the cluster would be locked out. Returns whether all of them speak TLS.
+    /// Fails if enabling authentication would lock out a server of the cluster. Returns whether all servers use TLS.
     async fn all_know_each_other(&self) -> Result<bool, Refusal> {
         let tablets = self.read(|state| {
             let online = state.tablets.values().filter(|tablet| tablet.healthy);
@@ -228,24 +227,24 @@ impl NameserverService {
         });
         let tablets = tablets.await?.into_iter().map(|endpoint| (endpoint, true));
         let members = self.group().members().into_iter().map(|(_, endpoint)| (endpoint, false));
-        let asked = members.chain(tablets).map(|(endpoint, is_tablet)| async move {
+        let checks = members.chain(tablets).map(|(endpoint, is_tablet)| async move {
             let known = knows_us(&endpoint, is_tablet).await;
             known.map_err(|why| format!("{endpoint}: {why}"))
         });
         let mut encrypted = true;
-        let mut wrong: Vec<String> = Vec::new();
-        for answer in futures::future::join_all(asked).await {
+        let mut errors: Vec<String> = Vec::new();
+        for answer in futures::future::join_all(checks).await {
             match answer {
                 Ok(tls) => encrypted &= tls,
-                Err(why) => wrong.push(why),
+                Err(why) => errors.push(why),
             }
         }
-        if wrong.is_empty() {
+        if errors.is_empty() {
             return Ok(encrypted);
         }
         refused(format!(
             "first start every server with the same --peer_secrets, or with --tls_cert and --tls_ca; {}",
-            wrong.join("; ")
+            errors.join("; ")
         ))
     }
 
@@ -258,9 +257,9 @@ impl NameserverService {
             Some(password) if !password.is_empty() => {
                 if password.chars().count() < self.min_password {
                     let least = self.min_password;
-                    return refused(format!("a password has at least {least} characters here"));
+                    return refused(format!("a password must have at least {least} characters"));
                 }
-                // It takes long.
+                // Hashing is slow, so it runs on a blocking thread.
                 let hash = tokio::task::spawn_blocking(move || hashed(&password)).await;
                 let hash = hash.or_else(|e| refused(e.to_string()))?;
                 Some(hash.or_else(|e| refused(e.to_string()))?)
@@ -270,9 +269,9 @@ impl NameserverService {
         let role = |(db, role): (String, String)| match Role::named(&role) {
             _ if role.is_empty() => Ok((db, None)),
             Some(role) => Ok((db, Some(role))),
-            None => {
-                refused(format!("'{role}' is not a role: it is reader, writer, operator or admin"))
-            }
+            None => refused(format!(
+                "'{role}' is not a role: it must be reader, writer, operator or admin"
+            )),
         };
         let roles = request.roles.into_iter().map(role).collect::<Result<_, _>>()?;
         let mut tokens = std::collections::BTreeMap::new();
@@ -309,11 +308,12 @@ impl NameserverService {
         let reply = self.write(Command::ChangeAccess(change), request.request).await;
         wire::outcome(reply.status.as_ref())?;
         if !token.is_empty() {
-            // A repeated request is applied once, with the first token.
+            // A retried request is applied only once, with the token of the first attempt.
             let hash = token_hash(&token);
-            let is_it = |user: &User| user.tokens.values().any(|token| token.hash == hash);
-            if !self.read(|state| state.access().users.values().any(is_it)).await? {
-                let text = "a token was made, but its text was lost on the way: make it again";
+            let has_token = |user: &User| user.tokens.values().any(|token| token.hash == hash);
+            if !self.read(|state| state.access().users.values().any(has_token)).await? {
+                let text =
+                    "the token was created, but the reply with its value was lost: create it again";
                 return Err(Refusal::new(Code::SetFailed, text));
             }
         }

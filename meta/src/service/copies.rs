@@ -1,7 +1,7 @@
-//! Operators' commands that take a copy away: `delreplica`, and those that hold a replica.
+//! Operator commands that take a replica out of service: `delreplica`, and the commands that hold a replica.
 //!
-//! **Invariant**: right before the command is proposed, the leader of each partition was known to serve (R45). Another
-//! nameserver than the active controller does not know that, and forwards the command.
+//! **Invariant**: such a command is proposed only right after the leader of each affected partition was seen serving
+//! (R45). Only the active controller knows this, so other nameservers forward the command.
 
 use std::time::{Duration, Instant};
 
@@ -14,18 +14,18 @@ use stela_types::code::{Code, Refusal};
 use super::nameserver::{NameserverService, written};
 use crate::control::PULSE;
 
-/// A leader that was just elected serves by then.
+/// How long to wait for a newly elected leader to start serving.
 const SERVES: Duration = Duration::from_secs(3);
 
 impl NameserverService {
-    /// Proposes such a command, or refuses it and says why.
+    /// Proposes a command that removes or holds replicas, or rejects it with the reason why a replica is still needed.
     pub(super) async fn take_copies(
         &self,
         order: Order,
         request: Option<pb::RequestId>,
     ) -> pb::WriteReply {
         let deadline = Instant::now() + SERVES;
-        // All copies of a request get the same answer.
+        // A retry of an applied request skips the check, so that it gets the same reply.
         let answered = |state: &State| {
             let known = request.and_then(|r| Some((state.sessions.get(&r.client)?.seq, r.seq)));
             known.is_some_and(|(last, this)| last >= this)

@@ -1,6 +1,6 @@
 //! Forwards requests that only the active controller can answer.
 //!
-//! Invariant: a request is forwarded once. The receiver of a forwarded request answers or refuses it.
+//! Invariant: a request is forwarded at most once. The receiver of a forwarded request answers or rejects it.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use tonic::Request;
 use crate::group::Group;
 use crate::raft::channels::{Channels, Lane};
 
-/// Marks a forwarded request.
+/// The gRPC metadata key that marks a forwarded request.
 const FORWARDED: &str = "stela-forwarded";
-/// The leader's own longest deadline, for an unclean election, and a margin.
+/// The leader's longest deadline (that of an unclean election) plus a margin.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
-/// The longest reply: the rows of many tables.
+/// The size limit of a reply, which may list many tables.
 const REPLY: usize = 64 << 20;
 
-/// The way to the other nameservers.
+/// Forwards requests to other nameservers.
 pub(super) struct Forward(Channels);
 
 impl Forward {
@@ -32,7 +32,7 @@ impl Forward {
         request.metadata().contains_key(FORWARDED)
     }
 
-    /// Sends a request to that nameserver.
+    /// Sends a request to the nameserver at `to`, marked as forwarded.
     pub(super) async fn ask<T, R, A>(
         &self,
         to: &str,

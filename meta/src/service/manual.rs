@@ -1,10 +1,10 @@
-//! Operators' decisions: the leader of a partition (R12, R16) and the options of a table.
+//! Manual decisions by operators: the leader of a partition (R12, R16) and the options of a table.
 //!
 //! **Invariants**
 //! * Requests that need heartbeats or reports are answered by the active controller. Other nameservers forward them.
-//! * An unclean election is proposed only when the old leader has surrendered, or can hold no lease any more and gets
-//!   none (R16). For leases that an earlier controller granted, this nameserver waits for the same time from the moment
-//!   at which it became controller.
+//! * An unclean election is proposed only after the old leader has surrendered, or after its lease has expired and
+//!   cannot be renewed (R16). To outlast leases that an earlier controller granted, this nameserver waits equally long
+//!   after it becomes the controller.
 
 use std::time::{Duration, Instant};
 
@@ -24,14 +24,14 @@ use crate::control::PULSE;
 use crate::control::by_hand::{Old, Turn};
 use crate::control::volatile_state::VolatileState;
 
-/// An unclean election waits at most this long for the old leader to surrender, or for its lease to end. No lease lasts
+/// How long an unclean election waits for the old leader to surrender or for its lease to expire. No lease lasts
 /// longer.
 const LEASE_ENDS: Duration = Duration::from_secs(25);
 
-/// From this level on, a leader that runs can be replaced, and tablets tell which copies they set aside.
+/// The format level from which a running leader can be replaced and tablets report diverged replicas.
 const REPLACES: Level = Level(3);
 
-/// Looks a partition up by the names that operators use.
+/// Looks up a partition by database, table name and partition id.
 fn find<'a>(
     state: &'a State,
     db: &str,
@@ -63,12 +63,12 @@ impl NameserverService {
         Ok(self.write(Command::SetTable { db, name, changes }, request).await)
     }
 
-    /// All jobs, or one of them, with the steps that are left.
+    /// Lists the job `id`, or all jobs if `id` is 0, with the number of remaining steps.
     pub(super) async fn jobs(&self, id: u64) -> Result<pb::ShowJobsReply, Refusal> {
         self.group().linearizable().await?;
         Ok(self.control().look(|volatile, state| {
-            let asked = state.jobs.iter().filter(|(at, _)| id == 0 || at.0 == id);
-            let rows = asked.map(|(id, job)| pb::JobRow {
+            let selected = state.jobs.iter().filter(|(at, _)| id == 0 || at.0 == id);
+            let rows = selected.map(|(id, job)| pb::JobRow {
                 id: id.0,
                 kind: job.kind.word().into(),
                 endpoints: job.tablets.iter().map(|t| state.endpoint(*t)).collect(),
@@ -129,7 +129,7 @@ impl NameserverService {
         })
     }
 
-    /// The format level in force, and the levels that all processes know.
+    /// Returns the active format level and the highest level that each process supports.
     pub(super) async fn level(&self) -> Result<pb::ShowLevelReply, Refusal> {
         self.group().linearizable().await?;
         let census = self.control().census();
@@ -149,8 +149,9 @@ impl NameserverService {
         })
     }
 
-    /// If the table was being restored when the nameservers began again, a part of its rows may be missing. It has all
-    /// of them if one of its replicas has taken part in an epoch since: that is after the restoring.
+    /// Checks that `undrop` would not expose a partially restored table. If the table was being restored when the
+    /// metadata was recovered, some rows may be missing. The restore is known to have finished if a replica has taken
+    /// part in a later epoch.
     pub(super) async fn may_undrop(&self, order: &Order) -> Result<(), Refusal> {
         let Order::Undrop { table, .. } = order else { return Ok(()) };
         let doubted = |state: &State| {
@@ -164,12 +165,11 @@ impl NameserverService {
         if replicas.any(|replica| replica.epoch > 1) {
             return Ok(());
         }
-        let text =
-            "no tablet knows that all of its rows were restored: restore it from the backup again";
+        let text = "no tablet confirms that the table was fully restored: restore it from the backup again";
         Err(Refusal::new(Code::TableNotFound, text))
     }
 
-    /// Elects a leader although writes may be lost (R16).
+    /// Elects a leader even though acknowledged writes may be lost (R16).
     pub(super) async fn elect_unclean(
         &self,
         request: pb::ElectRequest,
@@ -195,15 +195,15 @@ impl NameserverService {
     }
 }
 
-/// What an unclean election needs next.
+/// The next step of an unclean election.
 enum Next {
-    /// It can be proposed.
+    /// The election can be proposed.
     Elect(Elect),
-    /// The old leader may still serve, for this reason.
+    /// The old leader may still be serving, for the given reason.
     Wait(&'static str),
 }
 
-/// The next step of the election that the request asks for.
+/// Returns the next step of the requested unclean election.
 fn unclean(
     volatile: &mut VolatileState,
     state: &State,
@@ -212,11 +212,11 @@ fn unclean(
     let (key, partition) = find(state, &request.db, &request.name, request.pid)?;
     let (leader, incarnation) = tablet(state, &request.endpoint)?;
     let report = volatile.report_of(state, key, leader).copied().unwrap_or_default();
-    // Older tablets do not tell damage from a copy that was set aside.
-    let tells = volatile.level_of(leader, incarnation) >= Some(REPLACES);
-    if tells && report.quarantined && !report.loading {
+    // Older tablets do not distinguish a corrupt replica from a diverged one.
+    let reports_divergence = volatile.level_of(leader, incarnation) >= Some(REPLACES);
+    if reports_divergence && report.quarantined && !report.loading {
         let text = format!(
-            "the copy of {} is damaged, or its disk refuses writes: it cannot lead",
+            "the replica on {} is corrupt, or its disk rejects writes: it cannot lead",
             request.endpoint
         );
         return Err(Refusal::new(Code::Quarantined, text));
@@ -228,7 +228,7 @@ fn unclean(
         may_replace(state, partition, report, is_over)?;
         if !is_over {
             volatile.by_hand().step(key, Old::Surrenders(old.0, partition.epoch))?;
-            return Ok(Next::Wait("the old leader does not surrender: stop its tablet"));
+            return Ok(Next::Wait("the old leader has not surrendered: stop its tablet"));
         }
         surrendered = Some(old.0);
     } else {
@@ -250,8 +250,8 @@ fn unclean(
     }))
 }
 
-/// Whether the leader, whose tablet runs, does not serve in this epoch any more: it has surrendered, or its core was
-/// rebuilt (R1).
+/// Returns whether a leader whose tablet is running has stopped serving in this epoch: it has surrendered, or its
+/// replication core was rebuilt (R1).
 fn is_over(
     volatile: &VolatileState,
     state: &State,
@@ -264,8 +264,8 @@ fn is_over(
     })
 }
 
-/// A leader whose tablet runs is replaced if it lacks what the chosen copy has, or if it does not lead any more. In every
-/// other case a replica can take over without loss.
+/// Checks that a leader whose tablet is running may be replaced. This requires that it lacks entries of the chosen
+/// replica or has stopped leading. In every other case, a replica can take over without loss.
 fn may_replace(
     state: &State,
     partition: &Partition,
@@ -277,19 +277,19 @@ fn may_replace(
     let able = others.into_iter().find(|t| state.is_electable(partition, *t));
     match able {
         _ if !chosen.set_aside && !is_over => {
-            refused("the leader is there: use changeleader, which loses nothing".into())
+            refused("the leader is running: use changeleader, which loses nothing".into())
         }
         Some(able) if !chosen.set_aside => {
             refused(format!("{} can lead without any loss: use changeleader", state.endpoint(able)))
         }
         _ if state.level < REPLACES => refused(format!(
-            "the leader is there: stop its tablet, or raise the format level to {REPLACES} first"
+            "the leader is running: stop its tablet, or raise the format level to {REPLACES} first"
         )),
         _ => Ok(()),
     }
 }
 
-/// The answer to a write that was refused before it was proposed.
+/// Converts an error that occurred before a write was proposed into a write reply.
 pub(super) fn answered(outcome: Result<pb::WriteReply, Refusal>) -> pb::WriteReply {
     outcome.unwrap_or_else(|refusal| written(Err(refusal)))
 }
@@ -302,7 +302,7 @@ mod tests {
     use crate::control::failure_detector::{StreamId, Timing};
     use crate::control::volatile_state::tests::{KEY, state};
 
-    /// R16, R17: the old leader is silent, and is heard again while the election is proposed.
+    /// The old leader is silent, then sends heartbeats again while the election is being proposed (R16, R17).
     #[test]
     fn the_old_leader_gets_no_lease_while_an_unclean_election_is_proposed() {
         let mut state = state();

@@ -1,4 +1,4 @@
-//! The nameservers as members of their group: showing and changing them. The leading one answers.
+//! Lists and changes the members of the nameservers' Raft group. The Raft leader handles these requests.
 
 use stela_proto::nameserver as pb;
 use stela_proto::nameserver::change_members_request::Change as Asked;

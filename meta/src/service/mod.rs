@@ -1,9 +1,9 @@
 //! The gRPC services of a nameserver, except those of the Raft group.
 //!
-//! * `access`: users and their rights. `nameserver`: requests of clients, which any nameserver answers. `manual`:
-//!   decisions of operators. `members`: the nameservers. `orders`: operators' commands, `copies`: those that take copies
-//!   away. `show`: the rows of `showtable`. `forward`: requests that another nameserver must answer.
-//! * `registry`: requests of tablets to the active controller.
+//! * `nameserver`: client requests, which any nameserver accepts. `access`: users and their roles. `manual`: manual
+//!   elections and table options. `members`: Raft membership. `orders`: operator commands. `copies`: operator commands
+//!   that remove or hold a replica. `show`: the rows of `showtable`. `forward`: forwarding to the active controller.
+//! * `registry`: requests from tablets to the active controller.
 
 mod access;
 mod copies;
@@ -27,18 +27,18 @@ pub use self::registry::RegistryService;
 use crate::control::Control;
 use crate::group::Group;
 
-/// The longest message of a client. A table's definition is much shorter.
+/// The size limit of a client message. A table definition is much smaller.
 const FROM_CLIENTS: usize = limits::REQUEST;
-/// The longest message of a tablet: an inventory of more than a hundred thousand replicas.
+/// The size limit of a tablet message. It fits an inventory of more than 100,000 replicas.
 const FROM_TABLETS: usize = 64 << 20;
 
-/// The service that clients use.
+/// Returns the gRPC server for client requests.
 #[must_use]
 pub fn nameserver(service: Arc<NameserverService>) -> NameserverServer<NameserverService> {
     NameserverServer::from_arc(service).max_decoding_message_size(FROM_CLIENTS)
 }
 
-/// The service that tablets use.
+/// Returns the gRPC server for tablet requests.
 #[must_use]
 pub fn registry(group: Group, control: Arc<Control>) -> RegistryServer<RegistryService> {
     RegistryServer::new(RegistryService::new(group, control))

@@ -1,11 +1,12 @@
-//! The service for clients. Any nameserver answers them.
+//! The gRPC service for clients. Every nameserver accepts their requests.
 //!
 //! **Invariants**
-//! * Reads are linearizable: they show everything that was acknowledged before the request (promise 2). Only
-//!   [`cluster`](Nameserver::cluster) answers at once from local knowledge.
-//! * A write goes to the group with its request id. It is not refused here for reasons that depend on the state, as an
-//!   earlier copy of the same request may have been accepted. Applying decides, so that all copies get the same answer.
-//! * A refusal is a status in the reply. Only a request that cannot be decoded is an error of the call.
+//! * Reads are linearizable: they reflect everything that was acknowledged before the request (promise 2). Only
+//!   [`cluster`](Nameserver::cluster) answers immediately from local state.
+//! * A write is proposed to the Raft group with its request id. It is never rejected here for a reason that depends on
+//!   the state, because an earlier attempt may have been accepted. The state machine decides, so all retries get the
+//!   same reply.
+//! * A rejection is a status in the reply. The gRPC call itself fails only if the request cannot be decoded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,13 +39,13 @@ use crate::group::Committed;
 use crate::group::Group;
 use crate::raft::recovery;
 
-/// Databases that OpenMLDB's tools name. They can be used, and are never listed.
+/// Internal databases that OpenMLDB's tools refer to. They can be used, but are never listed.
 const INTERNAL: [&str; 3] = ["__INTERNAL_DB", "__PRE_AGG_DB", "INFORMATION_SCHEMA"];
 
-/// A part of the metadata that is sent at a time.
+/// The size of the chunks in which saved metadata is streamed.
 const PART: usize = 1 << 20;
 
-/// The calls that are operators' commands.
+/// Implements the RPCs that map directly to an operator command.
 macro_rules! orders {
     ($($name:ident($request:ident) = $order:expr;)*) => {
         $(
@@ -84,7 +85,7 @@ pub struct NameserverService {
     group: Group,
     control: Arc<Control>,
     forward: Forward,
-    /// The fewest characters of a new password.
+    /// The minimum length of a new password, in characters.
     pub(super) min_password: usize,
 }
 
@@ -94,10 +95,10 @@ impl NameserverService {
         Self { group, control, forward, min_password }
     }
 
-    /// Reads a state that shows everything that was acknowledged before the call.
-    pub(super) async fn read<T>(&self, look: impl FnOnce(&State) -> T) -> Result<T, Refusal> {
+    /// Performs a linearizable read: the state reflects everything that was acknowledged before the call.
+    pub(super) async fn read<T>(&self, inspect: impl FnOnce(&State) -> T) -> Result<T, Refusal> {
         self.group.linearizable().await?;
-        Ok(self.group.store().read(look))
+        Ok(self.group.store().read(inspect))
     }
 
     pub(crate) fn group(&self) -> &Group {
@@ -124,8 +125,8 @@ impl NameserverService {
         }))
     }
 
-    /// Rows that exist are added to a new index by the values of their columns. Without a schema their columns are not
-    /// known, so the index can be added to an empty table only.
+    /// Checks that an index can be added. Existing rows are indexed by their column values, which are unknown without a
+    /// schema. A schemaless table must therefore be empty.
     async fn may_add_index(
         &self,
         table: Option<pb::TableName>,
@@ -136,11 +137,11 @@ impl NameserverService {
         let request =
             pb::ShowTableRequest { db, name: name.clone(), all_databases, ..Default::default() };
         let shown = self.tables(Request::new(request)).await?.tables;
-        let meant = |t: &&pb::TableRow| {
+        let is_target = |t: &&pb::TableRow| {
             let table = t.table.as_ref();
             !name.is_empty() || table.is_some_and(|t| t.tid == tid)
         };
-        let indexes = shown.iter().filter(meant).filter_map(|t| t.table.as_ref());
+        let indexes = shown.iter().filter(is_target).filter_map(|t| t.table.as_ref());
         if indexes.clone().flat_map(|t| &t.indexes).any(|i| i.name == index && !i.deleted) {
             // The state machine rejects this, unless it is the retry of the request that added the index.
             return Ok(());
@@ -150,7 +151,7 @@ impl NameserverService {
         }
         let mut replicas = shown
             .iter()
-            .filter(meant)
+            .filter(is_target)
             .flat_map(|t| &t.partitions)
             .flat_map(|p| p.replicas.iter().filter(|r| r.leader && r.alive || r.offset > 0));
         match replicas.find(|r| !r.known || r.offset > 0) {
@@ -162,7 +163,7 @@ impl NameserverService {
         }
     }
 
-    /// Creates a table, which is hidden from users if that says why.
+    /// Creates a table. If `hidden` is set, users do not see the table.
     async fn create(
         &self,
         request: pb::CreateTableRequest,
@@ -171,7 +172,7 @@ impl NameserverService {
         let pb::CreateTableRequest { table, request } = request;
         let table = Table::try_from(&table.ok_or(wire::Malformed("table"))?)?;
         let table = Table { hidden, ..table };
-        // A wrong definition is wrong for every copy of the request, so it can be refused here.
+        // An invalid definition is invalid for every retry too, so it can be rejected here.
         if let Err(what) = table.check() {
             let refusal =
                 Refusal::new(Code::InvalidParameter, format!("check TableMeta failed! {what}"));
@@ -248,7 +249,8 @@ impl NameserverService {
         Ok(pb::ShowOpStatusReply { status: wire::ok(), ops })
     }
 
-    /// Lets the active controller answer, if it is another nameserver: only it has the reports of tablets.
+    /// Forwards the request if another nameserver is the active controller, because only the controller has the
+    /// tablets' reports.
     async fn controller<T, R, A>(
         &self,
         request: Request<T>,
@@ -266,7 +268,8 @@ impl NameserverService {
         }
     }
 
-    /// The address of the active controller, if it is another nameserver. Waits until there is one.
+    /// Returns the address of the active controller, or `None` if this nameserver is the controller. Waits until there
+    /// is a controller.
     async fn elsewhere(&self) -> Result<Option<String>, Refusal> {
         let mut leadership = self.group.leadership();
         let known = leadership.wait_for(|l| l.here || l.leader.is_some());
@@ -281,11 +284,11 @@ impl NameserverService {
 /// A client of another nameserver.
 type Peer = NameserverClient<Channel>;
 
-/// The nameserver that answers a request.
+/// The result of routing a request to the active controller.
 enum Asked<T, R> {
-    /// This nameserver.
+    /// This nameserver is the controller and must handle the request.
     Here(T),
-    /// Another nameserver, with its answer.
+    /// The request was forwarded, and this is the controller's reply.
     There(R),
 }
 
@@ -300,26 +303,26 @@ pub(super) fn written(outcome: Result<Committed, Refusal>) -> pb::WriteReply {
     }
 }
 
-/// Refuses the name of a database that nobody may create.
+/// Rejects a database name that is reserved or invalid.
 fn check_database(name: &str) -> Result<(), Refusal> {
-    let wrong = |text| Err(Refusal::new(Code::InvalidParameter, text));
+    let invalid = |text| Err(Refusal::new(Code::InvalidParameter, text));
     if INTERNAL.contains(&name) {
         return Err(Code::DatabaseExists.into());
     }
     if name == ALL {
-        return wrong(format!(
-            "a database cannot be named {ALL}: roles for {ALL} are for all of them"
+        return invalid(format!(
+            "a database cannot be named {ALL}: in roles, {ALL} stands for all databases"
         ));
     }
-    check_name("database", name).or_else(|e| wrong(e.to_string()))
+    check_name("database", name).or_else(|e| invalid(e.to_string()))
 }
 
-/// Whether the caller may know the hashes of passwords.
+/// Returns whether the caller is an admin, and may therefore see password hashes.
 fn is_admin(caller: Option<&Caller>) -> bool {
     caller.is_none_or(|caller| caller.may(Role::Admin, None).is_ok())
 }
 
-/// The reply of a read, or an empty one with the reason of the refusal.
+/// Returns the reply of a read, or on error an empty reply with the error status.
 fn told<T: Default>(
     outcome: Result<T, Refusal>,
     status: impl FnOnce(&mut T) -> &mut Option<stela_proto::common::Status>,
@@ -401,7 +404,7 @@ impl Nameserver for NameserverService {
                 let (balance, together) = (state.auto_balance(), state.leaders_together());
                 let shown = [
                     ("auto_failover", state.auto_failover(), true),
-                    // Programs of released versions expect one row.
+                    // Released clients expect a single row.
                     (AUTO_BALANCE, balance, !balance && state.level >= Level(3)),
                     (LEADERS_TOGETHER, together, together),
                 ];
@@ -605,8 +608,8 @@ impl Nameserver for NameserverService {
         &self,
         request: Request<pb::SaveMetadataRequest>,
     ) -> Result<Response<tonic::codegen::BoxStream<pb::MetadataPart>>, Status> {
-        let may = is_admin(request.extensions().get());
-        let passwords = may && !request.into_inner().without_passwords;
+        let caller_is_admin = is_admin(request.extensions().get());
+        let passwords = caller_is_admin && !request.into_inner().without_passwords;
         let saved = self.group.linearizable().await.map_err(Refusal::from);
         let saved = saved.and_then(|_| {
             let failed = |e| Refusal::new(Code::Malformed, e);

@@ -1,4 +1,4 @@
-//! Converts the operators' commands from the wire to an [`Order`]. Names are looked up when the order is applied.
+//! Converts operator requests from the wire format to an [`Order`]. Names are resolved when the order is applied.
 
 use stela_meta_state::job::JobKind;
 use stela_meta_state::op::OpStatus;
@@ -9,9 +9,9 @@ use stela_types::ids::{Epoch, JobId, OpId, TableId};
 use stela_types::schema::{Column, Index, Table, Ttl};
 use stela_types::wire::{Malformed, ttl_of};
 
-/// A request that is an operator's command.
+/// A request that carries an operator command.
 pub(super) trait Ordered {
-    /// The order that it contains.
+    /// Converts the request to its order.
     fn order(self) -> Result<Order, Refusal>;
 }
 

@@ -1,6 +1,7 @@
-//! The service for tablets at the active controller: registration (R14), heartbeats (R17), proposals of leaders (R7).
+//! The service that the active controller offers to tablets: registration (R14), heartbeats (R17) and in-sync set
+//! proposals from partition leaders (R7).
 //!
-//! Invariants: a registration is answered after it is committed and applied here. A proposal is answered with a
+//! Invariants: a registration is answered only after it is committed and applied on this nameserver. A proposal gets a
 //! definite result only if the result is certain ([`Verdict`](stela_meta_state::command::Verdict)).
 
 use std::collections::BTreeSet;
@@ -80,7 +81,7 @@ impl RegistryService {
             clean: request.clean,
             damaged: request.inventory.iter().filter(|i| i.damaged).map(key).collect(),
             highest: TableId(request.inventory.iter().map(|i| i.tid).max().unwrap_or(0)),
-            // The first level has no such field.
+            // Format level 1 has no such field.
             level: if level.is_first() { level } else { known },
             log_end: if level < Level(3) { Position(0) } else { Position(request.log_end) },
         };
@@ -97,7 +98,7 @@ impl RegistryService {
         }
     }
 
-    /// The tablets that the proposal removes, by the state as it is known here.
+    /// Returns the tablets that the proposal would remove, according to the local state.
     fn removed(&self, change: &ChangeInSync) -> Vec<TabletId> {
         let stay: BTreeSet<TabletId> = change.in_sync.iter().map(|m| m.tablet).collect();
         self.group.store().read(|state| {

@@ -1,7 +1,7 @@
-//! The rows of `showtable` and `showopstatus`, from the state and the reports of tablets.
+//! Builds the rows of `showtable` and `showopstatus` from the state and the tablets' reports.
 //!
 //! Invariants: at most one row of a partition is `leader` and alive, and it is the real leader. A former leader is
-//! shown as `leader`/`no` until it is in sync again. A figure that no tablet has reported is marked as unknown, never
+//! shown as `leader`/`no` until it is in sync again. A value that no tablet has reported is marked as unknown, never
 //! shown as 0.
 
 use prost::Message as _;
@@ -14,18 +14,19 @@ use stela_types::schema::{Hidden, Table};
 
 use crate::control::volatile_state::VolatileState;
 
-/// A reply that others may follow ends with the table that reaches this many bytes.
+/// A page of a paginated reply ends with the table that reaches this size.
 const PART: usize = 1 << 20;
 
-/// The tables that a request asks for, by name. With a name it is that table of the database. Without one it is all
-/// tables of the database, and those that belong to none. `true`: there are more, for the next request.
+/// Returns the requested tables, sorted by name, and whether another page follows. A request with a name selects that
+/// table of the database. A request without a name selects all tables of the database and all tables that belong to no
+/// database.
 pub(super) fn tables(
     volatile: &VolatileState,
     state: &State,
     request: &pb::ShowTableRequest,
     now: Millis,
 ) -> (Vec<pb::TableRow>, bool) {
-    let asked = |t: &&Table| {
+    let is_selected = |t: &&Table| {
         let shown = match t.hidden {
             None => !request.dropped,
             Some(Hidden::Dropped(_)) => request.dropped,
@@ -38,7 +39,7 @@ pub(super) fn tables(
         let everywhere = request.all_databases || (request.name.is_empty() && t.db.is_empty());
         shown && named && (everywhere || t.db == request.db)
     };
-    let mut tables: Vec<&Table> = state.tables.values().filter(asked).collect();
+    let mut tables: Vec<&Table> = state.tables.values().filter(is_selected).collect();
     tables.sort_by(|a, b| place(&a.db, &a.name).cmp(&place(&b.db, &b.name)));
     let Some(after) = &request.after else {
         return (tables.into_iter().map(|t| table(volatile, state, t, now)).collect(), false);
@@ -57,13 +58,13 @@ pub(super) fn tables(
     (rows, false)
 }
 
-/// The operations that a request asks for. Those of a partition without a leader say what that waits for.
+/// Returns the requested operations. An open operation on a leaderless partition reports what blocks the election.
 pub(super) fn ops(
     volatile: &VolatileState,
     state: &State,
     request: &pb::ShowOpStatusRequest,
 ) -> Vec<pb::OpRow> {
-    let asked = state.ops.iter().filter(|(_, op)| {
+    let selected = state.ops.iter().filter(|(_, op)| {
         (request.db.is_empty() || op.db == request.db)
             && (request.name.is_empty() || op.name == request.name)
             && request.pid.is_none_or(|pid| op.key.pid.0 == pid)
@@ -81,10 +82,10 @@ pub(super) fn ops(
         cur_task: op.task.clone(),
         why: waits(op).map_or_else(|| op.why.clone(), str::to_owned),
     };
-    asked.map(row).collect()
+    selected.map(row).collect()
 }
 
-/// The sort key of a table: by name, tables without a database first.
+/// Returns the sort key of a table. Tables without a database come first, then tables are sorted by name.
 fn place<'a>(db: &'a str, name: &'a str) -> (bool, &'a str, &'a str) {
     (!db.is_empty(), name, db)
 }
@@ -135,8 +136,8 @@ fn replica(
     pb::ReplicaRow {
         endpoint: state.tablets.get(&tablet).map(|t| t.endpoint.clone()).unwrap_or_default(),
         leader: partition.leader == tablet || replica.was_leader,
-        // An empty directory in place of the one with the copy serves nothing, and neither does anybody before all copies
-        // are known.
+        // A replica is not alive if its directory was replaced by an empty one, or while the replicas of the partition
+        // are not all known.
         alive: state.is_alive(partition, tablet)
             && partition.doubt(tablet) != Some(Doubt::Disk)
             && !partition.copies_unknown,
@@ -195,7 +196,7 @@ mod tests {
         assert!(matches!(reply, Reply::Created(_)), "{reply:?}");
     }
 
-    /// Two tablets, and table `t` of database `db` on both.
+    /// Returns a state with two tablets and the table `db.t` on both.
     fn state() -> (State, [TabletId; 2]) {
         let mut state = State::default();
         apply(&mut state, Command::CreateDatabase { name: "db".into() });
@@ -310,7 +311,7 @@ mod tests {
         }
         assert!(replies > 2, "{replies} replies");
         assert_eq!(all.tables, whole.tables);
-        // The next request comes from a client of the first version.
+        // Simulate a first-release server answering the second request with the full list.
         let mut all = pb::ShowTableReply::default();
         assert!(wire::add_tables(&mut all, ask(Some(pb::TableName::default()))).is_some());
         assert!(wire::add_tables(&mut all, whole.clone()).is_none());

@@ -1,19 +1,21 @@
-//! Copies that were set aside because their leader lacks what they know as committed: how they come to lead.
+//! Tests how a diverged replica becomes leader. A replica is diverged if its leader lacks entries that the replica
+//! knows to be committed.
 
 use stela_proto::heartbeat as pb;
 
 use crate::control::Cluster;
 use crate::nodes::until;
 
-/// Two tablets that know format level 3, and a table on both. The second value is the place of its leader.
+/// Starts two tablets that support format level 3, with a table replicated on both. Also returns the index of the
+/// leading tablet.
 fn two(auto_failover: bool) -> (Cluster, usize) {
     let mut cluster = Cluster::start(1, 2);
     cluster.tablets.iter_mut().for_each(|tablet| tablet.restart_as(3));
     let level = |cluster: &Cluster| {
-        let told = cluster.ask(cluster.client.admin().show_level());
-        told.into_iter().find_map(|(_, answer)| answer.ok()).map_or(0, |answer| answer.level)
+        let replies = cluster.ask(cluster.client.admin().show_level());
+        replies.into_iter().find_map(|(_, answer)| answer.ok()).map_or(0, |answer| answer.level)
     };
-    until("level 3 is in force", || level(&cluster) == 3);
+    until("level 3 is active", || level(&cluster) == 3);
     let auto = if auto_failover { "true" } else { "false" };
     cluster.ask(cluster.client.admin().conf_set("auto_failover", auto)).unwrap();
     cluster.create("t", 1, 2);
@@ -25,12 +27,13 @@ fn set_aside(cluster: &Cluster, tablet: usize) {
     let mut known = cluster.tablets[tablet].known.lock();
     known.set_aside = known.views.keys().copied().collect();
     drop(known);
-    until("it is known to be set aside", || {
+    until("the replica is reported as diverged", || {
         cluster.shown("t")[0].replicas.iter().any(|replica| replica.set_aside)
     });
 }
 
-/// R16: one command is enough, while the leader runs. It surrenders first, and nobody is elected in between.
+/// A single command replaces a running leader with a diverged replica. The leader surrenders first, and no other
+/// election happens in between (R16).
 #[test]
 fn a_copy_that_was_set_aside_is_elected_in_place_of_a_leader_that_runs() {
     let (cluster, leader) = two(false);
@@ -44,21 +47,25 @@ fn a_copy_that_was_set_aside_is_elected_in_place_of_a_leader_that_runs() {
     assert!(refused.text.contains("use changeleader, which loses nothing"), "{refused}");
     set_aside(&cluster, 1 - leader);
     elect().unwrap();
-    until("it serves", || cluster.shown("t")[0].serving);
+    until("the new leader serves", || cluster.shown("t")[0].serving);
     let row = cluster.shown("t").remove(0);
     assert_eq!((cluster.leader_of(&row), row.epoch), (1 - leader, 2));
     let known = cluster.tablets[leader].known.lock();
     assert_eq!(known.surrendered.values().collect::<Vec<_>>(), [&1]);
-    assert!(cluster.healthy(&cluster.tablets[leader].endpoint), "its other partitions go on");
+    assert!(
+        cluster.healthy(&cluster.tablets[leader].endpoint),
+        "the old leader's tablet must stay healthy"
+    );
 }
 
-/// R20b: a member of the in-sync set that the leader cannot follow has everything that was acknowledged.
+/// A diverged member of the in-sync set has every acknowledged write, so it is elected when its leader tries to remove
+/// it (R20b).
 #[test]
 fn a_member_that_was_set_aside_is_elected_when_its_leader_removes_it() {
     let (cluster, leader) = two(true);
     set_aside(&cluster, 1 - leader);
     assert_eq!(cluster.shrink_to_itself(leader).verdict(), pb::Verdict::Rejected);
-    until("the other one leads", || {
+    until("the diverged replica leads", || {
         let row = cluster.shown("t").remove(0);
         row.serving && cluster.leader_of(&row) == 1 - leader
     });

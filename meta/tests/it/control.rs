@@ -1,4 +1,5 @@
-//! The leading nameserver and the tablets: registration, leases, failover, drops, and what clients are shown.
+//! Tests of the leading nameserver with fake tablets: registration, leases, failover, table drops, and the status that
+//! clients see.
 
 use std::time::{Duration, Instant};
 
@@ -19,13 +20,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::nodes::{Nodes, SOON, until};
 
-/// Short, so that a silent tablet is soon declared dead; longer than the pauses of a busy machine.
+/// The default lease. It is short enough that a silent tablet is soon declared dead, but longer than the pauses of a
+/// busy machine.
 pub const LEASE: u64 = 1500;
 
-/// So long that nothing which waits for the end of a lease comes in time.
+/// A lease so long that anything that waits for it to expire fails the test.
 const LONG_LEASE: u64 = 20_000;
 
-/// A whole nameserver.
+/// A complete nameserver on its own runtime.
 pub struct Nameserver {
     pub endpoint: String,
     runtime: tokio::runtime::Runtime,
@@ -34,7 +36,8 @@ pub struct Nameserver {
 }
 
 impl Nameserver {
-    /// Starts it; one that was stopped just now still holds its directory for a moment.
+    /// Starts a nameserver. Retries while the directory is locked, because a nameserver that was just stopped holds the
+    /// lock briefly.
     pub fn start(config: &Config) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
@@ -64,16 +67,17 @@ impl Nameserver {
         self.runtime.shutdown_background();
     }
 
-    /// SIGTERM; must end although tablets and clients hold streams.
+    /// Shuts down gracefully, as on SIGTERM. The nameserver must exit even though tablets and clients have open
+    /// streams.
     pub fn stop(self) {
         self.stop.cancel();
         let ended = self.runtime.block_on(async { tokio::time::timeout(SOON, self.ended).await });
-        ended.expect("it does not stop").unwrap().unwrap();
+        ended.expect("the nameserver did not stop").unwrap().unwrap();
         self.runtime.shutdown_background();
     }
 }
 
-/// Nameservers and tablets, all running.
+/// Running nameservers and fake tablets, with a client.
 pub struct Cluster {
     pub nameservers: Vec<Nameserver>,
     pub tablets: Vec<FakeTablet>,
@@ -88,12 +92,13 @@ impl Cluster {
         Self::with_lease(LEASE, nameservers, tablets)
     }
 
-    /// The same with leases of that many milliseconds.
+    /// Starts a cluster whose leases last `lease_ms`.
     fn with_lease(lease_ms: u64, nameservers: usize, tablets: usize) -> Self {
         let mut nodes = Nodes::new(nameservers, RaftConfig::default());
         for config in &mut nodes.configs {
             (config.lease_ms, config.heartbeat_ms) = (lease_ms, 100);
-            // These tablets know the first format level. A new cluster would raise its own before they register.
+            // The fake tablets support only the first format level. Without a hold, a new cluster would raise its level
+            // before they register.
             let held = Identity { hold: Hold::UNDATED, ..Identity::draw(config) };
             std::fs::create_dir_all(&config.dir).unwrap();
             held.write(&fs::Disk::real(), &config.dir).unwrap();
@@ -113,19 +118,20 @@ impl Cluster {
         until("all tablets have a lease", || {
             this.tablets.iter().all(|t| !t.known.lock().leases.is_empty())
         });
-        until("tablets decide on the level", || {
+        until("the level hold is released", || {
             let released = this.ask(this.client.admin().hold_level(false));
             released.iter().all(|(_, answer)| answer.is_ok())
         });
         this
     }
 
-    /// What `call` comes to.
+    /// Runs a future to completion on the client's runtime.
     pub fn ask<F: Future>(&self, call: F) -> F::Output {
         self.runtime.block_on(call)
     }
 
-    /// A table in database `db`, which is made if need be; answers when every partition is served.
+    /// Creates a table in database `db`, and the database if necessary. Returns the table ID once every partition is
+    /// served.
     pub fn create(&self, name: &str, partitions: u32, replicas: u32) -> u32 {
         self.create_as(&table(name, partitions, replicas))
     }
@@ -136,7 +142,7 @@ impl Cluster {
             self.ask(admin.create_db("db")).unwrap();
         }
         let reply = self.ask(admin.create(table)).unwrap();
-        until("all is served", || self.shown(&table.name).iter().all(|p| p.serving));
+        until("all partitions are served", || self.shown(&table.name).iter().all(|p| p.serving));
         reply.tid
     }
 
@@ -155,17 +161,18 @@ impl Cluster {
         shown.tablets.iter().any(|t| t.endpoint == endpoint && t.healthy)
     }
 
-    /// What is said first on a stream that begins so.
+    /// Opens a heartbeat stream, sends `first`, and returns the first response.
     pub fn beat(&self, first: pb::HeartbeatUp) -> pb::HeartbeatDown {
         self.ask(async {
             let mut client = connect(&self.nameservers[0].endpoint).await.unwrap();
-            let said = tokio_stream::once(first).chain(tokio_stream::pending());
-            let mut answers = client.heartbeat(said).await.unwrap().into_inner();
-            answers.message().await.unwrap().unwrap()
+            let requests = tokio_stream::once(first).chain(tokio_stream::pending());
+            let mut responses = client.heartbeat(requests).await.unwrap().into_inner();
+            responses.message().await.unwrap().unwrap()
         })
     }
 
-    /// The proposal of that tablet to remove all others from the one partition that it leads.
+    /// Proposes, on behalf of a tablet, to remove all other replicas from the in-sync set of the only partition that it
+    /// leads.
     pub fn shrink_to_itself(&self, tablet: usize) -> pb::ChangeInSyncReply {
         let tablet = &self.tablets[tablet];
         let view = tablet.known.lock().views.values().next().cloned().unwrap();
@@ -185,9 +192,10 @@ impl Cluster {
         })
     }
 
-    /// The place in `tablets` of the one that leads that partition.
+    /// Returns the index in `tablets` of the partition's leader.
     pub fn leader_of(&self, row: &PartitionRow) -> usize {
-        let leader = row.replicas.iter().find(|r| r.leader && r.alive).expect("somebody leads");
+        let leader =
+            row.replicas.iter().find(|r| r.leader && r.alive).expect("the partition has a leader");
         self.tablets.iter().position(|t| t.endpoint == leader.endpoint).unwrap()
     }
 }
@@ -214,7 +222,7 @@ fn tablets_are_told_what_they_hold_and_get_leases_that_echo_their_heartbeats() {
         assert_eq!(tablet.leads(), 2, "leaders are spread");
     }
     let before = cluster.tablets[0].known.lock().leases.len();
-    until("leases go on", || cluster.tablets[0].known.lock().leases.len() > before + 3);
+    until("the lease is renewed", || cluster.tablets[0].known.lock().leases.len() > before + 3);
     let rows = cluster.shown("t");
     assert!(rows.iter().flat_map(|p| &p.replicas).all(|r| r.known && r.alive && r.in_sync));
     let shown = cluster.ask(cluster.client.admin().show_tablet()).unwrap().tablets;
@@ -230,7 +238,7 @@ fn a_killed_leader_is_replaced_by_the_fast_path() {
     let led = cluster.tablets[victim].leads();
     let killed = Instant::now();
     cluster.tablets[victim].kill();
-    until("the others lead all", || {
+    until("the other tablets lead all partitions", || {
         let others = cluster.tablets.iter().enumerate().filter(|(n, _)| *n != victim);
         others.map(|(_, t)| t.leads()).sum::<usize>() == 9
     });
@@ -238,7 +246,7 @@ fn a_killed_leader_is_replaced_by_the_fast_path() {
     println!("{led} partitions have a leader again after {took:?}");
     assert!(
         took < Duration::from_millis(LONG_LEASE),
-        "{took:?}: silence alone would have taken longer than a lease"
+        "{took:?}: failover must not wait for the lease to expire"
     );
     assert!(!cluster.healthy(&endpoint));
     until("the others serve", || cluster.shown("t").iter().all(|p| p.serving));
@@ -247,7 +255,11 @@ fn a_killed_leader_is_replaced_by_the_fast_path() {
         if row.epoch > 1 {
             assert_eq!(cells(former), (true, false, false), "shown as leader/no");
         } else {
-            assert_eq!(cells(former), (false, false, true), "left to its leader");
+            assert_eq!(
+                cells(former),
+                (false, false, true),
+                "only the leader removes a follower from the in-sync set"
+            );
         }
         assert_eq!(row.replicas.iter().filter(|r| r.leader && r.alive).count(), 1);
     }
@@ -257,9 +269,9 @@ fn a_killed_leader_is_replaced_by_the_fast_path() {
         led.iter().enumerate().all(|(n, count)| n == victim || (4..=5).contains(count)),
         "spread: {led:?}"
     );
-    // It returns as a new run and receives its present role.
+    // The tablet restarts as a new incarnation and receives its current role.
     cluster.tablets[victim].restart();
-    until("it is healthy and heard", || {
+    until("the tablet is healthy and has its assignments", || {
         cluster.healthy(&endpoint) && cluster.tablets[victim].known.lock().views.len() == 9
     });
     assert_eq!(cluster.tablets[victim].leads(), 0);
@@ -272,13 +284,13 @@ fn silence_is_judged_when_the_lease_and_a_tenth_are_over() {
     let silent = cluster.leader_of(&cluster.shown("t")[0]);
     let since = Instant::now();
     cluster.tablets[silent].known.lock().mute = true;
-    until("the other one leads", || cluster.tablets[1 - silent].leads() == 1);
+    until("the other tablet leads", || cluster.tablets[1 - silent].leads() == 1);
     assert!(since.elapsed() >= Duration::from_millis(LEASE), "{:?}", since.elapsed());
     assert!(!cluster.healthy(&cluster.tablets[silent].endpoint));
-    // It sends heartbeats again: the same run is online again, and learns that it was replaced.
+    // When heartbeats resume, the same incarnation comes back online and learns that it was replaced.
     cluster.tablets[silent].known.lock().mute = false;
-    until("it is healthy", || cluster.healthy(&cluster.tablets[silent].endpoint));
-    until("it knows", || cluster.tablets[silent].leads() == 0);
+    until("the tablet is healthy", || cluster.healthy(&cluster.tablets[silent].endpoint));
+    until("the tablet has stepped down", || cluster.tablets[silent].leads() == 0);
 }
 
 #[test]
@@ -287,7 +299,7 @@ fn a_sole_replica_leads_in_a_new_epoch_when_its_tablet_is_back() {
     cluster.create("t", 2, 1);
     let endpoint = cluster.tablets[0].endpoint.clone();
     cluster.tablets[0].kill();
-    until("it is offline", || !cluster.healthy(&endpoint));
+    until("the tablet is offline", || !cluster.healthy(&endpoint));
     assert!(
         cluster
             .shown("t")
@@ -295,11 +307,15 @@ fn a_sole_replica_leads_in_a_new_epoch_when_its_tablet_is_back() {
             .all(|p| !p.serving && cells(&p.replicas[0]) == (true, false, true))
     );
     cluster.tablets[0].restart();
-    until("it serves", || cluster.shown("t").iter().all(|p| p.serving && p.epoch == 2));
-    // It returns before its failure is detected: nothing changes.
+    until("the tablet serves in epoch 2", || {
+        cluster.shown("t").iter().all(|p| p.serving && p.epoch == 2)
+    });
+    // The tablet also gets a new epoch if it restarts before its failure is detected.
     cluster.tablets[0].kill();
     cluster.tablets[0].restart();
-    until("it serves", || cluster.shown("t").iter().all(|p| p.serving && p.epoch == 3));
+    until("the tablet serves in epoch 3", || {
+        cluster.shown("t").iter().all(|p| p.serving && p.epoch == 3)
+    });
 }
 
 #[test]
@@ -314,11 +330,11 @@ fn the_replica_with_the_longest_log_is_preferred() {
         let offset = if n == longest { 11 } else { 10 };
         tablet.known.lock().offsets.insert((tid, 0), (offset, 1));
     }
-    until("all of it is reported", || {
+    until("all offsets are reported", || {
         cluster.shown("t")[0].replicas.iter().map(|r| r.offset).sum::<u64>() == 31
     });
     cluster.tablets[leader].kill();
-    until("it leads", || cluster.tablets[longest].leads() == 1);
+    until("the replica with the longest log leads", || cluster.tablets[longest].leads() == 1);
 }
 
 #[test]
@@ -330,19 +346,19 @@ fn with_auto_failover_off_nobody_is_elected_until_it_is_on_again() {
     let leader = cluster.leader_of(&cluster.shown("t")[0]);
     let endpoint = cluster.tablets[leader].endpoint.clone();
     cluster.tablets[leader].kill();
-    until("it is offline", || !cluster.healthy(&endpoint));
+    until("the tablet is offline", || !cluster.healthy(&endpoint));
     cluster.tablets[leader].restart();
-    until("it is back", || {
+    until("the tablet is back online", || {
         cluster.healthy(&endpoint) && !cluster.tablets[leader].known.lock().views.is_empty()
     });
     let row = cluster.shown("t").remove(0);
     assert_eq!((row.epoch, row.serving), (1, false));
     assert!(
         row.replicas.iter().all(|r| r.alive == (r.endpoint != endpoint)),
-        "the one that restarted is held: {row:?}"
+        "the restarted replica is held: {row:?}"
     );
     cluster.ask(admin.conf_set("auto_failover", "true")).unwrap();
-    until("somebody leads", || cluster.shown("t").iter().all(|p| p.epoch == 2 && p.serving));
+    until("a leader is elected", || cluster.shown("t").iter().all(|p| p.epoch == 2 && p.serving));
 }
 
 #[test]
@@ -351,22 +367,22 @@ fn a_drop_is_carried_out_and_confirmed() {
     let tid = cluster.create("t", 2, 2);
     let kept = cluster.create("kept", 1, 2);
     cluster.ask(cluster.client.admin().drop_table("db", "t")).unwrap();
-    until("all tablets were told", || {
+    until("all tablets have received the drop", || {
         cluster.tablets.iter().all(|t| t.known.lock().dropped.contains(&tid))
     });
     assert!(
         cluster.tablets.iter().all(|t| t.known.lock().views.keys().all(|(tid, _)| *tid == kept))
     );
-    // Its confirmations are recorded: a new stream does not report the drop again.
+    // The tablet's confirmation is recorded, so a new stream does not deliver the drop again.
     let first = pb::HeartbeatUp {
         cluster: "test".into(),
         tablet: cluster.tablets[0].id(),
         incarnation: cluster.tablets[0].run,
         ..Default::default()
     };
-    until("nobody waits for it", || {
-        let told = cluster.beat(first.clone());
-        told.drops.is_empty() && told.views.len() == 1
+    until("the drop is no longer pending", || {
+        let response = cluster.beat(first.clone());
+        response.drops.is_empty() && response.views.len() == 1
     });
 }
 
@@ -390,7 +406,7 @@ fn a_leader_that_removes_one_who_is_well_is_replaced_by_it() {
     let leader = cluster.leader_of(&cluster.shown("t")[0]);
     let reply = cluster.shrink_to_itself(leader);
     assert_eq!(reply.verdict(), pb::Verdict::Rejected, "{}", reply.msg);
-    until("the other one leads", || cluster.tablets[1 - leader].leads() == 1);
+    until("the follower leads", || cluster.tablets[1 - leader].leads() == 1);
 }
 
 #[test]
@@ -398,48 +414,48 @@ fn what_clients_get_wrong_is_told_in_the_documented_words() {
     let cluster = Cluster::start(1, 2);
     cluster.create("t", 1, 2);
     let admin = cluster.client.admin();
-    let told = |refused: Result<_, stela_types::code::Refusal>| {
+    let error_of = |refused: Result<_, stela_types::code::Refusal>| {
         let refusal: stela_types::code::Refusal =
             refused.map(|_: stela_proto::nameserver::WriteReply| ()).unwrap_err();
         (refusal.code, refusal.text)
     };
     let expect = |code, text: &str| (code, text.to_owned());
     assert_eq!(
-        told(cluster.ask(admin.create_db("db"))),
+        error_of(cluster.ask(admin.create_db("db"))),
         expect(Code::DatabaseExists, "database already exists")
     );
     assert_eq!(
-        told(cluster.ask(admin.drop_db("db"))),
+        error_of(cluster.ask(admin.drop_db("db"))),
         expect(Code::DatabaseNotEmpty, "database not empty")
     );
     assert_eq!(
-        told(cluster.ask(admin.use_db("nowhere"))),
+        error_of(cluster.ask(admin.use_db("nowhere"))),
         expect(Code::DatabaseNotFound, "database not found")
     );
     assert_eq!(
-        told(cluster.ask(admin.drop_table("db", "u"))),
+        error_of(cluster.ask(admin.drop_table("db", "u"))),
         expect(Code::TableNotFound, "table does not exist!")
     );
     assert_eq!(
-        told(cluster.ask(admin.conf_set("auto_failover", "off"))),
+        error_of(cluster.ask(admin.conf_set("auto_failover", "off"))),
         expect(Code::InvalidParameter, "invalid parameter")
     );
     assert_eq!(
-        told(cluster.ask(admin.create(&table("t", 1, 1)))),
+        error_of(cluster.ask(admin.create(&table("t", 1, 1)))),
         expect(Code::TableExists, "table already exists")
     );
     assert_eq!(
-        told(cluster.ask(admin.create(&table("u", 1, 3)))),
+        error_of(cluster.ask(admin.create(&table("u", 1, 3)))),
         expect(Code::TooFewTablets, "healthy endpoint num is less than replica num")
     );
-    let (code, text) = told(cluster.ask(admin.create(&table("u", 0, 1))));
+    let (code, text) = error_of(cluster.ask(admin.create(&table("u", 0, 1))));
     assert!(
         code == Code::InvalidParameter && text.starts_with("check TableMeta failed! "),
         "{text}"
     );
     let stray = Table { db: "nowhere".into(), ..table("u", 1, 1) };
     assert_eq!(
-        told(cluster.ask(admin.create(&stray))),
+        error_of(cluster.ask(admin.create(&stray))),
         expect(Code::DatabaseNotFound, "database not found")
     );
     let unknown = cluster.ask(admin.conf_get("other")).unwrap_err();
@@ -490,26 +506,27 @@ fn when_the_leading_nameserver_ends_the_next_one_takes_over_and_nobody_is_suspec
         if killed {
             let config = cluster.nodes.configs[at].clone();
             cluster.nameservers.remove(at).kill();
-            until("the others follow another one", || {
+            until("the tablets follow another nameserver", || {
                 cluster.tablets.iter().all(|t| t.known.lock().leader != leader)
             });
-            // So that the group survives the next one, too. The port and the directory are free in a moment.
-            until("it starts", || std::net::TcpListener::bind(&config.endpoint).is_ok());
+            // Restart the nameserver, so that the Raft group keeps its quorum in the next round. Its port and directory
+            // are released shortly.
+            until("the port is free", || std::net::TcpListener::bind(&config.endpoint).is_ok());
             cluster.nameservers.push(Nameserver::start(&config));
         } else {
             cluster.nameservers.remove(at).stop();
-            until("the others follow another one", || {
+            until("the tablets follow another nameserver", || {
                 cluster.tablets.iter().all(|t| t.known.lock().leader != leader)
             });
         }
         assert!(cluster.tablets.iter().all(|t| t.known.lock().controller > controller));
-        until("all is served again", || cluster.shown("t").iter().all(|p| p.serving));
-        // Its grace, and a little.
+        until("all partitions are served again", || cluster.shown("t").iter().all(|p| p.serving));
+        // Wait slightly longer than the new leader's grace period.
         let since = Instant::now();
         let grace = Duration::from_millis(LEASE + LEASE / 5);
-        until("the grace is over", || since.elapsed() > grace);
+        until("the grace period is over", || since.elapsed() > grace);
         assert!(cluster.tablets.iter().all(|t| cluster.healthy(&t.endpoint)));
-        assert!(cluster.shown("t").iter().all(|p| p.epoch == 1), "nobody was replaced");
+        assert!(cluster.shown("t").iter().all(|p| p.epoch == 1), "no leader was replaced");
         assert_eq!(cluster.ops(), []);
     }
     assert!(cluster.ask(cluster.client.admin().create_db("later")).is_ok());

@@ -1,4 +1,5 @@
-//! A nameserver whose state differs from that of the others, as after a fault of its version, its memory or its disk.
+//! Tests a nameserver whose state has diverged from that of the others, as after a software bug or a memory or disk
+//! fault.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use stela_meta::raft::types::Image;
 
 use crate::nodes::{Nodes, create, small, until};
 
-/// Takes database `name` out of the state that a stopped nameserver has on its disk, as if it had never been made.
+/// Removes database `name` from the stored state of a stopped nameserver, as if it had never been created.
 fn forget(nodes: &Nodes, n: usize, name: &str) {
     let dir = nodes.dir(n);
     let owner = Keeper::new(Disk::real(), dir.clone(), Identity::read(&dir).unwrap().unwrap());
@@ -28,18 +29,18 @@ fn forget(nodes: &Nodes, n: usize, name: &str) {
     std::fs::remove_dir_all(dir.join("applied")).unwrap();
 }
 
-/// Whoever of the three it is, leader or not: most members are right.
+/// The majority's state wins, whichever member has diverged and whether or not it is the leader.
 #[test]
 fn it_takes_over_the_state_of_the_others_and_keeps_it() {
-    for wrong in 0..3 {
+    for diverged in 0..3 {
         let mut nodes = Nodes::ready(3, small());
         for name in ["one", "two", "three"] {
             nodes.node(0).propose(create(name)).unwrap();
         }
         let all = ["one", "three", "two"];
-        assert_eq!(nodes.node(wrong).databases(), all); // once it has applied them
+        assert_eq!(nodes.node(diverged).databases(), all); // waits until the entries are applied
         (0..3).for_each(|n| nodes.stop(n));
-        forget(&nodes, wrong, "two");
+        forget(&nodes, diverged, "two");
         nodes.start_all();
         let has_all = |nodes: &Nodes, n: usize| {
             let names = nodes
@@ -49,19 +50,19 @@ fn it_takes_over_the_state_of_the_others_and_keeps_it() {
                 .read(|s| s.databases.keys().cloned().collect::<Vec<_>>());
             names == all
         };
-        until("it has what the others have", || has_all(&nodes, wrong));
-        let others = (0..3).filter(|n| *n != wrong);
+        until("the diverged member has the majority's state", || has_all(&nodes, diverged));
+        let others = (0..3).filter(|n| *n != diverged);
         assert!(
             others.clone().all(|n| has_all(&nodes, n)),
-            "a correct member was treated as different"
+            "a correct member was treated as diverged"
         );
-        // It answers reads again, and what it took over is what it has after a restart.
-        until("it answers", || {
-            let node = nodes.node(wrong);
+        // The member serves reads again, and the adopted state survives a restart.
+        until("the member serves reads", || {
+            let node = nodes.node(diverged);
             node.run(node.group.linearizable()).is_ok()
         });
-        nodes.kill(wrong);
+        nodes.kill(diverged);
         nodes.start_all();
-        assert!(has_all(&nodes, wrong));
+        assert!(has_all(&nodes, diverged));
     }
 }

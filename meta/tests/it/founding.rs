@@ -1,4 +1,5 @@
-//! How a group is created, and what a nameserver with an empty directory does when the group exists.
+//! Tests of bootstrapping a Raft group, and of starting a nameserver with an empty directory when the group already
+//! exists.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ fn a_group_of_one_serves_at_once_and_survives_a_kill_and_a_stop() {
     assert_eq!(nodes.node(0).databases(), ["a"]);
     assert_eq!(nodes.node(0).propose(create("b")).unwrap().reply, Reply::Done);
     nodes.stop(0);
-    // On a directory that belongs to a group the flag changes nothing, nor does its absence.
+    // Once a directory belongs to a Raft group, `--bootstrap` makes no difference.
     nodes.configs[0].bootstrap = false;
     nodes.start_all();
     assert_eq!(nodes.node(0).databases(), ["a", "b"]);
@@ -30,7 +31,7 @@ fn three_found_a_group_in_any_order_and_until_the_last_one_says_for_whom_they_wa
     nodes.start(2);
     nodes.start(0);
     let missing = format!("{} (does not answer)", nodes.configs[1].endpoint);
-    until("both name the one that is missing", || {
+    until("both report the missing nameserver", || {
         nodes.node(0).waits_for(&missing) && nodes.node(2).waits_for(&missing)
     });
     assert!(nodes.node(0).group.node().is_none() && nodes.node(2).group.node().is_none());
@@ -48,7 +49,7 @@ fn three_found_a_group_in_any_order_and_until_the_last_one_says_for_whom_they_wa
 #[test]
 fn a_killed_founder_leaves_its_directory_empty_or_a_member() {
     let mut nodes = Nodes::new(3, RaftConfig::default());
-    // The first of the list founds. It is killed again and again at a moment that the clock picks.
+    // The first nameserver in the list bootstraps the group. Kill it repeatedly, at different stages.
     for delay in [0, 20, 40, 60, 80, 120] {
         (0..3)
             .filter(|n| nodes.running[*n].is_none())
@@ -76,9 +77,11 @@ fn another_list_is_named_and_waited_for_until_it_is_corrected() {
     let list = nodes.configs[2].nameservers.clone();
     nodes.configs[2].nameservers = vec![list[0].clone(), list[2].clone()];
     (0..3).for_each(|n| nodes.start(n));
-    let wrong = format!("{} (was started with the list {},{})", list[2], list[0], list[2]);
-    until("the one with another list is named", || nodes.node(0).waits_for(&wrong));
-    until("and it names the others", || {
+    let mismatch = format!("{} (was started with the list {},{})", list[2], list[0], list[2]);
+    until("the nameserver with a different list is reported", || {
+        nodes.node(0).waits_for(&mismatch)
+    });
+    until("that nameserver reports the mismatch too", || {
         nodes.node(2).waits_for(&format!("{} (was started with the list", list[0]))
     });
     nodes.stop(2);
@@ -92,7 +95,7 @@ fn without_bootstrap_an_empty_directory_waits() {
     let mut nodes = Nodes::new(1, RaftConfig::default());
     nodes.configs[0].bootstrap = false;
     nodes.start(0);
-    until("it says what is missing", || nodes.node(0).waits_for("--bootstrap"));
+    until("the nameserver asks for --bootstrap", || nodes.node(0).waits_for("--bootstrap"));
     nodes.stop(0);
     nodes.configs[0].bootstrap = true;
     nodes.start_all();
@@ -113,7 +116,7 @@ fn a_newcomer_outside_the_first_list_is_a_learner_too() {
     nodes.running.push(None);
     nodes.start_all();
     assert_eq!(nodes.node(1).databases(), ["a"]);
-    // The group of one member continues without it.
+    // The learner is not needed for a quorum.
     nodes.kill(1);
     assert_eq!(nodes.node(0).propose(create("b")).unwrap().reply, Reply::Done);
 }

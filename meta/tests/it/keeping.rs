@@ -1,4 +1,4 @@
-//! What is kept on disk, how much of it, and what happens when a part is lost.
+//! Tests of a nameserver's storage: bounds on the log size, and recovery when files are lost.
 
 use std::path::Path;
 
@@ -8,11 +8,11 @@ use stela_meta_state::command::{Command, Reply};
 use crate::nodes::{Nodes, create, small, start, until};
 
 fn bytes_in(dir: &Path) -> u64 {
-    // A file may be renamed or removed while this looks.
+    // A file may be renamed or removed during the listing.
     std::fs::read_dir(dir).unwrap().filter_map(|e| e.ok()?.metadata().ok()).map(|m| m.len()).sum()
 }
 
-/// A command that changes the same object each time, with a value of that many bytes.
+/// Returns a command that always overwrites the same key, padded with `bytes` bytes.
 fn overwrite(bytes: usize) -> Command {
     Command::SetConfig { key: "auto_failover".into(), value: "true".into(), by: "x".repeat(bytes) }
 }
@@ -22,14 +22,15 @@ fn the_log_stays_bounded_under_continuous_writes() {
     let nodes = Nodes::ready(1, small());
     let log = nodes.dir(0).join("log");
     let (mut largest, mut written) = (0, 0);
-    // 4 MiB of entries in 1,000 of them, 16 segments of 256 KiB without a purge.
+    // Write 4 MiB in 1,000 entries. Without purging, they would fill 16 segments of 256 KiB.
     for _ in 0..1000 {
         assert_eq!(nodes.node(0).propose(overwrite(4 << 10)).unwrap().reply, Reply::Done);
         written += 4 << 10;
         largest = largest.max(bytes_in(&log));
     }
     println!("{written} bytes written, the log had at most {largest}");
-    // 100 entries until a snapshot, 50 kept behind it, 50 purged at once, rounded to segments, and one to come.
+    // The bound covers 100 entries between snapshots, 50 retained before the snapshot and a purge batch of 50, rounded
+    // up to segments, plus the next segment.
     assert!(largest <= 7 * (256 << 10), "{largest} bytes");
     assert!(nodes.node(0).group.store().applied() > 1000);
 }
@@ -49,8 +50,8 @@ fn the_log_stays_bounded_when_few_entries_are_large() {
 fn a_follower_that_was_away_for_long_takes_a_snapshot() {
     let mut nodes = Nodes::ready(3, small());
     let leader = nodes.leader();
-    let away = (leader + 1) % 3;
-    nodes.kill(away);
+    let lagging = (leader + 1) % 3;
+    nodes.kill(lagging);
     for n in 0..500 {
         assert_eq!(
             nodes.node(leader).propose(create(format!("d{n:03}"))).unwrap().reply,
@@ -58,10 +59,10 @@ fn a_follower_that_was_away_for_long_takes_a_snapshot() {
         );
     }
     nodes.start_all();
-    assert_eq!(nodes.node(away).databases().len(), 500);
-    nodes.kill(away);
+    assert_eq!(nodes.node(lagging).databases().len(), 500);
+    nodes.kill(lagging);
     nodes.start_all();
-    assert_eq!(nodes.node(away).databases().len(), 500);
+    assert_eq!(nodes.node(lagging).databases().len(), 500);
 }
 
 #[test]
@@ -84,12 +85,13 @@ fn the_applied_state_is_made_again_when_it_is_removed_damaged_or_of_another_time
     copy_dir(&applied, &nodes.path("older"));
     nodes.start_all();
     let total = fill(&nodes, 300);
-    // Removed.
+    // The applied state is missing.
     nodes.kill(0);
     std::fs::remove_dir_all(&applied).unwrap();
     nodes.start_all();
     assert_eq!(nodes.node(0).databases().len(), total);
-    // The whole copy is damaged. (sled may notice this and start empty, or the nameserver moves the copy aside.)
+    // The applied state is corrupt throughout. Either sled detects this and starts empty, or the nameserver moves the
+    // files aside.
     nodes.stop(0);
     let db = applied.join("db");
     let mut bytes = std::fs::read(&db).unwrap();
@@ -97,7 +99,7 @@ fn the_applied_state_is_made_again_when_it_is_removed_damaged_or_of_another_time
     std::fs::write(&db, bytes).unwrap();
     nodes.start_all();
     assert_eq!(nodes.node(0).databases().len(), total);
-    // Older than the first entry of the log.
+    // The applied state is older than the first entry of the log.
     nodes.stop(0);
     std::fs::remove_dir_all(&applied).unwrap();
     copy_dir(&nodes.path("older"), &applied);
@@ -111,10 +113,10 @@ fn a_log_that_was_lost_is_not_taken_for_an_empty_directory() {
     assert_eq!(nodes.node(0).propose(create("a")).unwrap().reply, Reply::Done);
     nodes.stop(0);
     std::fs::rename(nodes.dir(0).join("log"), nodes.path("log")).unwrap();
-    let refused = start(&nodes.configs[0]).err().expect("it started").to_string();
+    let refused = start(&nodes.configs[0]).err().expect("the start must fail").to_string();
     assert!(refused.contains("log is missing"), "{refused}");
     std::fs::create_dir(nodes.dir(0).join("log")).unwrap();
-    let refused = start(&nodes.configs[0]).err().expect("it started").to_string();
+    let refused = start(&nodes.configs[0]).err().expect("the start must fail").to_string();
     assert!(refused.contains("its log is empty"), "{refused}");
 }
 

@@ -1,4 +1,4 @@
-//! Proposals and reads through any nameserver, also while there is no leader.
+//! Tests of proposals and reads through any nameserver, including while there is no leader.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,7 +26,7 @@ fn whoever_is_asked_a_command_is_applied_and_seen_everywhere() {
     }
     let leader = nodes.leader();
     let follower = nodes.node((leader + 1) % 3);
-    assert!(follower.run(follower.group.confirm()).is_err(), "a follower is told that it leads");
+    assert!(follower.run(follower.group.confirm()).is_err(), "a follower confirmed its leadership");
     let refused = follower.run(follower.group.propose_batch(vec![create("x")])).unwrap_err();
     assert_eq!(
         refused,
@@ -48,26 +48,27 @@ fn concurrent_commands_share_entries_and_a_batch_stays_in_one() {
     let batch = (0..50).map(|n| create(format!("b{}", n % 49))).collect();
     let Committed { reply: replies, .. } = node.run(node.group.propose_batch(batch)).unwrap();
     assert!(replies[..49].iter().all(|r| *r == Reply::Done));
-    assert!(replies[49].refusal().is_some(), "the second b0 was not refused");
+    assert!(replies[49].refusal().is_some(), "the second b0 was not rejected");
     let large =
         Command::SetConfig { key: "k".into(), value: "v".repeat((1 << 20) + 1), by: String::new() };
     assert!(matches!(node.propose(large), Err(ProposeError::TooLarge { .. })));
 }
 
-/// The drill `kill-nameserver` judges how long the failover takes.
+/// The failover time is checked separately, by the `kill-nameserver` drill.
 #[test]
 fn writes_resume_after_the_leader_is_killed_and_each_request_is_applied_once() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
     let mut seq = 0;
     for round in 0..3 {
         let leader = nodes.leader();
-        let asked = (leader + 1) % 3;
+        let follower = (leader + 1) % 3;
         let stop = Arc::new(AtomicBool::new(false));
-        let group = nodes.node(asked).group.clone();
-        // One client, one request after the other: a request that was applied twice would find its name taken.
+        let group = nodes.node(follower).group.clone();
+        // One client sends requests sequentially. A request that was applied twice would fail because its database
+        // already exists.
         let client = {
             let (stop, first) = (stop.clone(), seq + 1);
-            nodes.node(asked).handle().spawn(async move {
+            nodes.node(follower).handle().spawn(async move {
                 let mut seq = first;
                 while !stop.load(Ordering::Relaxed) {
                     let request = stela_meta_state::command::RequestId { client: 77, seq };
@@ -79,18 +80,20 @@ fn writes_resume_after_the_leader_is_killed_and_each_request_is_applied_once() {
                 seq - 1
             })
         };
-        let written = nodes.node(asked).group.store().applied();
-        until("some are written", || nodes.node(asked).group.store().applied() > written + 50);
+        let written = nodes.node(follower).group.store().applied();
+        until("requests are applied", || {
+            nodes.node(follower).group.store().applied() > written + 50
+        });
         nodes.kill(leader);
-        until("another one leads", || {
+        until("another member leads", || {
             (0..3).any(|n| n != leader && nodes.node(n).leadership().here)
         });
-        let written = nodes.node(asked).group.store().applied();
-        until("some are written there", || {
-            nodes.node(asked).group.store().applied() > written + 50
+        let written = nodes.node(follower).group.store().applied();
+        until("requests are applied under the new leader", || {
+            nodes.node(follower).group.store().applied() > written + 50
         });
         stop.store(true, Ordering::Relaxed);
-        seq = nodes.node(asked).run(client).unwrap();
+        seq = nodes.node(follower).run(client).unwrap();
         println!("round {round}: {seq} requests were applied");
         nodes.start_all();
         for n in 0..3 {
@@ -109,7 +112,7 @@ fn a_request_that_is_repeated_is_applied_once_also_at_another_leader() {
     let again = nodes.node((leader + 1) % 3).propose_as(create("a"), 5, 1).unwrap();
     assert_eq!(again.reply, Reply::Done);
     let other = nodes.node((leader + 2) % 3).propose_as(create("a"), 6, 1).unwrap();
-    assert!(other.reply.refusal().is_some(), "another request for the same name was not refused");
+    assert!(other.reply.refusal().is_some(), "another request for the same name was not rejected");
 }
 
 #[test]
@@ -119,15 +122,15 @@ fn without_a_quorum_nothing_is_promised_and_with_one_all_goes_on() {
     let (one, two) = ((leader + 1) % 3, (leader + 2) % 3);
     nodes.kill(one);
     nodes.kill(two);
-    let began = Instant::now();
+    let started = Instant::now();
     assert!(
         nodes.node(leader).run(nodes.node(leader).group.confirm()).is_err(),
-        "one of three has confirmed itself"
+        "leadership was confirmed without a quorum"
     );
-    assert!(began.elapsed() < Duration::from_secs(10), "it took {:?} to say so", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(10), "failing took {:?}", started.elapsed());
     assert_eq!(nodes.node(leader).propose(create("a")), Err(ProposeError::Unknown));
     nodes.start_all();
-    // The unknown proposal may have been applied. A new proposal is certain to succeed.
+    // The proposal with the unknown outcome may have been applied, so only a new one is certain to succeed.
     assert_eq!(nodes.node(one).propose(create("b")).unwrap().reply, Reply::Done);
     assert!(nodes.node(two).databases().contains(&"b".to_owned()));
 }
@@ -150,7 +153,7 @@ fn all_are_killed_and_started_again() {
     }
 }
 
-/// Found by a drill: the leader came back within its term, went on leading, and read below the last acknowledged write.
+/// A leader that restarts must not resume its old term, or it could serve reads that miss the last acknowledged write.
 #[test]
 fn a_restarted_leader_reads_nothing_older_than_what_was_acknowledged() {
     for voters in [1, 3] {
@@ -163,7 +166,7 @@ fn a_restarted_leader_reads_nothing_older_than_what_was_acknowledged() {
             let term = nodes.node(0).leadership().term;
             (0..voters).for_each(|n| nodes.kill(n));
             nodes.start_all();
-            // Nobody leads in a term of before: it would answer by what it last knew as committed then.
+            // The leader must have a new term. In its old term, it would serve reads from a stale commit index.
             let leader = nodes.leader();
             assert!(nodes.node(leader).leadership().term > term, "{voters} voters, round {round}");
             let group = nodes.node(leader).group.clone();
@@ -177,11 +180,11 @@ fn a_restarted_leader_reads_nothing_older_than_what_was_acknowledged() {
 fn a_stopped_leader_is_replaced_and_everybody_is_told() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
     let leader = nodes.leader();
-    let mut told = nodes.node((leader + 1) % 3).group.leadership();
-    told.mark_unchanged();
+    let mut leadership_watch = nodes.node((leader + 1) % 3).group.leadership();
+    leadership_watch.mark_unchanged();
     nodes.stop(leader);
-    until("the others are told of a new leader", || {
-        let endpoint = told.borrow().leader.clone();
+    until("a follower learns of the new leader", || {
+        let endpoint = leadership_watch.borrow().leader.clone();
         endpoint.is_some_and(|e| e != nodes.configs[leader].endpoint)
     });
     assert_eq!(nodes.node((leader + 2) % 3).propose(create("a")).unwrap().reply, Reply::Done);

@@ -1,4 +1,4 @@
-//! The format level: it is raised when every process knows the next one, and never while a process does not.
+//! Tests that the format level is raised when every process supports the next level, and never before.
 
 use stela_common::fs::Disk;
 use stela_meta::group::ProposeError;
@@ -15,8 +15,8 @@ use crate::control::Cluster;
 use crate::nodes::{Nodes, small, until};
 
 fn level(cluster: &Cluster) -> ShowLevelReply {
-    let told = cluster.ask(cluster.client.admin().show_level());
-    told.into_iter().find_map(|(_, answer)| answer.ok()).expect("a nameserver tells it")
+    let replies = cluster.ask(cluster.client.admin().show_level());
+    replies.into_iter().find_map(|(_, answer)| answer.ok()).expect("a nameserver reports the level")
 }
 
 #[test]
@@ -26,7 +26,7 @@ fn an_old_tablet_keeps_the_level_and_is_refused_after_it_was_left_behind() {
     let old = cluster.tablets[1].endpoint.clone();
     cluster.tablets[0].restart_as(2);
     let admin = cluster.client.admin();
-    until("one of them is old", || {
+    until("only the old tablet blocks the level", || {
         let waits = level(&cluster).waits;
         waits.contains(&format!("tablet {old} runs a version that knows up to level 1"))
             && !waits.contains(&cluster.tablets[0].endpoint)
@@ -35,22 +35,24 @@ fn an_old_tablet_keeps_the_level_and_is_refused_after_it_was_left_behind() {
     assert!(refused.code == Code::LevelTooLow && refused.text.contains(&old), "{refused}");
     assert_eq!(level(&cluster).level, 1);
     cluster.tablets[1].kill();
-    until("it is offline", || !cluster.healthy(&old));
-    // By itself it waits for a tablet with a replica; an operator need not.
+    until("the old tablet is offline", || !cluster.healthy(&old));
+    // The automatic raise waits for an offline tablet that has a replica, but an operator can override that.
     assert!(level(&cluster).waits.contains(&old));
     cluster.ask(admin.raise_level()).unwrap();
     assert_eq!(level(&cluster).level, 2);
     cluster.tablets[1].restart_as(0);
-    until("it is told why", || cluster.tablets[1].known.lock().refused.contains("format level 2"));
+    until("the old tablet is rejected with the reason", || {
+        cluster.tablets[1].known.lock().refused.contains("format level 2")
+    });
     assert!(!cluster.healthy(&old));
     cluster.tablets[1].kill();
     cluster.tablets[1].restart_as(2);
-    until("its new version is taken", || cluster.healthy(&old));
+    until("the upgraded tablet is accepted", || cluster.healthy(&old));
 }
 
-/// What the directory of a nameserver says about holding the level back.
+/// Returns the level hold that is stored in a nameserver's directory.
 fn stored(nodes: &Nodes, n: usize) -> Hold {
-    Identity::read(&nodes.dir(n)).unwrap().expect("it has an identity").hold
+    Identity::read(&nodes.dir(n)).unwrap().expect("the directory has an identity").hold
 }
 
 fn holds(nodes: &Nodes) -> Vec<bool> {
@@ -61,20 +63,23 @@ fn holds(nodes: &Nodes) -> Vec<bool> {
 fn a_hold_is_lost_with_no_disk_and_is_heard_by_who_was_away() {
     let mut nodes = Nodes::ready(3, small());
     let leader = nodes.leader();
-    let (told, away) = ((leader + 1) % 3, (leader + 2) % 3);
-    nodes.stop(away);
-    nodes.node(told).run(nodes.node(told).group.hold_level(true)).unwrap();
-    assert!(stored(&nodes, leader).holds, "the answer came before another disk had it");
+    let (requester, offline) = ((leader + 1) % 3, (leader + 2) % 3);
+    nodes.stop(offline);
+    nodes.node(requester).run(nodes.node(requester).group.hold_level(true)).unwrap();
+    assert!(
+        stored(&nodes, leader).holds,
+        "the hold was acknowledged before a second member stored it"
+    );
     nodes.start_all();
-    assert!(stored(&nodes, away).holds, "it was ready before it had heard of the hold");
+    assert!(stored(&nodes, offline).holds, "the member was ready before it learned of the hold");
 
-    nodes.kill(told);
-    std::fs::remove_dir_all(nodes.dir(told)).unwrap();
+    nodes.kill(requester);
+    std::fs::remove_dir_all(nodes.dir(requester)).unwrap();
     nodes.start_all();
     assert_eq!(holds(&nodes), [true; 3]);
     let reported = || nodes.node(nodes.leader()).group.levels();
-    until("the leading one hears that all hold", || {
-        reported().iter().all(|(_, said)| said.is_some_and(|said: Said| said.holds))
+    until("all members report the hold to the leader", || {
+        reported().iter().all(|(_, report)| report.is_some_and(|report: Said| report.holds))
     });
 }
 
@@ -82,18 +87,18 @@ fn a_hold_is_lost_with_no_disk_and_is_heard_by_who_was_away() {
 fn a_release_is_heard_by_who_was_away_and_ends_a_hold_of_an_older_version() {
     let mut nodes = Nodes::ready(3, small());
     let leader = nodes.leader();
-    let (old, away) = ((leader + 1) % 3, (leader + 2) % 3);
-    // As the version before wrote it.
+    let (old, offline) = ((leader + 1) % 3, (leader + 2) % 3);
+    // Store an undated hold, as the previous version did.
     nodes.stop(old);
     let identity = Identity::read(&nodes.dir(old)).unwrap().unwrap();
     let held = Identity { hold: Hold::UNDATED, ..identity };
     held.write(&Disk::real(), &nodes.dir(old)).unwrap();
     nodes.start_all();
-    until("all have adopted it", || holds(&nodes) == [true; 3]);
+    until("all members have adopted the hold", || holds(&nodes) == [true; 3]);
 
-    nodes.stop(away);
+    nodes.stop(offline);
     nodes.node(leader).run(nodes.node(leader).group.hold_level(false)).unwrap();
-    assert_eq!((stored(&nodes, old).holds, stored(&nodes, away).holds), (false, true));
+    assert_eq!((stored(&nodes, old).holds, stored(&nodes, offline).holds), (false, true));
     nodes.start_all();
     assert_eq!(holds(&nodes), [false; 3]);
 }
@@ -103,17 +108,17 @@ fn the_level_is_not_raised_while_it_is_held() {
     let mut cluster = Cluster::start(3, 1);
     cluster.create("t", 1, 1);
     let admin = cluster.client.admin();
-    let told = cluster.ask(admin.hold_level(true));
-    assert!(told.iter().all(|(_, answer)| answer.as_ref().unwrap().spreads), "{told:?}");
+    let replies = cluster.ask(admin.hold_level(true));
+    assert!(replies.iter().all(|(_, answer)| answer.as_ref().unwrap().spreads), "{replies:?}");
     cluster.tablets[0].restart_as(2);
-    until("only the hold is in the way", || {
+    until("only the hold blocks the level", || {
         let waits = level(&cluster).waits;
         waits.matches("holds it back").count() == 3 && !waits.contains("tablet")
     });
     let refused = cluster.ask(admin.raise_level()).unwrap_err();
     assert_eq!(refused.code, Code::LevelTooLow, "{refused}");
     cluster.ask(admin.hold_level(false));
-    until("it is raised by itself", || level(&cluster).level == 2);
+    until("the level is raised automatically", || level(&cluster).level == 2);
 }
 
 #[test]
@@ -131,8 +136,11 @@ fn what_belongs_to_a_higher_level_is_not_proposed_from_any_nameserver() {
     nodes.node(nodes.leader()).group.set_level_waits("tablet x:1 is old".into());
     for n in 0..3 {
         let refused = nodes.node(n).propose(register(Level(2))).unwrap_err();
-        let ProposeError::Level(why) = &refused else { panic!("{refused:?}") };
-        assert!(why.contains("format level 2") && why.contains("tablet x:1 is old"), "{why}");
+        let ProposeError::Level(reason) = &refused else { panic!("{refused:?}") };
+        assert!(
+            reason.contains("format level 2") && reason.contains("tablet x:1 is old"),
+            "{reason}"
+        );
     }
     nodes.node(0).propose(Command::SetLevel { level: Level(2) }).unwrap();
     for n in 0..3 {

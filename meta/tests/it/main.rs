@@ -1,6 +1,8 @@
-//! Nameservers in one process, each with a runtime, a directory and a port of its own: first starts, proposals from any
-//! of them, kills, restarts, wiped, moved and restored directories, changes of the members, and starts that must fail.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)] // helpers of tests; files are spoiled on purpose
+//! Integration tests that run several nameservers in one process, each with its own runtime, directory and port.
+//!
+//! They cover bootstrap, proposals at any member, kills and restarts, wiped, moved and restored directories, membership
+//! changes, and starts that must fail.
+#![allow(clippy::disallowed_methods, clippy::unwrap_used)] // test helpers may panic, and corrupt files on purpose
 
 mod by_hand;
 mod control;

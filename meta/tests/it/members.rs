@@ -1,4 +1,4 @@
-//! Nameservers come, go, move and are replaced.
+//! Tests of adding, removing, moving and replacing nameservers.
 
 use std::time::Duration;
 
@@ -10,11 +10,12 @@ use stela_types::level::Level;
 
 use crate::nodes::{Nodes, create, start, until};
 
-/// Another nameserver would have been elected by then if the leader sent no heartbeats.
+/// Long enough that another nameserver would be elected if the leader sent no heartbeats.
 const KEEPS: Duration = Duration::from_secs(2);
 
 impl Nodes {
-    /// Gives a nameserver that does not run another address, which the lists of these know.
+    /// Moves a stopped nameserver to another port, and updates the nameserver lists of the `informed` members. Returns
+    /// the new endpoint.
     fn move_to(&mut self, n: usize, port: u16, informed: &[usize]) -> String {
         let old = self.configs[n].endpoint.clone();
         let (host, _) = old.rsplit_once(':').unwrap();
@@ -30,7 +31,7 @@ impl Nodes {
         new
     }
 
-    /// One more nameserver, with an empty directory.
+    /// Starts an additional nameserver with an empty directory, and returns its index.
     fn add(&mut self, port: u16) -> usize {
         let first = self.configs[0].clone();
         let endpoint = first.endpoint.replace(":7001", &format!(":{port}"));
@@ -42,7 +43,7 @@ impl Nodes {
         self.configs.len() - 1
     }
 
-    /// The addresses of the voters, as the leader sees them.
+    /// Returns the addresses of the voters, as the leader sees them.
     fn voters(&self) -> Vec<String> {
         let mut members = Vec::new();
         until("the leader shows its members", || {
@@ -52,7 +53,7 @@ impl Nodes {
         members.into_iter().filter(|m| m.voter).map(|m| m.endpoint).collect()
     }
 
-    /// An order at the leader, until it is carried out.
+    /// Requests a membership change at the leader, and retries until it succeeds.
     fn change(&self, change: &Change) {
         until(&format!("{change:?}"), || {
             let leader = self.node(self.leader());
@@ -72,23 +73,23 @@ fn a_wiped_directory_is_another_member_and_takes_the_old_place() {
     std::fs::rename(nodes.dir(wiped), nodes.path("wiped")).unwrap();
     nodes.start_all();
     let new = nodes.node(wiped).group.node().unwrap();
-    assert!(new != old && new.0 > 7, "{new} is a number that was used before");
-    until("it has the vote of its predecessor", || {
+    assert!(new != old && new.0 > 7, "{new} is a node ID that was used before");
+    until("the new member has replaced the old voter", || {
         let voters = nodes.node(leader).group.voters();
         voters.len() == 3 && voters.contains(&new.0) && !voters.contains(&old.0)
     });
-    // It is needed for a majority now.
+    // The new member is now needed for a quorum.
     nodes.kill(leader);
     assert_eq!(nodes.node(wiped).databases(), ["a"]);
     assert!(nodes.node(nodes.leader()).propose(create("b")).is_ok());
     nodes.start_all();
-    // Its old directory is not a member any more.
+    // The old directory no longer belongs to a member.
     nodes.stop(wiped);
     std::fs::rename(nodes.dir(wiped), nodes.path("new")).unwrap();
     std::fs::rename(nodes.path("wiped"), nodes.dir(wiped)).unwrap();
     nodes.start(wiped);
-    let ended = nodes.running[wiped].take().unwrap().ended();
-    assert!(matches!(ended, StartError::Removed { .. }), "{ended}");
+    let error = nodes.running[wiped].take().unwrap().ended();
+    assert!(matches!(error, StartError::Removed { .. }), "{error}");
 }
 
 #[test]
@@ -111,13 +112,13 @@ fn a_group_finds_itself_when_all_addresses_have_changed() {
 fn one_that_moves_alone_is_found_by_those_whose_lists_are_old() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
     let leader = nodes.leader();
-    let away = (leader + 1) % 3;
-    nodes.stop(away);
-    let moved = nodes.move_to(away, 7109, &[away]);
+    let moving = (leader + 1) % 3;
+    nodes.stop(moving);
+    let moved = nodes.move_to(moving, 7109, &[moving]);
     nodes.start_all();
-    assert!(nodes.node(away).propose(create("a")).is_ok());
+    assert!(nodes.node(moving).propose(create("a")).is_ok());
     until("the leader has stored the address", || nodes.voters().contains(&moved));
-    // Without the third one, it is needed for a majority.
+    // Without the third member, the moved one is needed for a quorum.
     nodes.kill((leader + 2) % 3);
     assert_eq!(nodes.node(leader).databases(), ["a"]);
 }
@@ -135,7 +136,7 @@ fn a_copy_of_a_directory_is_refused_while_the_original_runs() {
         nameservers: vec![original.clone(), copy],
         ..nodes.configs[0].clone()
     };
-    let refused = start(&config).err().expect("it started").to_string();
+    let refused = start(&config).err().expect("the start must fail").to_string();
     assert!(refused.contains(&original) && refused.contains("is a copy"), "{refused}");
 }
 
@@ -149,7 +150,7 @@ fn one_becomes_three_and_one_again() {
         nodes.change(&Change::Promote(nodes.configs[n].endpoint.clone()));
     }
     assert_eq!(nodes.voters().len(), 3);
-    // Without the first one the others go on.
+    // The new members have a quorum without the first one.
     nodes.kill(0);
     assert!(nodes.node(nodes.leader()).propose(create("b")).is_ok());
     nodes.start_all();
@@ -159,34 +160,34 @@ fn one_becomes_three_and_one_again() {
         leader.run(leader.group.hand_over(Some(&next))).unwrap();
     }
     assert_eq!(nodes.leader(), 1);
-    // The leader itself and another one go.
+    // Remove the leader itself and one other member.
     nodes.change(&Change::Remove(next));
     nodes.change(&Change::Remove(nodes.configs[2].endpoint.clone()));
-    until("one is left", || nodes.node(0).group.members().len() == 1);
+    until("one member is left", || nodes.node(0).group.members().len() == 1);
     for n in [1, 2] {
-        let ended = nodes.running[n].take().unwrap().ended();
-        assert!(matches!(ended, StartError::Removed { .. }), "{ended}");
+        let error = nodes.running[n].take().unwrap().ended();
+        assert!(matches!(error, StartError::Removed { .. }), "{error}");
     }
     assert_eq!(nodes.voters(), [first]);
     assert_eq!(nodes.node(0).databases(), ["a", "b"]);
 }
 
-/// `stela cluster transfer-leader` may end at any moment, and the server drops its request then.
+/// `stela cluster transfer-leader` may exit at any time, and the server then drops its request.
 #[test]
 fn one_whose_request_to_hand_over_was_dropped_can_still_lead() {
     let nodes = Nodes::ready(3, RaftConfig::default());
     let first = nodes.leader();
     let node = nodes.node(first);
-    let begun = node.run(async {
+    let is_pending = node.run(async {
         let mut request = std::pin::pin!(node.group.hand_over(None));
         futures::poll!(request.as_mut()).is_pending()
     });
-    assert!(begun, "it waits for the next leader");
+    assert!(is_pending, "the transfer waits for the next leader");
     let endpoint = &nodes.configs[first].endpoint;
-    until("it keeps the lead for several election timeouts", || {
+    until("the member stays leader for several election timeouts", || {
         let leader = nodes.leader();
         if leader != first {
-            // It may be in the middle of an election.
+            // The transfer may fail because an election is in progress.
             let _ = nodes.node(leader).run(nodes.node(leader).group.hand_over(Some(endpoint)));
             return false;
         }
@@ -201,23 +202,23 @@ fn one_whose_request_to_hand_over_was_dropped_can_still_lead() {
 fn one_that_is_left_goes_on_alone_with_what_it_has() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
     nodes.node(0).propose(create("a")).unwrap();
-    until("it has the entry", || nodes.node(2).databases() == ["a"]);
+    until("the survivor has the entry", || nodes.node(2).databases() == ["a"]);
     (0..3).for_each(|n| nodes.kill(n));
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let dir = nodes.dir(2);
-    let mut left = None;
-    until("its directory is free", || {
-        left = runtime.block_on(recovery::look(&dir)).ok();
-        left.is_some()
+    let mut survivor = None;
+    until("the survivor's directory is unlocked", || {
+        survivor = runtime.block_on(recovery::look(&dir)).ok();
+        survivor.is_some()
     });
-    assert_eq!(left.unwrap().others.len(), 2);
+    assert_eq!(survivor.unwrap().others.len(), 2);
     let refused = runtime.block_on(recovery::recover(&dir)).unwrap_err().to_string();
     assert!(refused.contains("format level 1"), "{refused}");
-    // Nothing has changed.
+    // The rejected recovery has changed nothing.
     nodes.start_all();
     let raise = Command::SetLevel { level: Level::KNOWN };
     nodes.node(0).propose(raise).unwrap();
-    until("it has the entry", || {
+    until("the survivor has the new level", || {
         nodes.node(2).databases();
         nodes.node(2).group.store().read(|s| s.level) == Level::KNOWN
     });
@@ -228,10 +229,10 @@ fn one_that_is_left_goes_on_alone_with_what_it_has() {
     assert_eq!(nodes.node(2).databases(), ["a"]);
     assert_eq!(nodes.node(2).group.members().len(), 1);
     assert!(nodes.node(2).propose(create("b")).is_ok());
-    // One of the old group comes back after all.
+    // A member of the old Raft group returns after the recovery.
     nodes.start(0);
-    let ended = nodes.running[0].take().unwrap().ended();
-    assert!(matches!(ended, StartError::Removed { .. }), "{ended}");
+    let error = nodes.running[0].take().unwrap().ended();
+    assert!(matches!(error, StartError::Removed { .. }), "{error}");
     nodes.stop(2);
     nodes.start(2);
     nodes.node(2).await_ready();

@@ -17,7 +17,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-/// What a test waits at most for what must come.
+/// The maximum time that a test waits for an expected event.
 pub const SOON: Duration = Duration::from_secs(30);
 
 /// A running nameserver.
@@ -36,7 +36,7 @@ pub struct Nodes {
     pub running: Vec<Option<Node>>,
 }
 
-/// Small sizes, so that segments roll and snapshots are made.
+/// Returns a configuration with small limits, so that segments roll over and snapshots are taken.
 pub fn small() -> RaftConfig {
     RaftConfig {
         segment_bytes: 256 << 10,
@@ -46,18 +46,18 @@ pub fn small() -> RaftConfig {
     }
 }
 
-/// Starts a nameserver; an error: why it did not start.
+/// Starts a nameserver, or returns the error that prevented the start.
 pub fn start(config: &Config) -> Result<Node, StartError> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let stop = CancellationToken::new();
-    let (tell_group, group) = channel();
-    let (tell_ready, ready) = channel();
+    let (group_sender, group) = channel();
+    let (ready_sender, ready) = channel();
     let mut ended = {
         let (config, stop) = (config.clone(), stop.clone());
         runtime.spawn(async move {
-            let ready = move |_| tell_ready.send(()).unwrap_or_default(); // a test that does not wait for it
-            run_with(config, stop, ready, move |group, _| tell_group.send(group.clone()).unwrap())
+            let ready = move |_| ready_sender.send(()).unwrap_or_default(); // the test may not be waiting
+            run_with(config, stop, ready, move |group, _| group_sender.send(group.clone()).unwrap())
                 .await
         })
     };
@@ -68,8 +68,8 @@ pub fn start(config: &Config) -> Result<Node, StartError> {
 }
 
 impl Node {
-    pub fn run<F: Future>(&self, what: F) -> F::Output {
-        self.runtime.block_on(what)
+    pub fn run<F: Future>(&self, future: F) -> F::Output {
+        self.runtime.block_on(future)
     }
 
     pub fn handle(&self) -> &tokio::runtime::Handle {
@@ -77,7 +77,7 @@ impl Node {
     }
 
     pub fn await_ready(&self) {
-        self.ready.recv_timeout(SOON).expect("it is not ready in time");
+        self.ready.recv_timeout(SOON).expect("the nameserver did not become ready in time");
     }
 
     pub fn leadership(&self) -> Leadership {
@@ -88,7 +88,7 @@ impl Node {
         self.run(self.group.propose(command, None))
     }
 
-    /// Proposes a command that can be repeated, until its outcome is known.
+    /// Proposes a command with a request ID, and retries until the outcome is known.
     pub fn propose_as(
         &self,
         command: Command,
@@ -105,14 +105,14 @@ impl Node {
         }
     }
 
-    /// The databases after a linearizable read.
+    /// Returns the database names after a linearizable read.
     pub fn databases(&self) -> Vec<String> {
         self.run(self.group.linearizable()).expect("a linearizable read");
         self.group.store().read(|state| state.databases.keys().cloned().collect())
     }
 
     pub fn waits_for(&self, text: &str) -> bool {
-        self.group.waiting().borrow().as_ref().is_some_and(|what| what.contains(text))
+        self.group.waiting().borrow().as_ref().is_some_and(|reason| reason.contains(text))
     }
 
     fn kill(self) {
@@ -121,7 +121,7 @@ impl Node {
         runtime.shutdown_background();
     }
 
-    /// Waits until it ends by itself, and returns why.
+    /// Waits until the nameserver exits on its own, and returns its error.
     pub fn ended(self) -> StartError {
         let Self { runtime, ended, group, .. } = self;
         drop(group);
@@ -132,7 +132,7 @@ impl Node {
             .unwrap_err()
     }
 
-    /// SIGTERM: waits for the clean end.
+    /// Shuts down gracefully, as on SIGTERM, and waits for the exit.
     pub fn stop(self) -> Result<(), StartError> {
         let Self { runtime, stop, ended, group, .. } = self;
         drop(group);
@@ -142,7 +142,7 @@ impl Node {
 }
 
 impl Nodes {
-    /// The configurations of that many nameservers, none of them running.
+    /// Configures `count` nameservers without starting them.
     pub fn new(count: usize, raft: RaftConfig) -> Self {
         let root = tempfile::tempdir().unwrap();
         let [a, b, c]: [u8; 3] = rand::random();
@@ -158,7 +158,7 @@ impl Nodes {
         Self { configs, running: (0..count).map(|_| None).collect(), root }
     }
 
-    /// The same, running and ready.
+    /// Starts `count` nameservers and waits until they are ready.
     pub fn ready(count: usize, raft: RaftConfig) -> Self {
         let mut nodes = Self::new(count, raft);
         nodes.start_all();
@@ -173,7 +173,8 @@ impl Nodes {
         self.configs[n].dir.clone()
     }
 
-    /// Starts it; one that was killed just now still holds its directory for a moment.
+    /// Starts nameserver `n`. Retries while its directory or port is in use, because a nameserver that was just killed
+    /// holds them briefly.
     pub fn start(&mut self, n: usize) {
         let deadline = Instant::now() + SOON;
         let node = loop {
@@ -197,21 +198,21 @@ impl Nodes {
     }
 
     pub fn node(&self, n: usize) -> &Node {
-        self.running[n].as_ref().expect("it does not run")
+        self.running[n].as_ref().expect("the nameserver is not running")
     }
 
     pub fn kill(&mut self, n: usize) {
-        self.running[n].take().expect("it does not run").kill();
+        self.running[n].take().expect("the nameserver is not running").kill();
     }
 
     pub fn stop(&mut self, n: usize) {
-        self.running[n].take().expect("it does not run").stop().unwrap();
+        self.running[n].take().expect("the nameserver is not running").stop().unwrap();
     }
 
-    /// The one that leads, once a quorum says so.
+    /// Waits for a leader that a quorum confirms, and returns its index.
     pub fn leader(&self) -> usize {
         let mut found = 0;
-        until("somebody leads", || {
+        until("a leader is confirmed", || {
             let leads = |n: &usize| {
                 self.running[*n]
                     .as_ref()
@@ -231,7 +232,7 @@ impl Drop for Nodes {
     }
 }
 
-/// `createdb`.
+/// Returns the command that creates a database.
 pub fn create(name: impl Into<String>) -> Command {
     Command::CreateDatabase { name: name.into() }
 }

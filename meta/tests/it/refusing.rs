@@ -1,4 +1,4 @@
-//! Starts that must fail: one line that names the cause and the remedy, soon, and nothing changed on disk.
+//! Tests of starts that must fail quickly, report the cause and the remedy in one line, and change nothing on disk.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use tonic::Code;
 
 use crate::nodes::{Nodes, create, start, until};
 
-/// Every file below with its content, the note of who holds the lock aside.
+/// Returns the contents of all files under `dir`, except the lock file.
 fn content(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut all = BTreeMap::new();
     for entry in std::fs::read_dir(dir).into_iter().flatten() {
@@ -25,32 +25,33 @@ fn content(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     all
 }
 
-/// Whether a running log has both of its spare segments, the empty one and the filled one. Then no more files appear.
+/// Returns whether a running log has both of its spare segments, the empty one and the filled one. After that, it
+/// creates no more files.
 fn is_prepared(log: &Path) -> bool {
-    let of = |extension: &str| -> Vec<u64> {
+    let lengths_of = |extension: &str| -> Vec<u64> {
         let files = std::fs::read_dir(log).unwrap().map(|entry| entry.unwrap());
         let files = files.filter(|f| f.path().extension().is_some_and(|e| e == extension));
         files.map(|f| f.metadata().map_or(0, |m| m.len())).collect()
     };
-    let length = of("seg")[0];
-    of("spare") == [length; 2]
+    let length = lengths_of("seg")[0];
+    lengths_of("spare") == [length; 2]
 }
 
-/// It must not start, and change nothing in its directory.
+/// Asserts that the start fails with `cause` and changes nothing in the directory.
 fn refused(config: &Config, cause: &[&str]) {
     let before = (config.dir.exists(), content(&config.dir));
     told(config, cause);
     assert!((config.dir.exists(), content(&config.dir)) == before, "something changed on disk");
 }
 
-/// It must not start, and say why.
+/// Asserts that the start fails quickly, with a one-line error that contains every string in `cause`.
 fn told(config: &Config, cause: &[&str]) {
-    let began = Instant::now();
-    let text = start(config).err().expect("it started").to_string();
+    let started = Instant::now();
+    let text = start(config).err().expect("the start must fail").to_string();
     assert!(
-        began.elapsed() < Duration::from_secs(10),
-        "it took {:?} to say: {text}",
-        began.elapsed()
+        started.elapsed() < Duration::from_secs(10),
+        "failing took {:?}: {text}",
+        started.elapsed()
     );
     assert!(!text.contains('\n'), "more than one line: {text}");
     for word in cause {
@@ -78,7 +79,7 @@ fn wrong_settings_ports_clusters_and_directories() {
     refused(&other, &[&ours, "'test'", "'other'", "--cluster"]);
     until("its log has spare segments", || is_prepared(&good.dir.join("log")));
     let locked = Config { endpoint: free.clone(), nameservers: list.clone(), ..good.clone() };
-    // The one that runs writes there meanwhile, but no other file.
+    // The running nameserver keeps writing to its log, so compare only the file names and the identity file.
     let files = || content(&good.dir).into_keys().collect::<Vec<_>>();
     let identity = good.dir.join("NAMESERVER");
     let before = (files(), std::fs::read(&identity).unwrap());
@@ -130,7 +131,7 @@ fn a_peer_that_is_not_the_one_it_should_be_or_talks_nonsense_is_refused() {
         to_dir_uuid: uuid(0),
     };
     let term = nodes.node(0).leadership().term;
-    let ask = |from: Option<pb::Identity>, node: u64| {
+    let request_vote = |from: Option<pb::Identity>, node: u64| {
         let vote = Some(pb::Vote { term: term + 50, node, committed: false });
         let request = pb::VoteRequest { from, vote, last: None };
         nodes.node(0).run(async {
@@ -138,21 +139,21 @@ fn a_peer_that_is_not_the_one_it_should_be_or_talks_nonsense_is_refused() {
             client.vote(request).await.map(|reply| reply.into_inner().granted).map_err(|e| e.code())
         })
     };
-    let wrong = |change: fn(&mut pb::Identity)| {
+    let vote_with_identity = |change: fn(&mut pb::Identity)| {
         let mut from = good.clone();
         change(&mut from);
-        ask(Some(from), 2)
+        request_vote(Some(from), 2)
     };
-    assert_eq!(wrong(|f| f.cluster = "other".into()), Err(Code::PermissionDenied));
-    assert_eq!(wrong(|f| f.to = 2), Err(Code::PermissionDenied));
-    assert_eq!(wrong(|f| f.to_dir_uuid = "wiped".into()), Err(Code::PermissionDenied));
-    assert_eq!(wrong(|f| f.to_dir_uuid.clear()), Err(Code::PermissionDenied));
-    assert_eq!(wrong(|f| f.dir_uuid = "wiped".into()), Err(Code::PermissionDenied));
-    assert_eq!(ask(None, 2), Err(Code::InvalidArgument));
+    assert_eq!(vote_with_identity(|f| f.cluster = "other".into()), Err(Code::PermissionDenied));
+    assert_eq!(vote_with_identity(|f| f.to = 2), Err(Code::PermissionDenied));
+    assert_eq!(vote_with_identity(|f| f.to_dir_uuid = "wiped".into()), Err(Code::PermissionDenied));
+    assert_eq!(vote_with_identity(|f| f.to_dir_uuid.clear()), Err(Code::PermissionDenied));
+    assert_eq!(vote_with_identity(|f| f.dir_uuid = "wiped".into()), Err(Code::PermissionDenied));
+    assert_eq!(request_vote(None, 2), Err(Code::InvalidArgument));
     assert_eq!(
-        ask(Some(good.clone()), 1),
+        request_vote(Some(good.clone()), 1),
         Err(Code::InvalidArgument),
-        "it stands for somebody else"
+        "the vote request names another candidate"
     );
     let junk = pb::ForwardRequest { from: Some(good.clone()), command: (&b"junk"[..]).into() };
     let refused = nodes.node(0).run(async {
@@ -160,8 +161,9 @@ fn a_peer_that_is_not_the_one_it_should_be_or_talks_nonsense_is_refused() {
         client.forward(junk).await.unwrap_err().code()
     });
     assert_eq!(refused, Code::InvalidArgument);
-    // Nothing of it has moved the group, and the one it should be is heard (and refused, as there is a leader).
-    assert_eq!(ask(Some(good.clone()), 2), Ok(false));
+    // None of these requests has changed the term. The real peer's request is accepted, but the vote is denied because
+    // there is a leader.
+    assert_eq!(request_vote(Some(good.clone()), 2), Ok(false));
     assert_eq!(nodes.node(0).leadership().term, term);
     nodes.node(1).propose(create("a")).unwrap();
 }

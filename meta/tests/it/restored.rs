@@ -1,4 +1,5 @@
-//! A nameserver returns on an older image of its directory, and lacks what it had confirmed (O20).
+//! Tests a nameserver that restarts from an old disk snapshot and therefore lacks entries that it had acknowledged
+//! (O20).
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -14,7 +15,7 @@ use crate::control::{Cluster, Nameserver};
 use crate::keeping::copy_dir;
 use crate::nodes::{Nodes, create, until};
 
-/// Replaces a directory with its image.
+/// Replaces a directory with a disk snapshot of it.
 fn restore(image: &Path, dir: &Path) {
     std::fs::remove_dir_all(dir).unwrap();
     copy_dir(image, dir);
@@ -31,7 +32,7 @@ impl Cluster {
         self.nameservers.push(Nameserver::start(&self.nodes.configs[n]));
     }
 
-    /// An image of the directory, as it is now.
+    /// Stops nameserver `n`, copies its directory, and restarts it. Returns the path of the copy.
     fn image(&mut self, n: usize) -> PathBuf {
         let image = self.nodes.path(&format!("image{}", rand::random::<u32>()));
         self.stop(n);
@@ -40,9 +41,9 @@ impl Cluster {
         image
     }
 
-    /// What the nameserver says to a supervisor that asks whether it is ready.
+    /// Returns the nameserver's response to `GET /readyz`, or an empty string if the request fails.
     fn readiness(&self, n: usize) -> String {
-        let ask = || {
+        let request = || {
             let endpoint = &self.nodes.configs[n].endpoint;
             let mut stream = TcpStream::connect(endpoint)?;
             write!(
@@ -53,41 +54,44 @@ impl Cluster {
             stream.read_to_string(&mut answer)?;
             Ok::<_, std::io::Error>(answer)
         };
-        ask().unwrap_or_default()
+        request().unwrap_or_default()
     }
 }
 
-/// One was down while tables were created, and all stop. Another one returns from an image, and only a tablet knows what
-/// both lack.
+/// One nameserver is down while tables are created, and then all stop. A second one restarts from an old disk snapshot,
+/// so only a tablet knows that these two lack entries.
 #[test]
 fn two_without_the_last_tables_wait_for_the_third_because_a_tablet_knows_of_them() {
     let mut cluster = Cluster::start(3, 1);
     cluster.create("t0", 1, 1);
-    let (old, behind, whole) = (0, 1, 2);
+    let (old, lagging, up_to_date) = (0, 1, 2);
     let image = cluster.image(old);
-    until("it follows", || cluster.readiness(old).contains(" 200 "));
-    cluster.stop(behind);
+    until("the nameserver is ready", || cluster.readiness(old).contains(" 200 "));
+    cluster.stop(lagging);
     for name in ["t1", "t2", "t3"] {
         cluster.create(name, 1, 1);
     }
     let tablet = cluster.tablets[0].endpoint.clone();
     cluster.stop(old);
-    cluster.stop(whole);
+    cluster.stop(up_to_date);
     restore(&image, &cluster.nodes.dir(old));
     cluster.start_again(old);
-    cluster.start_again(behind);
-    let third = cluster.nodes.configs[whole].endpoint.clone();
-    for n in [old, behind] {
-        until("it says what it lacks, and for whom it waits", || {
-            let why = cluster.readiness(n);
-            why.contains(&format!("{tablet} knows")) && why.contains(&format!("start {third};"))
+    cluster.start_again(lagging);
+    let third = cluster.nodes.configs[up_to_date].endpoint.clone();
+    for n in [old, lagging] {
+        until("the nameserver reports the missing entries and the member that it needs", || {
+            let response = cluster.readiness(n);
+            response.contains(&format!("{tablet} knows"))
+                && response.contains(&format!("start {third};"))
         });
     }
-    cluster.start_again(whole);
-    until("all lead again", || cluster.ask(cluster.client.leader()).is_ok_and(|l| l == third));
+    cluster.start_again(up_to_date);
+    until("the third nameserver leads", || {
+        cluster.ask(cluster.client.leader()).is_ok_and(|l| l == third)
+    });
     assert!(["t0", "t1", "t2", "t3"].iter().all(|name| cluster.shown(name).len() == 1));
-    for n in [old, behind] {
-        until("it has everything", || cluster.readiness(n).contains(" 200 "));
+    for n in [old, lagging] {
+        until("the nameserver has caught up", || cluster.readiness(n).contains(" 200 "));
     }
 }
 
@@ -96,8 +100,8 @@ fn an_operator_goes_on_with_an_image_whatever_tablets_know() {
     let mut cluster = Cluster::start(1, 1);
     cluster.tablets[0].restart_as(Level::KNOWN.0);
     let level = |cluster: &Cluster| {
-        let told = cluster.ask(cluster.client.admin().show_level());
-        told.into_iter().find_map(|(_, answer)| answer.ok()).map(|reply| reply.level)
+        let replies = cluster.ask(cluster.client.admin().show_level());
+        replies.into_iter().find_map(|(_, answer)| answer.ok()).map(|reply| reply.level)
     };
     until("the level is raised", || level(&cluster) == Some(Level::KNOWN.0));
     cluster.create("t0", 1, 1);
@@ -105,24 +109,26 @@ fn an_operator_goes_on_with_an_image_whatever_tablets_know() {
     let tablet = cluster.tablets[0].endpoint.clone();
     until("the tablet is back", || cluster.healthy(&tablet));
     cluster.create("t1", 1, 1);
-    let whole = cluster.image(0);
+    let up_to_date = cluster.image(0);
     cluster.stop(0);
     restore(&image, &cluster.nodes.dir(0));
     cluster.start_again(0);
-    until("it waits", || cluster.readiness(0).contains("stela cluster recover"));
-    // First with the image, and then with the directory that has everything after all.
-    for (directory, tables) in [(image, 1), (whole, 2)] {
+    until("the nameserver asks for a recovery", || {
+        cluster.readiness(0).contains("stela cluster recover")
+    });
+    // Recover first from the old disk snapshot, and then from the up-to-date directory.
+    for (directory, tables) in [(image, 1), (up_to_date, 2)] {
         cluster.stop(0);
         restore(&directory, &cluster.nodes.dir(0));
         let before = cluster.tablets[0].known.lock().controller;
-        // Epochs begin with the time in seconds, and no operator recovers a cluster twice in one.
-        until("it is later", || wall_ms() / 1000 > before);
+        // Controller epochs start at the time in seconds, and no operator recovers a cluster twice within a second.
+        until("the clock has passed the controller epoch", || wall_ms() / 1000 > before);
         cluster.ask(recovery::recover(&cluster.nodes.dir(0))).unwrap();
         cluster.start_again(0);
         cluster.tablets[0].restart_as(Level::KNOWN.0);
         until("the tablet has a lease", || !cluster.tablets[0].known.lock().leases.is_empty());
         let controller = cluster.tablets[0].known.lock().controller;
-        assert!(controller > before, "tablets would obey the one before");
+        assert!(controller > before, "tablets would still obey the previous controller");
         assert_eq!(cluster.shown("t0").len(), 1);
         assert_eq!(cluster.shown("t1").len(), tables - 1);
     }
@@ -143,53 +149,54 @@ fn one_that_was_restored_catches_up_from_a_leader_that_did_not_stop() {
     restore(&nodes.path("image"), &nodes.dir(old));
     nodes.start_all();
     assert_eq!(nodes.node(old).databases(), ["a", "b", "c"]);
-    assert_eq!(nodes.leader(), leader, "it did not disturb the leader");
+    assert_eq!(nodes.leader(), leader, "the restored member must not cause an election");
     nodes.kill(leader);
     assert_eq!(nodes.node(old).databases(), ["a", "b", "c"]);
     assert!(nodes.node(old).propose(create("d")).is_ok());
 }
 
-/// Without tablets nobody knows what two nameservers lack. The third one finds a group that has gone on without it.
+/// Without tablets, nothing reveals that two nameservers lack entries. The third one then finds that its Raft group has
+/// continued without it.
 #[test]
 fn one_whose_group_has_gone_on_says_what_both_have_and_either_can_be_kept() {
     let mut nodes = Nodes::ready(3, RaftConfig::default());
-    let (old, behind, whole) = (0, 1, 2);
+    let (old, lagging, up_to_date) = (0, 1, 2);
     nodes.node(0).propose(Command::SetLevel { level: Level::KNOWN }).unwrap();
     nodes.node(0).propose(create("before")).unwrap();
     nodes.stop(old);
     copy_dir(&nodes.dir(old), &nodes.path("image"));
     nodes.start_all();
-    nodes.stop(behind);
+    nodes.stop(lagging);
     for n in 0..20 {
-        nodes.node(whole).propose(create(format!("only{n}"))).unwrap();
+        nodes.node(up_to_date).propose(create(format!("only{n}"))).unwrap();
     }
-    until("it has applied them", || nodes.node(whole).databases().len() == 21);
+    until("the entries are applied", || nodes.node(up_to_date).databases().len() == 21);
     nodes.stop(old);
-    nodes.stop(whole);
+    nodes.stop(up_to_date);
     let stopped = wall_ms() / 1000;
     restore(&nodes.path("image"), &nodes.dir(old));
     nodes.start(old);
-    nodes.start(behind);
+    nodes.start(lagging);
     assert!(nodes.node(old).propose(create("after")).is_ok());
     assert!(nodes.node(old).leadership().term > stopped, "a term that was used before (O21)");
     for _ in 0..2 {
-        nodes.start(whole);
-        let ended = nodes.running[whole].take().unwrap().ended();
-        assert!(matches!(ended, StartError::Diverged { .. }), "{ended}");
-        let (text, dir) = (ended.to_string(), nodes.dir(whole));
+        nodes.start(up_to_date);
+        let error = nodes.running[up_to_date].take().unwrap().ended();
+        assert!(matches!(error, StartError::Diverged { .. }), "{error}");
+        let (text, dir) = (error.to_string(), nodes.dir(up_to_date));
         let command = format!("stela cluster recover {} --accept-loss", dir.display());
         assert!(text.contains(&command) && text.contains("0 tables, up to entry"), "{text}");
     }
-    // The group's.
-    std::fs::rename(nodes.dir(whole), nodes.path("whole")).unwrap();
+    // Keep the Raft group's history.
+    std::fs::rename(nodes.dir(up_to_date), nodes.path("whole")).unwrap();
     nodes.start_all();
-    assert_eq!(nodes.node(whole).databases(), ["after", "before"]);
-    // This one's.
+    assert_eq!(nodes.node(up_to_date).databases(), ["after", "before"]);
+    // Keep the diverged member's history.
     (0..3).for_each(|n| nodes.stop(n));
-    restore(&nodes.path("whole"), &nodes.dir(whole));
+    restore(&nodes.path("whole"), &nodes.dir(up_to_date));
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    runtime.block_on(recovery::recover(&nodes.dir(whole))).unwrap();
-    nodes.start(whole);
-    nodes.node(whole).await_ready();
-    assert_eq!(nodes.node(whole).databases().len(), 21);
+    runtime.block_on(recovery::recover(&nodes.dir(up_to_date))).unwrap();
+    nodes.start(up_to_date);
+    nodes.node(up_to_date).await_ready();
+    assert_eq!(nodes.node(up_to_date).databases().len(), 21);
 }

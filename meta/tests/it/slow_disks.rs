@@ -8,7 +8,7 @@ use stela_meta::RaftConfig;
 
 use crate::nodes::{Nodes, create, until};
 
-/// The duration of a slow sync. An election begins at most 0.9 s after the last heartbeat.
+/// The duration of a slow sync. An election starts at most 0.9 s after the last heartbeat.
 const SLOW_SYNC: Duration = Duration::from_millis(1300);
 
 fn start() -> (Nodes, [Arc<Recorder>; 3]) {

@@ -1,14 +1,15 @@
-//! Tablets whose assignments do not fit into one message.
+//! Tests of tablets whose assignments do not fit into one message.
 
 use stela_types::schema::{Column, ColumnType, Table};
 
 use crate::control::{Cluster, table};
 use crate::nodes::until;
 
-/// How many tables there are. As the first version tells their partitions it takes 12 MB, more than these tablets accept.
+/// The number of tables. In the format of the first version, their assignments take 12 MB, which is more than the fake
+/// tablets accept.
 const TABLES: usize = 24;
 
-/// 60 KB, and 8 partitions.
+/// Returns a table with a 60 KB schema and 8 partitions.
 fn wide(name: &str) -> Table {
     let column =
         |n| Column { name: format!("{n:0>96}"), kind: ColumnType::Varchar, not_null: false };
@@ -25,17 +26,19 @@ fn who_cannot_take_what_it_holds_is_not_shown_as_healthy_and_who_knows_parts_can
         cluster.create_as(&wide(&format!("t{n}")));
     }
     let endpoint = cluster.tablets[0].endpoint.clone();
-    // Each of them was told by itself.
+    // So far, each table was sent in a message of its own.
     assert!(cluster.healthy(&endpoint) && cluster.tablets[0].known.lock().parts == 0);
 
     cluster.tablets[0].kill();
     cluster.tablets[0].restart();
-    until("it has registered", || cluster.tablets[0].id() != 0 && cluster.healthy(&endpoint));
-    until("it is offline, though it speaks", || !cluster.healthy(&endpoint));
+    until("the tablet has registered", || {
+        cluster.tablets[0].id() != 0 && cluster.healthy(&endpoint)
+    });
+    until("the tablet is offline although it sends heartbeats", || !cluster.healthy(&endpoint));
     assert!(cluster.tablets[0].known.lock().views.is_empty());
 
     cluster.tablets[0].restart_as(2);
-    until("all is served", || {
+    until("all partitions are served", || {
         (0..TABLES).all(|n| cluster.shown(&format!("t{n}")).iter().all(|p| p.serving))
     });
     assert!(cluster.healthy(&endpoint));

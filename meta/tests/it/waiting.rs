@@ -1,5 +1,5 @@
-//! When no replica can lead at once: which replicas a partition waits for, which one is elected in the end, and which
-//! tablets other nameservers reach.
+//! Tests of partitions that cannot elect a leader immediately: which replicas they wait for, which one is finally
+//! elected, and whether other nameservers can reach a tablet.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use stela_types::schema::{Options, Sync, Table};
 use crate::control::{Cluster, table};
 use crate::nodes::{Nodes, until};
 
-/// R19: a controller that receives no heartbeats asks the other nameservers.
+/// A controller that receives no heartbeats asks the other nameservers whether they can reach the tablets (R19).
 #[test]
 fn r19_another_nameserver_says_whether_it_reaches_a_tablet() {
     let nodes = Nodes::ready(3, RaftConfig::default());
@@ -33,23 +33,23 @@ fn r19_another_nameserver_says_whether_it_reaches_a_tablet() {
             other => panic!("{other:?}"),
         }
     };
-    let (there, _) = register(&tablet.endpoint, tablet.run);
+    let (reachable, _) = register(&tablet.endpoint, tablet.run);
     let closed = ClosedPort::reserve();
-    let (nowhere, index) = register(&closed.endpoint, 7);
-    until("all nameservers know them", || {
+    let (unreachable, index) = register(&closed.endpoint, 7);
+    until("all nameservers know both tablets", || {
         (0..3).all(|n| nodes.node(n).group.store().read(|state| state.applied) >= index)
     });
     let reached = |tablets: &[TabletId]| {
         let tablets: BTreeSet<TabletId> = tablets.iter().copied().collect();
         leader.run(leader.group.reached_by_another(&tablets))
     };
-    assert_eq!(reached(&[there, nowhere]), Some(true));
-    assert_eq!(reached(&[nowhere, TabletId(99)]), Some(false));
+    assert_eq!(reached(&[reachable, unreachable]), Some(true));
+    assert_eq!(reached(&[unreachable, TabletId(99)]), Some(false));
     tablet.kill();
-    until("its port is closed", || reached(&[there]) == Some(false));
+    until("the tablet's port is closed", || reached(&[reachable]) == Some(false));
 }
 
-/// R19: there is no other nameserver to ask.
+/// A single nameserver has no peer to ask whether a tablet is reachable (R19).
 #[test]
 fn r19_a_nameserver_alone_is_told_nothing() {
     let nodes = Nodes::ready(1, RaftConfig::default());
@@ -64,8 +64,8 @@ fn a_partition_that_nobody_leads_says_whom_it_waits_for() {
     assert_eq!(cluster.shown("t")[0].waits, "");
     cluster.tablets.iter_mut().for_each(FakeTablet::kill);
     let waits = |cluster: &Cluster| cluster.shown("t")[0].waits.clone();
-    // Of both, or of the second one alone if it was elected between the two ends.
-    until("it waits for all who may lead", || {
+    // The partition waits for both replicas, or only for the second if that one was elected between the two kills.
+    until("the partition waits for all eligible replicas", || {
         let row = cluster.shown("t").remove(0);
         let mut may_lead = row.replicas.iter().filter(|r| r.in_sync);
         row.waits.starts_with("waits for ") && may_lead.all(|r| row.waits.contains(&r.endpoint))
@@ -73,17 +73,18 @@ fn a_partition_that_nobody_leads_says_whom_it_waits_for() {
     let shown = cluster.ask(cluster.client.admin().candidates("db", "t", 0)).unwrap();
     assert_eq!(shown.waits, waits(&cluster));
     cluster.tablets.iter_mut().for_each(FakeTablet::restart);
-    until("it is served again", || cluster.shown("t")[0].serving);
+    until("the partition is served again", || cluster.shown("t")[0].serving);
     assert_eq!(waits(&cluster), "");
 }
 
-/// H17: power is lost everywhere.
+/// After all replicas lose power, the election waits for all of them, so that the longest log wins (H17).
 #[test]
 fn h17_after_a_power_cut_of_all_the_longest_of_those_that_are_back_leads() {
     let mut cluster = Cluster::start(1, 3);
     let options = Options { sync: Sync::Interval(100), ..Options::default() };
     cluster.create_as(&Table { options, ..table("t", 1, 3) });
-    // They end one after the other. If one is elected in between, it is alone in the set and waits for nobody.
+    // The tablets are killed one by one, so disable failover. A replica elected in between would be alone in the
+    // in-sync set and would not wait for the others.
     let admin = cluster.client.admin();
     cluster.ask(admin.conf_set("auto_failover", "false")).unwrap();
     cluster.tablets.iter_mut().for_each(FakeTablet::kill);
@@ -94,41 +95,44 @@ fn h17_after_a_power_cut_of_all_the_longest_of_those_that_are_back_leads() {
     }
     let last = cluster.tablets[2].endpoint.clone();
     let row = |cluster: &Cluster| cluster.shown("t").remove(0);
-    until("it waits for the third one", || row(&cluster).waits == format!("waits for {last}"));
+    until("the partition waits for the third tablet", || {
+        row(&cluster).waits == format!("waits for {last}")
+    });
     assert!(!row(&cluster).serving);
     cluster.tablets[2].restart_after_power_cut();
-    until("it is served", || row(&cluster).serving);
+    until("the partition is served", || row(&cluster).serving);
     assert_eq!(row(&cluster).replicas.iter().filter(|r| r.in_sync).count(), 1);
     let ops = cluster.ask(cluster.client.admin().show_op_status("db", "", None)).unwrap().ops;
-    let word = &ops.last().unwrap().why;
-    assert!(word.starts_with("tail may be lost: ") && word.contains(&last), "{word}");
+    let reason = &ops.last().unwrap().why;
+    assert!(reason.starts_with("tail may be lost: ") && reason.contains(&last), "{reason}");
 }
 
-/// H16: the one with the longest log would be elected again and again.
+/// A stuck replica with the longest log must not be elected over and over (H16).
 #[test]
 fn h16_a_leader_that_does_not_come_to_serve_is_replaced() {
     let mut cluster = Cluster::start(1, 3);
     let tid = cluster.create("t", 1, 3);
     let leader = cluster.leader_of(&cluster.shown("t")[0]);
-    let [stuck, well] = [1, 2].map(|n| (leader + n) % 3);
+    let [stuck, working] = [1, 2].map(|n| (leader + n) % 3);
     {
         let mut known = cluster.tablets[stuck].known.lock();
         known.stuck = true;
         known.offsets.insert((tid, 0), (100, 1));
     }
     let shown = |cluster: &Cluster| cluster.shown("t").remove(0);
-    until("it reports more than the others", || {
+    until("the stuck replica reports the longest log", || {
         shown(&cluster).replicas.iter().any(|r| r.offset == 100)
     });
     cluster.tablets[leader].kill();
-    until("the one that is well serves", || {
+    until("the working replica serves", || {
         let row = shown(&cluster);
-        row.serving && cluster.leader_of(&row) == well
+        row.serving && cluster.leader_of(&row) == working
     });
-    assert_eq!(shown(&cluster).epoch, 3, "the other one was elected first");
+    assert_eq!(shown(&cluster).epoch, 3, "the stuck replica was elected first");
 }
 
-/// R45: each nameserver refuses it, though only the leading one has the reports.
+/// A replica is removed only while its leader serves. Every nameserver enforces this, although only the leading one
+/// receives the tablets' reports (R45).
 #[test]
 fn r45_a_replica_is_not_removed_while_its_leader_does_not_serve() {
     let cluster = Cluster::start(3, 2);
@@ -139,9 +143,10 @@ fn r45_a_replica_is_not_removed_while_its_leader_does_not_serve() {
     let leader = cluster.leader_of(&row);
     let follower = cluster.tablets[1 - leader].endpoint.clone();
     cluster.tablets[leader].known.lock().stuck = true;
-    until("it does not serve", || !cluster.shown("t")[0].serving);
+    until("the leader stops serving", || !cluster.shown("t")[0].serving);
     let delete = async |endpoint: &str| {
-        let mut asked = NameserverClient::connect(format!("http://{endpoint}")).await.unwrap();
+        let mut nameserver_client =
+            NameserverClient::connect(format!("http://{endpoint}")).await.unwrap();
         let table = Some(pb::TableName { tid, ..Default::default() });
         let request = pb::ReplicasRequest {
             table,
@@ -149,7 +154,7 @@ fn r45_a_replica_is_not_removed_while_its_leader_does_not_serve() {
             endpoint: follower.clone(),
             request: Some(pb::RequestId { client: 77, seq: 1 }),
         };
-        asked.del_replica(request).await.unwrap().into_inner().status.unwrap()
+        nameserver_client.del_replica(request).await.unwrap().into_inner().status.unwrap()
     };
     for nameserver in &cluster.nameservers {
         let refused = cluster.ask(delete(&nameserver.endpoint));
@@ -159,8 +164,8 @@ fn r45_a_replica_is_not_removed_while_its_leader_does_not_serve() {
     cluster.tablets[leader].known.lock().stuck = false;
     assert_eq!(cluster.ask(delete(&cluster.nameservers[0].endpoint)).msg, "ok");
     assert_eq!(cluster.shown("t")[0].replicas.len(), 1);
-    // A repetition of the request gets its answer, whatever the leader does now.
+    // A retry of the request gets the original response, whatever the leader's state is now.
     cluster.tablets[leader].known.lock().stuck = true;
-    until("it does not serve", || !cluster.shown("t")[0].serving);
+    until("the leader stops serving", || !cluster.shown("t")[0].serving);
     assert_eq!(cluster.ask(delete(&cluster.nameservers[2].endpoint)).msg, "ok");
 }

@@ -32,13 +32,13 @@ pub(super) enum CopyError {
     ForeignLog,
     #[error("it has blobs, which sled never syncs")]
     HasBlobs,
-    #[error("it does not say how far it is applied")]
+    #[error("its applied index is missing")]
     MissingMeta,
     #[error("a key is too short")]
     TruncatedKey,
-    #[error("a piece is too short")]
+    #[error("a chunk is truncated")]
     TruncatedChunk,
-    #[error("an object has no pieces")]
+    #[error("an object has no chunks")]
     NoChunks,
     #[error("its hash differs")]
     HashMismatch,

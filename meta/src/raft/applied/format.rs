@@ -1,4 +1,4 @@
-//! The stored form of objects: divided into pieces, with a hash for each object.
+//! The storage format of objects: each is split into chunks and has a hash.
 
 use std::collections::HashMap;
 
@@ -12,7 +12,7 @@ use crate::raft::types::{LogId, StoredMembership};
 pub(super) const META: &[u8] = b"m";
 const PIECE: usize = 3 << 10;
 
-/// The hash and the number of pieces of each stored object, and the sum of the hashes.
+/// The hash and chunk count of each stored object, and the sum of the hashes.
 #[derive(Default)]
 pub struct Sums {
     pub(super) objects: HashMap<Vec<u8>, (u64, u16)>,
@@ -20,7 +20,7 @@ pub struct Sums {
 }
 
 impl Sums {
-    /// Sets the value that is stored for an object (`None`: none). Returns its previous number of pieces.
+    /// Records the stored value of an object, or its deletion if `value` is `None`. Returns the previous chunk count.
     pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> u16 {
         let new = value.map(|value| (hash_of(key, value), pieces(value)));
         let old = match new {
@@ -37,23 +37,24 @@ pub(super) fn pieces(value: &[u8]) -> u16 {
     u16::try_from(value.len().div_ceil(PIECE).max(1)).unwrap_or(u16::MAX)
 }
 
-pub(super) fn piece_key(key: &[u8], piece: u16) -> Vec<u8> {
-    [b"o", key, &piece.to_be_bytes()].concat()
+pub(super) fn piece_key(key: &[u8], chunk_index: u16) -> Vec<u8> {
+    [b"o", key, &chunk_index.to_be_bytes()].concat()
 }
 
-/// Adds the pieces of an object to the batch. Returns their number.
+/// Adds the chunks of an object to the batch, and returns their number.
 pub(super) fn put(batch: &mut sled::Batch, key: &[u8], value: &[u8]) -> u16 {
     let count = pieces(value);
-    let mut parts = value.chunks(PIECE);
-    for piece in 0..count {
-        let part = parts.next().unwrap_or_default();
-        let head: &[u8] = if piece == 0 { &count.to_le_bytes() } else { &[] };
-        batch.insert(piece_key(key, piece), [head, part].concat());
+    let mut chunks = value.chunks(PIECE);
+    for chunk_index in 0..count {
+        let chunk = chunks.next().unwrap_or_default();
+        let head: &[u8] = if chunk_index == 0 { &count.to_le_bytes() } else { &[] };
+        batch.insert(piece_key(key, chunk_index), [head, chunk].concat());
     }
     count
 }
 
-/// FNV-1a with a finisher. The sum of these hashes over all objects shows whether one of them has changed on disk.
+/// Computes FNV-1a with a final mixing step. The sum of these hashes over all objects detects on-disk corruption of any
+/// of them.
 pub(in crate::raft) fn hash_of(key: &[u8], value: &[u8]) -> u64 {
     let mut h = 0xcbf2_9ce4_8422_2325u64;
     for byte in key.iter().chain(&(key.len() as u64).to_le_bytes()).chain(value) {

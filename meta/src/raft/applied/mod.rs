@@ -1,21 +1,22 @@
-//! The applied state in sled: a copy that can always be rebuilt.
+//! A copy of the applied state in sled, which can always be rebuilt from the snapshot and the log.
 //!
-//! There is one tree. The key `m` holds the entry up to which the copy is applied, the membership, and a hash over all
-//! objects. Keys of `o`, an object's key and a piece number hold the pieces of that object. A piece has at most 3 KiB,
-//! so that sled never creates a blob (D4).
+//! The copy uses a single tree. The key `m` holds the last applied entry, the membership, and a hash over all objects.
+//! Objects are stored in chunks under `o` + object key + chunk number. A chunk is at most 3 KiB, so that sled never
+//! creates a blob (D4).
 //!
 //! **Invariants**
-//! * Each batch includes the applied index (R31), and has the changes of one or more applies. One thread writes, and
-//!   only this thread uses sled (D9). It runs behind, and nothing waits for it.
-//! * The copy is used at start only if it opens, its hash is right, and its applied entry belongs to this log or its
-//!   snapshot. A copy that is merely older than the snapshot is rewritten. A copy that is damaged or belongs to another
-//!   log is renamed, and the last of these is kept.
+//! * Each batch contains the changes of one or more applies together with the applied index (R31). A single background
+//!   thread writes the batches, and no other thread uses sled (D9). Nothing waits for that thread.
+//! * The copy is used at startup only if it opens, its hash matches, and its applied entry belongs to this log or its
+//!   snapshot. A copy that is merely older than the snapshot is rewritten. A copy that is corrupt or belongs to another
+//!   log is renamed, and the most recent such copy is kept.
 //! * Hashes cover the stored bytes, as another version may encode the same object differently.
-//! * Nothing depends on the copy. If sled fails, panics or does not answer (after a panic in one of its threads it
-//!   waits for ever), the copy is abandoned until the next start, and a clean stop does not wait for it.
-//! * Known faults of sled: its flush syncs nothing (D1: the file is synced afterwards), `flush_async` deadlocks (D2:
-//!   not used), a crash leaves `snap.*.generating` (D3: removed before opening), a new directory is not synced (D5:
-//!   created under another name, synced, renamed), a background flusher (D8: off).
+//! * Correctness does not depend on the copy. If sled fails, panics or hangs (as it does after a panic in one of its
+//!   threads), the copy is abandoned until the next start, and a clean shutdown does not wait for it.
+//! * The code works around these sled problems: flush does not sync, so the file is synced afterwards (D1);
+//!   `flush_async` deadlocks and is not used (D2); a crash leaves `snap.*.generating` files, which are removed before
+//!   opening (D3); a new directory is not synced, so it is created under a temporary name, synced and renamed (D5); and
+//!   the background flusher is disabled (D8).
 
 mod error;
 mod format;
@@ -34,10 +35,10 @@ pub use self::write::{Copy, Whole, start};
 use super::types::{LogId, StoredMembership};
 
 const DIR: &str = "applied";
-/// A file in a copy that sled failed to write. It holds the reason.
+/// A marker file in an abandoned copy, which contains the reason.
 const FAILED: &str = "failed";
 
-/// A state, and the entry up to which it is applied.
+/// The state together with its last applied entry and membership.
 #[derive(Clone, Debug, Default)]
 pub struct Applied {
     /// The state.
@@ -54,11 +55,11 @@ pub struct Delta {
     pub last: Option<LogId>,
     /// The membership.
     pub membership: StoredMembership,
-    /// The objects that changed; `None`: deleted.
+    /// The changed objects, with `None` for a deletion.
     pub objects: Vec<(Key, Option<Object>)>,
 }
 
-/// An open copy.
+/// An open sled database that holds the copy.
 pub struct Stored {
     db: sled::Db,
     sums: Sums,

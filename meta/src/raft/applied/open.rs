@@ -14,13 +14,13 @@ use crate::error::StartError;
 use crate::raft::snapshot::move_aside;
 use crate::raft::types::LogId;
 
-/// A database that was dropped in this process releases its lock within this time.
+/// How long to wait for a database that was dropped in this process to release its lock.
 const LETS_GO: Duration = Duration::from_secs(10);
 
 /// The relation of a copy's applied entry to the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fit {
-    /// The log continues from there.
+    /// The log continues from this entry.
     Fits,
     /// The entry is older than the snapshot, or than the first entry of the log.
     Older,
@@ -28,11 +28,11 @@ pub enum Fit {
     Foreign,
 }
 
-/// Opens the copy in `dir`, with its content if that can be used. `fit` judges its applied entry. A copy that is
-/// damaged or belongs to another log is renamed.
+/// Opens the copy in `dir`, and returns its content if it is usable. `fit` classifies the copy's applied entry. A copy
+/// that is corrupt or belongs to another log is renamed.
 ///
 /// # Errors
-/// Not even an empty copy can be created.
+/// Fails if not even an empty copy can be created.
 pub fn open(
     dir: &Path,
     fit: impl Fn(Option<LogId>) -> Fit,
@@ -83,8 +83,8 @@ fn remove_aside(dir: &Path, keep: usize) {
     }
 }
 
-/// Opens the database once its lock is free. A database that was dropped in this process keeps its lock until the last
-/// of its threads has ended. No other process can have it, as the directory is locked.
+/// Opens the database, waiting for its lock. A database that was dropped in this process holds the lock until its last
+/// thread exits. No other process can hold it, because the directory is locked.
 pub(super) fn sled_open(path: &Path) -> sled::Result<sled::Db> {
     let config = sled::Config::new().path(path).flush_every_ms(None).cache_capacity(16 << 20);
     let deadline = Instant::now() + LETS_GO;
@@ -101,18 +101,18 @@ pub(super) fn sled_open(path: &Path) -> sled::Result<sled::Db> {
     }
 }
 
-/// D5: creates the copy under another name, syncs every file and directory, and then renames it.
+/// Creates an empty copy under a temporary name, syncs every file and directory, and then renames it (D5).
 fn create(dir: &Path, path: &Path) -> Result<(), StartError> {
-    let aside = dir.join("applied.new");
+    let temp_path = dir.join("applied.new");
     let make = || -> std::io::Result<()> {
-        if fs::exists(&aside) {
-            fs::remove_dir_all(&aside)?;
+        if fs::exists(&temp_path) {
+            fs::remove_dir_all(&temp_path)?;
         }
-        let db = sled_open(&aside).map_err(|e| std::io::Error::other(e.to_string()))?;
+        let db = sled_open(&temp_path).map_err(|e| std::io::Error::other(e.to_string()))?;
         db.flush().map_err(|e| std::io::Error::other(e.to_string()))?;
         drop(db);
-        sync_all(&aside)?;
-        fs::rename(&aside, path)?;
+        sync_all(&temp_path)?;
+        fs::rename(&temp_path, path)?;
         fs::sync_dir(dir)
     };
     make().map_err(StartError::io(path))
@@ -154,20 +154,20 @@ fn open_existing(path: &Path) -> Result<(Stored, Option<Applied>), CopyError> {
     let mut applied = Applied { last, membership, ..Applied::default() };
     let mut sums = Sums::default();
     let mut value = Vec::new();
-    let mut left = 0u16;
+    let mut chunks_left = 0u16;
     for item in db.scan_prefix(b"o") {
         let (key, piece) = item?;
         let split = key.len().checked_sub(2).ok_or(CopyError::TruncatedKey)?;
         let mut piece: &[u8] = &piece;
-        if left == 0 {
+        if chunks_left == 0 {
             value.clear();
             let count;
             (count, piece) = piece.split_at_checked(2).ok_or(CopyError::TruncatedChunk)?;
-            left = u16::from_le_bytes([count[0], count[1]]);
+            chunks_left = u16::from_le_bytes([count[0], count[1]]);
         }
         value.extend_from_slice(piece);
-        left = left.checked_sub(1).ok_or(CopyError::NoChunks)?;
-        if left == 0 {
+        chunks_left = chunks_left.checked_sub(1).ok_or(CopyError::NoChunks)?;
+        if chunks_left == 0 {
             let key = &key[1..split];
             sums.set(key, Some(&value));
             let key: Key = rmp_serde::from_slice(key)?;
@@ -175,7 +175,7 @@ fn open_existing(path: &Path) -> Result<(Stored, Option<Applied>), CopyError> {
             applied.state.put(key, object)?;
         }
     }
-    if left != 0 || sums.sum != hash {
+    if chunks_left != 0 || sums.sum != hash {
         return Err(CopyError::HashMismatch);
     }
     Ok((Stored { db, sums }, Some(applied)))

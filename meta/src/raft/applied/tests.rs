@@ -1,4 +1,4 @@
-//! The copy in sled over restarts and versions, and when sled does not answer.
+//! Tests of the sled copy across restarts and versions, and when sled hangs.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::open::sled_open;
 use super::write::QUEUE;
 use super::*;
 
-/// On a busy machine a first start sometimes failed: the new database still held its lock when it was renamed.
+/// On a busy machine, a newly created database may still hold its lock after it has been renamed.
 #[test]
 fn a_database_that_is_still_being_closed_is_waited_for() {
     let dir = tempfile::tempdir().unwrap();
@@ -24,7 +24,7 @@ fn a_database_that_is_still_being_closed_is_waited_for() {
     let (about_to_open, wait) = sync_channel(1);
     let closing = std::thread::spawn(move || {
         wait.recv().unwrap();
-        // The other thread has met the lock by now, or will meet none.
+        // Give the other thread time to run into the lock.
         std::thread::sleep(Duration::from_millis(100));
         drop(held);
     });
@@ -56,7 +56,7 @@ fn names(dir: &Path) -> Vec<String> {
     fs::read_dir(dir).unwrap().into_iter().map(name).collect()
 }
 
-/// An older version did not know the controller, and encodes the same object in other bytes.
+/// An older version lacks the controller field, and therefore encodes the same object differently.
 #[test]
 fn what_an_older_version_wrote_is_used_and_written_on() {
     #[derive(serde::Serialize)]
@@ -120,7 +120,7 @@ fn an_older_copy_is_written_again_and_of_the_damaged_ones_the_last_is_kept() {
     assert_eq!(names(dir.path()), ["applied", "applied.bad-1"]);
 }
 
-/// Like after a panic in a thread of sled, a flush waits for ever.
+/// Simulates a flush that hangs forever, as happens after a panic in a sled thread.
 #[test]
 fn a_writer_that_never_answers_is_left_behind_and_its_copy_made_again() {
     let dir = tempfile::tempdir().unwrap();

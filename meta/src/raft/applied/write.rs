@@ -1,7 +1,7 @@
-//! Writes the copy behind the state, on its own thread, which nothing waits for.
+//! Writes the sled copy asynchronously on a dedicated thread.
 //!
-//! **Invariant**: a batch has all changes up to the entry that it names, so the copy is always the state after that
-//! entry.
+//! **Invariant**: a batch contains all changes up to the entry that it records as applied, so the copy always equals
+//! the state after that entry.
 
 use std::collections::{BTreeMap, HashSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,30 +22,31 @@ use super::{Applied, DIR, Delta, FAILED, Stored};
 use crate::error::StartError;
 use crate::raft::types::{LogId, StoredMembership};
 
-/// A call to sled that takes longer than this never returns.
+/// A sled call that takes longer than this is assumed to hang forever.
 const STUCK: Duration = Duration::from_secs(30);
-/// A clean stop waits this long for the copy.
+/// How long a clean shutdown waits for the writer.
 const CLOSES: Duration = Duration::from_secs(10);
-/// The most batches that can wait. Beyond that the copy is rebuilt from the state when there is time.
+/// The maximum number of queued deltas. If the queue overflows, the copy is later rewritten from the full state.
 pub(super) const QUEUE: usize = 1024;
-/// Changes are gathered for this long, and then written and flushed: an object that has changed often is written once.
+/// Changes are batched for this long before they are written and flushed, so that a frequently changed object is
+/// written only once.
 const FLUSH: Duration = Duration::from_millis(500);
-/// The most changed objects that are gathered.
+/// The number of pending objects above which a batch is written early.
 const GATHERED: usize = 16_384;
-/// The interval when there is nothing to flush.
+/// The wakeup interval when there is nothing to flush.
 const IDLE: Duration = Duration::from_secs(3600);
 
 enum Job {
     Delta(Delta),
-    /// Everything, from the state at that time.
+    /// Rewrite the copy from the full current state.
     All,
     Close(std::sync::mpsc::Sender<()>),
 }
 
-/// Whether sled still answers and works.
+/// Tracks whether sled has failed or is hanging.
 struct Health {
     dir: PathBuf,
-    /// When the current call to sled began.
+    /// The start time of the sled call in progress.
     calling: Mutex<Option<Instant>>,
     failed: AtomicBool,
 }
@@ -60,7 +61,7 @@ impl Health {
         self.failed.load(Ordering::Acquire)
     }
 
-    /// Abandons the copy. Logged once.
+    /// Abandons the copy, and logs the first failure.
     fn fail(&self, why: &str) {
         if self.failed.swap(true, Ordering::AcqRel) {
             return;
@@ -75,7 +76,7 @@ impl Health {
     }
 }
 
-/// The writer behind the copy.
+/// A handle to the thread that writes the copy.
 pub struct Copy {
     jobs: SyncSender<Job>,
     behind: Arc<AtomicBool>,
@@ -83,34 +84,34 @@ pub struct Copy {
     thread: Mutex<Option<std::thread::JoinHandle<()>>>,
 }
 
-/// Returns the whole state when the copy must be rebuilt.
+/// A callback that returns the full state when the copy must be rewritten.
 pub type Whole = Arc<dyn Fn() -> Applied + Send + Sync>;
 
 impl Copy {
     /// Queues the changes of an apply. Never blocks.
     pub fn note(&self, delta: Delta) {
         if self.behind.load(Ordering::Acquire) || self.health.has_failed() {
-            return; // everything is going to be copied, or nothing any more
+            return; // a full rewrite is pending, or the copy is abandoned
         }
         if let Err(TrySendError::Full(_)) = self.jobs.try_send(Job::Delta(delta)) {
             self.behind.store(true, Ordering::Release);
         }
     }
 
-    /// The whole state was replaced.
+    /// Requests a full rewrite after the entire state was replaced.
     pub fn note_all(&self) {
         self.behind.store(true, Ordering::Release);
-        let _ = self.jobs.try_send(Job::All); // when the queue is full, its reader finds the mark
+        let _ = self.jobs.try_send(Job::All); // if the queue is full, the writer will see the flag
     }
 
-    /// Writes and flushes what is queued, and ends the writer. A writer that does not answer is left running.
+    /// Writes and flushes the queued changes, then stops the writer. A hung writer is left running.
     pub fn close(&self) {
         self.close_within(CLOSES);
     }
 
-    pub(super) fn close_within(&self, patience: Duration) {
+    pub(super) fn close_within(&self, timeout: Duration) {
         let Some(thread) = self.thread.lock().take() else { return };
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let (done, wait) = std::sync::mpsc::channel();
         let mut close = Job::Close(done);
         while let Err(TrySendError::Full(back)) = self.jobs.try_send(close) {
@@ -129,17 +130,17 @@ impl Copy {
     }
 }
 
-/// Starts the writer. `fresh`: everything must be written. `keep`, the lock of the directory, lives as long as the
-/// writer.
+/// Starts the writer thread. If `fresh` is set, the full state is written first. `keep` holds the directory lock for as
+/// long as the writer runs.
 pub fn start(
     stored: Stored,
     dir: &Path,
-    whole: Whole,
+    full_state: Whole,
     fresh: bool,
     keep: Arc<dyn std::any::Any + Send + Sync>,
 ) -> Result<Copy, StartError> {
     let (jobs, queue) = sync_channel(QUEUE);
-    let behind = Arc::new(AtomicBool::new(fresh));
+    let needs_rewrite = Arc::new(AtomicBool::new(fresh));
     let (calling, failed) = (Mutex::default(), AtomicBool::new(false));
     let health = Arc::new(Health { dir: dir.join(DIR), calling, failed });
     let mut writer = Writer {
@@ -147,8 +148,8 @@ pub fn start(
         sums: stored.sums,
         upto: None,
         gathered: None,
-        whole,
-        behind: behind.clone(),
+        whole: full_state,
+        behind: needs_rewrite.clone(),
         health: health.clone(),
     };
     let run = move || {
@@ -160,10 +161,10 @@ pub fn start(
         .name("applied".into())
         .spawn(run)
         .map_err(StartError::io(dir))?;
-    Ok(Copy { jobs, behind, health, thread: Mutex::new(Some(thread)) })
+    Ok(Copy { jobs, behind: needs_rewrite, health, thread: Mutex::new(Some(thread)) })
 }
 
-/// The changes of several applies.
+/// The merged changes of several applies.
 #[derive(Default)]
 struct Gathered {
     membership: StoredMembership,
@@ -173,9 +174,9 @@ struct Gathered {
 struct Writer {
     db: Option<sled::Db>,
     sums: Sums,
-    /// The last entry whose changes were written or gathered. Older changes in the queue are obsolete.
+    /// The last entry whose changes are written or pending. Older deltas in the queue are obsolete.
     upto: Option<LogId>,
-    /// What is not written yet.
+    /// The changes that are not written yet.
     gathered: Option<Gathered>,
     whole: Whole,
     behind: Arc<AtomicBool>,
@@ -184,11 +185,11 @@ struct Writer {
 
 impl Writer {
     fn run(&mut self, queue: &Receiver<Job>) {
-        // When the changes since the last flush must be written and flushed.
-        let mut due: Option<Instant> = None;
+        // The deadline for writing and flushing the pending changes.
+        let mut flush_at: Option<Instant> = None;
         loop {
             if self.behind.load(Ordering::Acquire) {
-                // Changes in the queue are older than the state that is copied now.
+                // The queued deltas are older than the state that is about to be copied.
                 let mut closing = None;
                 while let Ok(job) = queue.try_recv() {
                     if let Job::Close(done) = job {
@@ -207,9 +208,10 @@ impl Writer {
                     return;
                 }
             }
-            let wait = due.map_or(IDLE, |due| due.saturating_duration_since(Instant::now()));
+            let wait = flush_at
+                .map_or(IDLE, |flush_at| flush_at.saturating_duration_since(Instant::now()));
             if wait.is_zero() {
-                due = None;
+                flush_at = None;
                 self.attempt(Self::write);
                 self.attempt(Self::flush);
                 continue;
@@ -217,7 +219,7 @@ impl Writer {
             match queue.recv_timeout(wait) {
                 Ok(Job::Delta(delta)) => {
                     self.gather(delta);
-                    due.get_or_insert_with(|| Instant::now() + FLUSH);
+                    flush_at.get_or_insert_with(|| Instant::now() + FLUSH);
                 }
                 Ok(Job::All) | Err(RecvTimeoutError::Timeout) => {}
                 Ok(Job::Close(done)) => {
@@ -232,37 +234,37 @@ impl Writer {
         }
     }
 
-    /// After an error nothing is written any more.
-    fn attempt(&mut self, what: impl FnOnce(&mut Self) -> Result<(), CopyError>) {
+    /// Runs a sled operation and catches errors and panics. After a failure, nothing more is written.
+    fn attempt(&mut self, operation: impl FnOnce(&mut Self) -> Result<(), CopyError>) {
         if self.db.is_none() {
             return;
         }
         *self.health.calling.lock() = Some(Instant::now());
-        let done = catch_unwind(AssertUnwindSafe(|| what(self)));
+        let done = catch_unwind(AssertUnwindSafe(|| operation(self)));
         *self.health.calling.lock() = None;
         if let Err(error) = done.unwrap_or(Err(CopyError::WritePanicked)) {
             self.health.fail(&error.to_string());
         }
         if self.health.has_failed() {
-            // Not dropped: that would flush, and wait for a thread that has ended.
+            // Leak the database, because dropping it would flush and wait for a thread that has exited.
             std::mem::forget(self.db.take());
         }
     }
 
     fn gather(&mut self, delta: Delta) {
         if delta.last <= self.upto {
-            return; // in the copy already, since it was made again from a later state
+            return; // already included by a rewrite from a later state
         }
         self.upto = delta.last;
-        let gathered = self.gathered.get_or_insert_default();
-        gathered.membership = delta.membership;
-        gathered.objects.extend(delta.objects);
-        if gathered.objects.len() > GATHERED {
+        let pending = self.gathered.get_or_insert_default();
+        pending.membership = delta.membership;
+        pending.objects.extend(delta.objects);
+        if pending.objects.len() > GATHERED {
             self.attempt(Self::write);
         }
     }
 
-    /// Writes what was gathered.
+    /// Writes the pending changes.
     fn write(&mut self) -> Result<(), CopyError> {
         let Some(Gathered { membership, objects }) = self.gathered.take() else { return Ok(()) };
         let mut batch = sled::Batch::default();
@@ -291,11 +293,11 @@ impl Writer {
         self.apply(batch)
     }
 
-    /// Adds the pieces of an object to the batch, replacing its old ones.
+    /// Adds the chunks of an object to the batch, replacing its old chunks.
     fn put(&mut self, batch: &mut sled::Batch, key: &[u8], value: Option<&[u8]>) {
         let count = value.map_or(0, |value| put(batch, key, value));
-        for piece in count..self.sums.set(key, value) {
-            batch.remove(piece_key(key, piece));
+        for chunk_index in count..self.sums.set(key, value) {
+            batch.remove(piece_key(key, chunk_index));
         }
     }
 

@@ -1,19 +1,20 @@
 //! The Raft log and the vote, stored in their own segment log.
 //!
-//! Raft index `i` is offset `i + 1` of partition 0_0 (offsets begin at 1). Records: `Entry` (body: the entry), `Vote`
-//! (the vote), `Truncate` (entries above the offset are void), `Purge` (entries up to the offset are deleted; body: the
-//! id of the last one), `Note` (the commit index of the group).
+//! Raft index `i` is stored at offset `i + 1` of partition 0_0, because offsets start at 1. The record kinds are
+//! `Entry` (body: the entry), `Vote` (body: the vote), `Truncate` (invalidates the entries above the offset), `Purge`
+//! (deletes the entries up to the offset; body: the ID of the last one) and `Note` (body: the commit index).
 //!
 //! **Invariants**
-//! * A vote and every entry are synced before the library gets the confirmation. All writes come from the one core
+//! * Votes and entries are synced before they are acknowledged to openraft. All writes come from openraft's single core
 //!   task, so votes and entries keep their order (O17).
 //! * The checkpoint of each segment holds the vote, the last purged id and the commit index, so deleting a segment
 //!   never loses them. A purge is synced before a segment is deleted.
-//! * A purge is written only when a snapshot on disk covers the purged entries. The library asks for it right after the
-//!   installation of a snapshot, without waiting for the end of that. Until then the purge is *owed*, and no entry is
-//!   appended.
-//! * A log that ends before the snapshot is restarted behind it when it is opened: the process ended between the two.
-//! * Memory holds the position of each entry, and the last few entries themselves.
+//! * A purge is written only once a snapshot on disk covers the purged entries. openraft requests the purge right after
+//!   it starts installing a snapshot, without waiting for the installation to finish. Until then the purge is
+//!   *pending*, and no entry is appended.
+//! * If the log ends before the snapshot when it is opened, the process exited between installing and purging, and the
+//!   log is restarted after the snapshot.
+//! * The position of every entry is kept in memory, and the most recent entries are cached.
 //! * The commit index is a hint (O14): it is written with the next append and never synced for its own sake.
 
 #[cfg(test)]
@@ -51,7 +52,7 @@ use tail::Tail;
 /// The only partition of this log.
 const PARTITION: PartitionKey =
     PartitionKey { tid: stela_types::ids::TableId(0), pid: stela_types::ids::PartitionId(0) };
-/// The most bytes of entries that are returned at once, which one message to a follower carries.
+/// The maximum size of the entries returned by one limited read, which become one message to a follower.
 const READ: usize = 512 << 10;
 
 /// The reason why the commands of a range of log entries cannot be read.
@@ -60,7 +61,7 @@ pub enum ReadBatchesError {
     /// The log cannot be read.
     #[error(transparent)]
     Storage(Box<StorageError>),
-    /// The log does not contain the whole range.
+    /// The log does not contain the entire range.
     #[error("entries {first} to {last} are not all in the log")]
     Missing {
         /// The index of the first requested entry.
@@ -84,31 +85,31 @@ struct Inner {
     batch: usize,
     tail: Mutex<Tail>,
     covered: Covered,
-    /// A purge that waits for the snapshot that covers it.
+    /// A purge that is waiting for the snapshot that covers it.
     owed: Mutex<Option<LogId>>,
-    /// Whether the library waits for the sync of an append.
+    /// Whether openraft is waiting for an append to be synced.
     is_appending: watch::Sender<bool>,
-    /// The lock of the directory, which is dropped after the log.
+    /// The directory lock, which is dropped after the log.
     _keep: Arc<dyn Any + Send + Sync>,
 }
 
-/// Both ends of the log when it was opened.
+/// The bounds of the log.
 #[derive(Clone, Copy, Debug)]
 pub struct Ends {
     /// The last entry that was purged.
     pub purged: Option<LogId>,
     /// The last entry, or the last purged one if the log is empty.
     pub last: Option<LogId>,
-    /// Neither a vote nor an entry was ever written.
+    /// Whether neither a vote nor an entry has ever been written.
     pub pristine: bool,
 }
 
 impl LogStore {
-    /// Opens or creates the log in `dir`, behind the snapshot that `covered` names. If a sync fails, `on_fatal` ends
-    /// the process. `keep` lives as long as anything is written.
+    /// Opens or creates the log in `dir`, continuing after the snapshot that `covered` reports. `on_fatal` is called if
+    /// a sync fails, and must stop the process. `keep` is held for as long as the log can write.
     ///
     /// # Errors
-    /// The log cannot be opened, or is incomplete.
+    /// Fails if the log cannot be opened, or is corrupt or incomplete.
     pub fn open(
         disk: Disk,
         dir: &Path,
@@ -120,14 +121,15 @@ impl LogStore {
         let options = Options { segment_bytes, ..Options::default() };
         let (log, recovery) =
             Log::open(disk, dir, options, on_fatal).map_err(|e| StartError::Log(e.to_string()))?;
-        let damaged = |what: String| StartError::Damaged { dir: dir.to_owned(), what };
+        let corrupt = |what: String| StartError::Damaged { dir: dir.to_owned(), what };
         let mut tail = Tail::default();
         if let Some(blob) = &recovery.checkpoint {
-            tail.restore(blob).map_err(|e| damaged(e.to_string()))?;
+            tail.restore(blob).map_err(|e| corrupt(e.to_string()))?;
         }
-        // Both votes and entries may be lost, so any damage is an error. Another member has everything.
+        // Corruption may have destroyed votes or entries, so it is always an error. The other members still have the
+        // data.
         if let Some(damage) = recovery.damage.first() {
-            return Err(damaged(format!(
+            return Err(corrupt(format!(
                 "its log is damaged at byte {}, in {}: {}",
                 damage.at,
                 damage.path.display(),
@@ -138,7 +140,7 @@ impl LogStore {
         loop {
             let at = walk.position();
             let Some(record) = walk.next() else { break };
-            tail.replay(&record, at).map_err(|e| damaged(e.to_string()))?;
+            tail.replay(&record, at).map_err(|e| corrupt(e.to_string()))?;
         }
         let follows = match (tail.entries.front(), tail.purged) {
             (Some(first), Some(purged)) => first.id.index == purged.index + 1,
@@ -146,17 +148,17 @@ impl LogStore {
             (None, _) => true,
         };
         if !follows {
-            return Err(damaged("its log misses entries behind the last purge".into()));
+            return Err(corrupt("its log misses entries behind the last purge".into()));
         }
         if let Some(committed) = tail.committed {
-            // The hint may be ahead of the entries on this disk. Then it counts up to the last of them only.
+            // The hint may be ahead of the entries on this disk, so cap it at the last entry.
             tail.committed = Some(committed.min(tail.last().unwrap_or(committed)));
         }
         tail.noted = tail.committed;
         log.set_checkpoint(tail.checkpoint());
         let batch = usize::try_from(segment_bytes / 2).unwrap_or(usize::MAX);
         let ends_before = |snapshot: &LogId| !tail.is_pristine() && tail.last() < Some(*snapshot);
-        let behind = (*covered.borrow()).filter(ends_before);
+        let newer_snapshot = (*covered.borrow()).filter(ends_before);
         let (tail, owed) = (Mutex::new(tail), Mutex::new(None));
         let opened = Self {
             inner: Arc::new(Inner {
@@ -169,47 +171,48 @@ impl LogStore {
                 _keep: keep,
             }),
         };
-        if let Some(snapshot) = behind {
+        if let Some(snapshot) = newer_snapshot {
             opened.write_purge(snapshot).map_err(StartError::io(dir))?;
         }
         Ok(opened)
     }
 
-    /// Whether the library waits for the sync of an append.
+    /// Subscribes to whether openraft is waiting for an append to be synced.
     pub(super) fn watch_appending(&self) -> watch::Receiver<bool> {
         self.inner.is_appending.subscribe()
     }
 
-    /// A process that starts leads nothing, even if the process before it on this disk led. Otherwise the library would
-    /// continue in that term without an entry of its own in it, and answer reads at the last noted commit index, which
-    /// may be below what was acknowledged. So the old leadership counts as a lost candidacy. Votes still only grow.
-    /// That of another nameserver may have ended, too. Its next message shows whether it still leads.
+    /// Marks the stored vote as uncommitted, so that a restarted process does not resume its earlier leadership.
+    /// Otherwise openraft would continue in that term without a new entry of its own, and serve reads at the stored
+    /// commit index, which may be below what was acknowledged. The old leadership thus counts as a lost candidacy, and
+    /// votes still only increase. The same applies to a vote for another nameserver, whose next message shows whether
+    /// it still leads.
     pub fn forget_leadership(&self) {
         if let Some(vote) = &mut self.inner.tail.lock().vote {
             vote.committed = false;
         }
     }
 
-    /// The last entry that the log notes as committed.
+    /// Returns the last entry that the log records as committed.
     #[must_use]
     pub fn committed(&self) -> Option<LogId> {
         self.inner.tail.lock().committed
     }
 
-    /// The vote that this member holds. It may not be on disk yet.
+    /// Returns this member's current vote, which may not be on disk yet.
     #[must_use]
     pub fn vote(&self) -> Option<Vote> {
         self.inner.tail.lock().vote
     }
 
-    /// Its first and last entry.
+    /// Returns the bounds of the log.
     #[must_use]
     pub fn ends(&self) -> Ends {
         let tail = self.inner.tail.lock();
         Ends { purged: tail.purged, last: tail.last(), pristine: tail.is_pristine() }
     }
 
-    /// Undoes a purge that no snapshot covers, if the purged entries are still there.
+    /// Undoes a purge that no snapshot covers, if the purged entries still exist. Returns whether it was undone.
     #[must_use]
     pub fn take_back_purge(&self) -> bool {
         let mut tail = self.inner.tail.lock();
@@ -218,7 +221,7 @@ impl LogStore {
         taken_back
     }
 
-    /// The id of the entry at `index`, if it is in the log.
+    /// Returns the ID of the entry at `index`, if it is in the log.
     #[must_use]
     pub fn id_at(&self, index: u64) -> Option<LogId> {
         let tail = self.inner.tail.lock();
@@ -228,10 +231,10 @@ impl LogStore {
         tail.position_of(index).map(|at| tail.entries[at].id)
     }
 
-    /// The commands of the entries from `first` to `last`, each batch with its index.
+    /// Returns the command batches of the entries from `first` to `last`, each with its index.
     ///
     /// # Errors
-    /// Some of them are missing or cannot be read.
+    /// Fails if any of the entries is missing or unreadable.
     pub fn batches(
         &self,
         first: u64,
@@ -252,13 +255,13 @@ impl LogStore {
         Ok(found.iter().filter_map(batch).collect::<Result<_, _>>()?)
     }
 
-    /// How long its syncs took.
+    /// Returns the histogram of sync latencies.
     #[must_use]
     pub fn sync_times(&self) -> stela_common::metrics::Histogram {
         self.inner.log.sync_times()
     }
 
-    /// Its size on disk, bytes.
+    /// Returns the size of the log on disk, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.inner.log.size().bytes
@@ -267,7 +270,7 @@ impl LogStore {
     /// Closes the log cleanly.
     ///
     /// # Errors
-    /// The disk refused.
+    /// Fails if the log cannot be written or synced.
     pub fn close(&self) -> io::Result<()> {
         self.inner.log.close()
     }
@@ -297,10 +300,10 @@ impl LogStore {
             .map_err(|_| io::Error::other("the log has stopped"))
     }
 
-    /// Writes the owed purge once a snapshot covers it. Everything that is written afterwards relies on it.
+    /// Waits until a snapshot covers the pending purge, then writes the purge. All later writes depend on it.
     ///
     /// # Errors
-    /// The disk refused, or nothing is left that could store that snapshot.
+    /// Fails on a disk error, or if the snapshot store was closed before storing that snapshot.
     async fn settle(&self) -> io::Result<()> {
         let Some(upto) = *self.inner.owed.lock() else { return Ok(()) };
         let mut covered = self.inner.covered.clone();
@@ -331,7 +334,7 @@ impl LogStore {
         Ok(())
     }
 
-    /// Deletes the segments that hold only purged entries. The purge is synced.
+    /// Deletes the segments that contain only purged entries. The purge record must already be synced.
     fn give_back(&self) -> io::Result<()> {
         let keep = self.inner.tail.lock().entries.front().map(|s| s.at);
         self.inner.log.purge(keep.unwrap_or_else(|| self.inner.log.end()))
@@ -375,9 +378,9 @@ impl LogStore {
                 })
                 .count()
                 .max(1);
-            let part: Vec<(Entry, [&[u8]; 1])> =
+            let batch: Vec<(Entry, [&[u8]; 1])> =
                 rest.drain(..count).map(|(e, b)| (e, [b])).collect();
-            let mut records: Vec<NewRecord<'_>> = part
+            let mut records: Vec<NewRecord<'_>> = batch
                 .iter()
                 .map(|(e, body)| NewRecord {
                     kind: Kind::Entry,
@@ -391,7 +394,7 @@ impl LogStore {
             records.extend(note_record.take());
             let appended = self.inner.log.append(&records).map_err(io::Error::other)?;
             drop(records);
-            for ((entry, [body]), at) in part.into_iter().zip(appended.positions.iter()) {
+            for ((entry, [body]), at) in batch.into_iter().zip(appended.positions.iter()) {
                 tail.push(entry.log_id, *at, Some((entry, body.len())));
             }
         }
@@ -403,17 +406,17 @@ impl LogStore {
         if let Some((entry, _)) = &slot.entry {
             return Ok(entry.clone());
         }
-        let wrong = |e: String| {
+        let read_error = |e: String| {
             StorageError::from(StorageIOError::read_log_at_index(
                 slot.id.index,
                 &io::Error::other(e),
             ))
         };
-        let record = self.inner.log.read(slot.at).map_err(|e| wrong(e.to_string()))?;
+        let record = self.inner.log.read(slot.at).map_err(|e| read_error(e.to_string()))?;
         let entry = codec::entry_from(Bytes::copy_from_slice(record.body()))
-            .map_err(|e| wrong(e.to_string()))?;
+            .map_err(|e| read_error(e.to_string()))?;
         if entry.log_id != slot.id {
-            return Err(wrong(format!(
+            return Err(read_error(format!(
                 "the log holds {} at the place of {}",
                 entry.log_id, slot.id
             )));
@@ -488,10 +491,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             tail.vote = Some(*vote);
             tail.checkpoint()
         };
-        let wrong = |e: io::Error| StorageIOError::write_vote(&e);
-        self.write(Kind::Vote, 0, vote.leader_id.term, &body).map_err(wrong)?;
+        let write_error = |e: io::Error| StorageIOError::write_vote(&e);
+        self.write(Kind::Vote, 0, vote.leader_id.term, &body).map_err(write_error)?;
         self.inner.log.set_checkpoint(blob);
-        self.synced().await.map_err(wrong)?;
+        self.synced().await.map_err(write_error)?;
         Ok(())
     }
 
@@ -536,18 +539,19 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// Purges at once if a snapshot covers the entries, else before the next entry. Meanwhile the core answers the
-    /// leader.
+    /// Purges immediately if a snapshot covers the entries, and otherwise before the next append. Deferring lets the
+    /// core task keep responding to the leader.
     async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
-        let owed = {
-            let mut owed = self.inner.owed.lock();
-            // The purge for an installed snapshot may still be owed, and goes further than one for a snapshot made here.
-            let furthest = owed.filter(|owed| owed.index > upto.index).unwrap_or(upto);
-            *owed = Some(furthest);
+        let purge_upto = {
+            let mut purge_upto = self.inner.owed.lock();
+            // The purge for an installed snapshot may still be pending, and it reaches further than one for a local
+            // snapshot.
+            let furthest = purge_upto.filter(|pending| pending.index > upto.index).unwrap_or(upto);
+            *purge_upto = Some(furthest);
             furthest
         };
         failpoint::pass(|| Some("raft.purge.owed".into()));
-        if reaches(&self.inner.covered.borrow(), &owed) {
+        if reaches(&self.inner.covered.borrow(), &purge_upto) {
             self.settle().await.map_err(|e| StorageIOError::write_logs(&e))?;
         }
         Ok(())

@@ -14,14 +14,14 @@ use super::super::tests::open_log;
 use super::super::types::{Membership, Payload, Peer};
 use super::*;
 
-/// At level 2, the one that brings it.
+/// Returns the batch that activates `level`, or an empty batch for level 1.
 fn batch(level: u32) -> Batch {
     let command = Command::SetLevel { level: Level(level) };
     let commands = vec![Proposal { request: None, now: 1_700_000_000_000, command }];
     if level >= 2 { Batch { commands } } else { Batch::default() }
 }
 
-/// Writes every kind of record, and the checkpoint of a segment behind them, under names.
+/// Writes every kind of record followed by a segment checkpoint, and returns them as named lines.
 async fn write(level: u32) -> String {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open_log(dir.path()).unwrap();

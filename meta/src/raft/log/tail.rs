@@ -1,10 +1,10 @@
-//! The log's index in memory: the position of each entry, the last few entries themselves, and the content of a
-//! segment's checkpoint.
+//! The in-memory index of the Raft log: the position of each entry, a cache of recent entries, and the content of the
+//! segment checkpoint.
 //!
 //! **Invariants**
-//! * It is a function of the records: replaying them gives the same index, whether the oldest segments still exist or
-//!   their checkpoint replaces them.
-//! * The entries are consecutive, and begin behind the last purged one.
+//! * The index is a function of the records. Replaying them gives the same index whether the oldest segments still
+//!   exist or are represented by a checkpoint.
+//! * The entries are consecutive and start right after the last purged one.
 
 use std::collections::VecDeque;
 
@@ -18,7 +18,7 @@ use super::super::codec;
 use super::super::types::{Entry, LogId, Vote};
 use super::PARTITION;
 
-/// Decoded entries that are kept in memory, in bytes of their encoding.
+/// The capacity of the cache of decoded entries, measured by their encoded size.
 const CACHE: usize = 4 << 20;
 
 /// The reason why the log's index cannot be rebuilt from its checkpoint and records.
@@ -34,24 +34,25 @@ pub(super) enum ReplayError {
     Gap { index: u64, previous: u64 },
 }
 
-/// The log's index in memory.
+/// The in-memory index of the log.
 #[derive(Default)]
 pub(super) struct Tail {
     pub(super) entries: VecDeque<Slot>,
-    /// The encoded length of the entries that are kept decoded.
+    /// The total encoded size of the cached entries.
     cached: usize,
-    /// The position of the first of them.
+    /// The position in `entries` of the first cached entry.
     cached_from: usize,
     pub(super) vote: Option<Vote>,
     pub(super) purged: Option<LogId>,
     pub(super) committed: Option<LogId>,
-    /// The commit index that the log holds.
+    /// The commit index last written to the log.
     pub(super) noted: Option<LogId>,
-    /// Entries that a purge beyond the last entry removed, until another entry follows.
+    /// The entries and purge point from before a purge beyond the last entry. They are kept until another entry
+    /// follows, so that the purge can be undone.
     early: Option<(VecDeque<Slot>, Option<LogId>)>,
 }
 
-/// One entry.
+/// The index slot of one entry.
 pub(super) struct Slot {
     pub(super) id: LogId,
     pub(super) at: Position,
@@ -60,7 +61,7 @@ pub(super) struct Slot {
 }
 
 impl Tail {
-    /// Neither a vote nor an entry was ever written.
+    /// Returns whether neither a vote nor an entry has ever been written.
     pub(super) fn is_pristine(&self) -> bool {
         self.vote.is_none() && self.purged.is_none() && self.entries.is_empty()
     }
@@ -97,8 +98,8 @@ impl Tail {
         self.cached_from = self.cached_from.min(self.entries.len());
     }
 
-    /// Removes the entries up to `id`. If the log has another entry in that place, those behind it are void, too: their
-    /// truncation came before the snapshot that covers `id`, and may not have reached the disk.
+    /// Removes the entries up to `id`. If the log has a different entry at that index, the later entries are removed
+    /// too: their truncation preceded the snapshot that covers `id`, but may not have reached the disk.
     pub(super) fn purge(&mut self, id: LogId) {
         if self.position_of(id.index).is_some_and(|at| self.entries[at].id != id) {
             self.truncate(id.index);
@@ -114,14 +115,15 @@ impl Tail {
         }
     }
 
-    /// Undoes a purge beyond the last entry. The first released version wrote it before the snapshot that covers it.
+    /// Undoes a purge beyond the last entry. The first released version wrote such purges before the covering snapshot
+    /// was stored.
     pub(super) fn take_back_purge(&mut self) -> bool {
         let Some((entries, purged)) = self.early.take() else { return false };
         (self.entries, self.purged) = (entries, purged);
         true
     }
 
-    /// The checkpoint at the beginning of each new segment.
+    /// Encodes the checkpoint that starts each new segment.
     pub(super) fn checkpoint(&self) -> Vec<u8> {
         let id = |id: &Option<LogId>| pb::SnapshotMeta {
             last: id.as_ref().map(codec::log_id),
@@ -145,7 +147,8 @@ impl Tail {
         Ok(())
     }
 
-    /// The log writes something about this entry, so an earlier purge of it had been undone.
+    /// Undoes the last purge if it covers `index`. A later record about a purged entry shows that the purge had been
+    /// undone.
     fn touch(&mut self, index: u64) {
         if self.purged.is_some_and(|purged| index <= purged.index) {
             self.take_back_purge();

@@ -1,8 +1,8 @@
-//! Nameservers stop, and return on images of their directories that were made at any time, singly and together. Leaders
-//! are elected by Raft's rules and by those of [`witnesses`](crate::raft::witnesses).
+//! A simulation in which nameservers stop and restart from disk snapshots of any age, alone or together. Leaders are
+//! elected by the rules of Raft and of [`witnesses`](crate::raft::witnesses).
 //!
-//! Invariant: whoever is elected has every committed entry, as long as one tablet runs. And as soon as a majority runs,
-//! and one of it has everything, it is elected.
+//! Invariant: every elected leader has all committed entries, as long as one tablet is running. Once a majority is
+//! running and one of them has all entries, that one is elected.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::raft::witnesses::{Known, Situation};
 
 /// The time between two steps.
 const STEP: Duration = Duration::from_millis(100);
-/// After so many steps a tablet that finds no leader has been at every nameserver.
+/// The number of steps in which a tablet searching for a leader contacts every nameserver.
 const ROUND: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,11 +23,11 @@ enum Rule {
     Right,
     /// Only Raft's own rules.
     NoWitnesses,
-    /// Tablets are not asked.
+    /// Tablets are not used as witnesses.
     NoTablets,
 }
 
-/// An entry: its id, and a number that no other entry has.
+/// An entry: its ID and a unique payload.
 type Entry = (LogId, usize);
 
 #[derive(Clone, Default)]
@@ -59,7 +59,7 @@ struct Group {
     servers: Vec<Server>,
     leader: Option<usize>,
     committed: Vec<Entry>,
-    /// The term and the index that the tablets know.
+    /// The term and index of the latest decision that the tablets have received.
     told: (u64, u64),
 }
 
@@ -110,7 +110,7 @@ impl Group {
         }
     }
 
-    /// Every nameserver asks the others, and the tablets look for a leader.
+    /// Lets every nameserver poll the others, and the tablets search for a leader.
     fn ask(&mut self) {
         let up = self.up();
         let last: Vec<Option<LogId>> = self.servers.iter().map(|s| s.disk.last()).collect();
@@ -126,7 +126,7 @@ impl Group {
         }
     }
 
-    /// Whether that one lets the owner of a log that ends with `last` lead.
+    /// Returns whether server `at` accepts a candidate whose log ends with `last`.
     fn agrees(&self, at: usize, last: Option<LogId>) -> bool {
         let server = &self.servers[at];
         let others = (0..self.servers.len()).filter(|other| *other != at);
@@ -138,7 +138,8 @@ impl Group {
         self.rule == Rule::NoWitnesses || server.known.objection(last, &now).is_none()
     }
 
-    /// One of those that run stands for election. Returns whether it was right to elect it, if it was.
+    /// Lets a random running server stand for election. Returns `false` if it was elected without having all committed
+    /// entries.
     fn elect(&mut self) -> bool {
         let up = self.up();
         let Some(at) = up.get(self.random.random_range(0..self.servers.len())).copied() else {
@@ -148,7 +149,7 @@ impl Group {
         if !self.agrees(at, last) {
             return true;
         }
-        // After a start, terms begin with the time.
+        // After a restart, terms are seeded with the time.
         let term = self.servers[at].disk.vote.0.max(self.step as u64) + 1;
         let vote = (term, at as u64);
         let grants = |voter: &usize| {
@@ -197,7 +198,7 @@ impl Group {
         }
     }
 
-    /// Returns whether everybody who was elected had everything.
+    /// Runs one step. Returns `false` if a leader was elected without all committed entries.
     fn go_on(&mut self) -> bool {
         self.step += 1;
         match self.leader {
@@ -212,7 +213,7 @@ impl Group {
         }
     }
 
-    /// Returns the step at which somebody was elected who lacked something.
+    /// Runs the simulation. The error is the step at which a leader was elected without all committed entries.
     fn run(&mut self) -> Result<(), usize> {
         for _ in 0..300 {
             if self.random.random_bool(0.15) {
