@@ -1,8 +1,8 @@
 //! The commit set (R6): the replicas that must acknowledge a write.
 //!
-//! Invariants: it has every member of every in-sync set that the meta group may have decided by now, as far as the
-//! leader can know: the last known set, and the proposed one whose outcome is unknown. So every replica that may be
-//! elected has every acknowledged write. A member is one run of its process (R8).
+//! Invariants: the commit set contains every member of every in-sync set that the meta group may have decided by now:
+//! the last known set, and the proposed set whose outcome is unknown. Every electable replica therefore has every
+//! acknowledged write. A member is one incarnation of a tablet (R8).
 
 use stela_types::ids::TabletId;
 use stela_types::wire::Member;
@@ -14,7 +14,7 @@ use crate::mutations::Mutations;
 pub(crate) enum Proposed {
     /// A replica is added.
     Addition(Vec<Member>),
-    /// A replica is removed, or marked because it lost entries that it had acknowledged.
+    /// A replica is removed, or marked as untrusted because it lost entries that it had acknowledged.
     Removal(Vec<Member>),
 }
 
@@ -34,7 +34,7 @@ pub(crate) struct CommitSet {
 }
 
 impl CommitSet {
-    /// The commit set of the leader `me`, from the last known set and the proposed one.
+    /// Builds the commit set of the leader `me` from the last decided in-sync set and the pending proposal.
     pub(crate) fn new<V: Mutations>(
         me: TabletId,
         decided: &[Member],
@@ -60,7 +60,7 @@ impl CommitSet {
         &self.others
     }
 
-    /// The member on that tablet.
+    /// Returns the member on `tablet`, if any.
     pub(crate) fn member(&self, tablet: TabletId) -> Option<&Member> {
         self.others.iter().find(|m| m.tablet == tablet)
     }

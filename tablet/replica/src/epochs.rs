@@ -1,9 +1,10 @@
-//! The epochs of a replica's entries: at which offset each epoch began.
+//! The epoch history of a log: the offset at which each epoch starts, like Kafka's leader epoch cache.
 //!
-//! Invariants: first offsets ascend, and so do epochs in a log that follows the rules. An epoch without entries does
-//! not appear. If two logs have the same epoch at an offset, they are equal up to there: an epoch has one leader, which
-//! assigns each offset once, and a record is only appended behind one that matches (R5). So the common point of two
-//! logs can be found from two short lists.
+//! Invariants: first offsets ascend, and so do the epochs of a valid log. Epochs without entries are omitted.
+//!
+//! If two logs have the same epoch at an offset, they are identical up to that offset, because an epoch has one leader,
+//! which assigns each offset once, and a record is only appended after a matching one (R5). The common point of two
+//! logs can therefore be found from their histories alone.
 
 use stela_types::ids::{Epoch, Offset};
 
@@ -12,20 +13,20 @@ use stela_types::ids::{Epoch, Offset};
 pub struct Epochs(Vec<(Epoch, Offset)>);
 
 impl Epochs {
-    /// Entries from `first` on have that epoch.
+    /// Records that `epoch` starts at the offset `first`.
     pub fn push(&mut self, epoch: Epoch, first: Offset) {
         debug_assert!(self.0.last().is_none_or(|(_, f)| *f < first), "first offsets ascend");
         self.0.push((epoch, first));
     }
 
-    /// The last entry, `offset`, has that epoch.
+    /// Records that an entry of `epoch` was appended at `offset`.
     pub fn appended(&mut self, epoch: Epoch, offset: Offset) {
         if self.0.last().is_none_or(|(e, _)| *e != epoch) {
             self.push(epoch, offset);
         }
     }
 
-    /// Entries behind `to` are void.
+    /// Removes the epochs that start after `to`.
     pub fn truncate(&mut self, to: Offset) {
         let keep = self.0.partition_point(|(_, first)| *first <= to);
         self.0.truncate(keep);
@@ -37,10 +38,10 @@ impl Epochs {
         self.0.last().copied()
     }
 
-    /// The epoch of an entry that is in the log; 0 before the first.
+    /// Returns the epoch of the entry at `offset`, or epoch 0 before the first entry.
     #[must_use]
     pub fn epoch_at(&self, offset: Offset) -> Epoch {
-        // Nearly always it is the last epoch.
+        // Fast path: the offset is almost always in the last epoch.
         match self.0.last() {
             Some((epoch, first)) if *first <= offset => return *epoch,
             _ => {}
@@ -60,13 +61,13 @@ impl Epochs {
         self.0.len()
     }
 
-    /// Whether there is no entry.
+    /// Returns whether the history has no epochs.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The last entry that two logs have in common (R4): the highest offset that both have, with the same epoch.
+    /// Returns the last offset that two logs share: the highest one at which both have an entry of the same epoch (R4).
     #[must_use]
     pub fn common_point(&self, last: Offset, other: &Self, other_last: Offset) -> Offset {
         let (mut mine, mut others) = (self.0.as_slice(), other.0.as_slice());
@@ -82,7 +83,7 @@ impl Epochs {
             if epoch == other_epoch {
                 return end;
             }
-            // From here down to the later of the two first entries, the epochs differ.
+            // The epochs differ from `end` down to the later of the two starts, so skip that range.
             let first = (*first).max(*other_first);
             end = Offset(first.0.saturating_sub(1));
         }
@@ -90,7 +91,7 @@ impl Epochs {
     }
 }
 
-/// The epochs that have an entry up to `end`.
+/// Returns the epochs that start at or before `end`.
 fn upto(starts: &[(Epoch, Offset)], end: Offset) -> &[(Epoch, Offset)] {
     &starts[..starts.partition_point(|(_, first)| *first <= end)]
 }

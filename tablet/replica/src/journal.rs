@@ -1,8 +1,8 @@
 //! Tracks what a replica has written to its log, and how much of that is on disk.
 //!
-//! Invariants: offsets have no gaps. The number of a write is never used twice in a process. An entry counts as synced
-//! only when its write, or a later one, is reported as synced. [`Journal::settled`] is false until the last epoch start
-//! and the last truncation are on disk (R2, R4), regardless of the table's `sync`.
+//! Invariants: offsets have no gaps. Write numbers are never reused within a process. An entry counts as synced only
+//! when its write, or a later one, is reported as synced. [`Journal::settled`] is false until the latest epoch record
+//! and truncation are synced (R2, R4), regardless of the table's `sync` option.
 
 use std::collections::VecDeque;
 
@@ -19,16 +19,19 @@ pub(crate) struct Journal {
     epoch: Epoch,
     epochs: Epochs,
     last: Offset,
+    /// The number of the latest write.
     written: Write,
+    /// The latest write that is known to be synced.
     done: Write,
+    /// The write of the latest epoch record or truncation.
     awaited: Write,
     synced: Offset,
-    /// Writes of entries that are not known to be synced, each with its last entry.
+    /// The writes that are not known to be synced, each with the offset of its last entry.
     unsynced: VecDeque<(Write, Offset)>,
 }
 
 impl Journal {
-    /// The state of a log when its core is created.
+    /// Creates the journal from the state of the log on disk.
     pub(crate) fn new(stored: Stored) -> Self {
         let Stored { epoch, epochs, last, written, .. } = stored;
         let (synced, unsynced) = match written {
@@ -48,12 +51,12 @@ impl Journal {
         &self.epochs
     }
 
-    /// The last entry.
+    /// The offset of the last entry.
     pub(crate) fn last(&self) -> Offset {
         self.last
     }
 
-    /// The last entry that is stored as the table's `sync` asks: synced, or only written.
+    /// Returns the last offset that is as durable as the table's `sync` option requires: synced, or merely written.
     pub(crate) fn stable<V: Mutations>(&self, sync: Sync) -> Offset {
         match sync {
             Sync::Commit if !V::ACK_BEFORE_SYNC => self.synced,
@@ -66,14 +69,14 @@ impl Journal {
         self.done >= self.awaited
     }
 
-    /// Begins an epoch. Returns the number of its record.
+    /// Enters an epoch. Returns the write number of its record.
     pub(crate) fn store_epoch(&mut self, epoch: Epoch) -> Write {
         self.epoch = self.epoch.max(epoch);
         self.awaited = self.number();
         self.awaited
     }
 
-    /// Cuts the entries behind `to`. Returns the number of the record.
+    /// Truncates the entries after `to`. Returns the write number of the truncation record.
     pub(crate) fn truncate(&mut self, to: Offset) -> Write {
         self.forget(to);
         self.awaited = self.number();
@@ -96,7 +99,7 @@ impl Journal {
         write
     }
 
-    /// The log refused the last entry.
+    /// Removes the last entry, which the log has rejected.
     pub(crate) fn revoke(&mut self, write: Write, offset: Offset) {
         debug_assert_eq!(offset, self.last, "writes are revoked from the end");
         if offset == self.last && self.unsynced.back().is_some_and(|(w, _)| *w == write) {
@@ -105,7 +108,7 @@ impl Journal {
         }
     }
 
-    /// All writes up to this one are on disk.
+    /// Records that all writes up to `write` are synced.
     pub(crate) fn synced(&mut self, write: Write) {
         self.done = self.done.max(write);
         while let Some((_, offset)) = self.unsynced.front().filter(|(w, _)| *w <= write) {
@@ -123,7 +126,7 @@ impl Journal {
         }
     }
 
-    /// The last number that was assigned.
+    /// Returns the number of the latest write.
     #[cfg(test)]
     pub(crate) fn written(&self) -> Write {
         self.written
@@ -202,7 +205,7 @@ mod tests {
         assert_eq!(stable(&j), (4, 4));
     }
 
-    /// A core that is rebuilt after a failed write: what the previous one wrote may not be on disk yet.
+    /// When a core is rebuilt after a failed write, the previous core's writes may not be synced yet.
     #[test]
     fn numbers_go_on_behind_those_of_a_predecessor() {
         let mut j = journal(7);

@@ -1,12 +1,13 @@
-//! Read permits, as a tablet receives and grants them (R11). There is one set for all partitions of a tablet, since one
-//! request and one answer for each pair of tablets cover all of them.
+//! The read permits that a tablet receives and grants (R11). A permit is a follower's promise not to serve as leader
+//! for a short time. Permits are tracked per tablet, because one request and reply between two tablets covers all their
+//! partitions.
 //!
-//! Invariants: a permit is valid from when it was *requested*, and a grant from when it was *given*. So the permit
-//! expires at its holder before it does at the grantor, no matter how long the messages took. Neither time ever
-//! decreases. A closed connection ends the permit. The grant is kept, because its holder may not have noticed.
+//! Invariants: the holder measures a permit from when it was *requested*, and the grantor from when it was *granted*.
+//! The permit therefore expires at the holder first, whatever the message delays. Neither timestamp ever decreases.
+//! Closing a connection ends the permit, but the grantor keeps its record, because the holder may not have noticed.
 //!
-//! A permit alone does not apply to a partition: the [`Replica`](crate::core::Replica) knows whether the follower has
-//! joined that partition on that connection, in the leader's epoch.
+//! A permit applies to a partition only if the follower has joined that partition on the same connection, in the
+//! leader's epoch. The [`Replica`](crate::core::Replica) checks this.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,31 +23,32 @@ pub struct Permits {
     asked: BTreeMap<Conn, Millis>,
     /// When each follower last reported that a large message is still arriving.
     receiving: BTreeMap<Conn, Millis>,
-    /// The last tick.
+    /// The time of the last tick.
     ticked: Millis,
-    /// Since when ticks have been regular.
+    /// The time since which ticks have been regular.
     regular: Millis,
 }
 
 impl Permits {
-    /// The follower has granted the permit that was requested at that time, on this tablet's clock.
-    pub fn granted(&mut self, conn: Conn, asked_at: Millis) {
+    /// Records a permit that was requested at `requested_at`, by this tablet's clock.
+    pub fn granted(&mut self, conn: Conn, requested_at: Millis) {
         let known = self.asked.entry(conn).or_default();
-        *known = asked_at.max(*known);
+        *known = requested_at.max(*known);
     }
 
-    /// The follower is receiving a large message, and grants no permit until its end. This report is not a permit.
+    /// Records that the follower is receiving a large message, during which it cannot grant permits. This is not a
+    /// permit.
     pub fn note_receiving(&mut self, conn: Conn, now: Millis) {
         self.receiving.insert(conn, now);
     }
 
-    /// When the follower on that connection last reported such progress.
+    /// Returns when the follower last reported progress on a large message.
     #[must_use]
     pub fn receiving(&self, conn: Conn) -> Option<Millis> {
         self.receiving.get(&conn).copied()
     }
 
-    /// Time has passed: called regularly. A longer gap is a pause of this process.
+    /// Records a tick. A long gap between ticks means that this process was paused.
     pub fn tick(&mut self, now: Millis, timing: &Timing) {
         if now.since(self.ticked) > timing.replica_lag / 2 {
             self.regular = now;
@@ -54,31 +56,31 @@ impl Permits {
         self.ticked = now;
     }
 
-    /// Since when this process has had regular ticks: before, it could not receive permits.
+    /// Returns the time since which ticks have been regular. Before that, this process could not receive permits.
     #[must_use]
     pub fn regular(&self) -> Millis {
         self.regular
     }
 
-    /// Whether the follower on one of these connections may have fallen silent.
+    /// Returns whether any of these connections lacks a recent permit, so that its follower may be unresponsive.
     pub fn is_any_old(&self, mut conns: impl Iterator<Item = Conn>, timing: &Timing) -> bool {
         let old = |asked| self.ticked.since(asked) >= timing.replica_lag / 4;
         conns.any(|conn| self.asked(conn).is_none_or(old))
     }
 
-    /// The connection is closed.
+    /// Forgets the permits of a closed connection.
     pub fn dropped(&mut self, conn: Conn) {
         self.asked.remove(&conn);
         self.receiving.remove(&conn);
     }
 
-    /// When the latest permit of that connection was requested.
+    /// Returns when the latest permit on `conn` was requested.
     #[must_use]
     pub fn asked(&self, conn: Conn) -> Option<Millis> {
         self.asked.get(&conn).copied()
     }
 
-    /// Whether it is valid now, if permits are valid for that long.
+    /// Returns whether the permit on `conn` is still valid, given that permits last for `length`.
     #[must_use]
     pub fn holds(&self, conn: Conn, now: Millis, length: Duration) -> bool {
         self.asked(conn).is_some_and(|asked| now < asked.plus(length))
@@ -93,7 +95,8 @@ pub struct Grants {
 }
 
 impl Grants {
-    /// For a process that starts now: all grants of the previous process were given before.
+    /// Creates the grants of a process that starts at `start`. The previous process may have granted permits until
+    /// then.
     #[must_use]
     pub fn new(start: Millis) -> Self {
         Self { start, given: BTreeMap::new() }
@@ -105,39 +108,40 @@ impl Grants {
         *known = now.max(*known);
     }
 
-    /// When `peer` got its last grant; the start of the process if it got none since.
+    /// Returns the time of the last grant to `peer`, or the process start time if there has been none.
     #[must_use]
     pub fn last(&self, peer: TabletId) -> Millis {
         self.given.get(&peer).copied().unwrap_or_default().max(self.start)
     }
 
-    /// When the process started.
+    /// Returns the process start time.
     #[must_use]
     pub fn start(&self) -> Millis {
         self.start
     }
 }
 
-/// The permits of one replica to former leaders of its partition, which it must wait out before it leads itself (R11).
+/// The permits that one replica has granted to former leaders of its partition. They must expire before it serves as
+/// leader itself (R11).
 ///
-/// A grant is given to a tablet and covers all replicas that have joined it. For this partition, the last grant counts
-/// that was given *before this replica stopped following*: it sends `Left` before the next grant. That time is recorded
-/// then. Tablets that lead different partitions grant each other permits all the time, so the latest grant would never
-/// be old.
+/// A grant goes to a tablet and covers all replicas that have joined it. For this partition, only the last grant
+/// *before this replica stopped following* matters, because the replica sends `Left` before the next one. The tablet's
+/// latest grant cannot be used instead: tablets that lead different partitions keep granting each other permits, so it
+/// would never expire.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Given {
-    /// The last grant to any leader before the recorded ones.
+    /// An upper bound for the time of any grant that is not recorded individually.
     before: Millis,
     to: Vec<(TabletId, Millis)>,
 }
 
 impl Given {
-    /// Grants before that time are unknown.
+    /// Creates a record that assumes unknown grants until `before`.
     pub(crate) fn since(before: Millis) -> Self {
         Self { before, to: Vec::new() }
     }
 
-    /// The replica does not follow that leader any more. `last_grant` is its last grant.
+    /// Records the last grant to a leader that this replica no longer follows.
     pub(crate) fn left(&mut self, leader: TabletId, last_grant: Millis) {
         match self.to.iter_mut().find(|(tablet, _)| *tablet == leader) {
             Some((_, known)) => *known = last_grant.max(*known),
@@ -145,7 +149,7 @@ impl Given {
         }
     }
 
-    /// The last grant to any leader except the one that has surrendered (R12).
+    /// Returns the time of the last grant, ignoring a leader that has surrendered (R12).
     pub(crate) fn last(&self, surrendered: Option<TabletId>) -> Millis {
         let to = self.to.iter().filter(|(tablet, _)| Some(*tablet) != surrendered);
         to.map(|(_, at)| *at).fold(self.before, Millis::max)

@@ -9,11 +9,11 @@ use stela_types::wire::{Member, View};
 
 use crate::epochs::Epochs;
 
-/// The id of a connection, assigned by the driver of the core and never used twice in a process.
+/// A connection ID. The driver assigns it and never reuses it within a process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Conn(pub u64);
 
-/// The number of a write to this replica's log, from 1. The driver reports the highest one that is synced.
+/// The sequence number of a write to this replica's log, starting at 1. The driver reports the highest synced one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Write(pub u64);
 
@@ -28,25 +28,25 @@ pub struct FollowerStatus {
     pub in_sync: bool,
 }
 
-/// Time limits. The relations between them matter more than the values.
+/// The timeouts of the protocol. Their ratios matter more than their values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {
     /// How long a read permit is valid, from when it was requested (R11).
     pub read_lease: Duration,
-    /// How long the grantor considers it valid: `read_lease * 1.1`.
+    /// How long the grantor treats a permit as valid: `read_lease * 1.1`, to allow for clock drift.
     pub read_lease_grantor: Duration,
     /// A follower that has been behind for longer is removed from the in-sync set.
     pub replica_lag: Duration,
-    /// A proposal without an answer is repeated unchanged after this time.
+    /// The interval at which an unanswered proposal is resent.
     pub propose_again: Duration,
-    /// A follower that keeps writes waiting for longer than this on average is slow; 0: none is.
+    /// The average write delay above which a follower counts as slow. 0 disables the check.
     pub slow_follower: Duration,
-    /// One that has been slow for this long may leave the in-sync set.
+    /// How long a follower must be slow before it may be removed from the in-sync set.
     pub slow_for: Duration,
 }
 
 impl Timing {
-    /// The values of a server without flags.
+    /// The defaults that a server uses unless flags override them.
     pub const REAL: Self = Self {
         read_lease: ms(300),
         read_lease_grantor: ms(330),
@@ -63,45 +63,43 @@ impl Default for Timing {
     }
 }
 
-/// What stays the same for the lifetime of a replica.
+/// The identity and configuration of a replica.
 #[derive(Clone, Debug)]
 pub struct Identity {
     /// The partition.
     pub key: PartitionKey,
     /// This tablet.
     pub tablet: TabletId,
-    /// This run of its process.
+    /// The incarnation of this tablet's process.
     pub incarnation: Incarnation,
     /// The options of the table.
     pub options: Options,
-    /// The time limits.
+    /// The protocol timeouts.
     pub timing: Timing,
 }
 
-/// What a replica's log holds when its core is created. When a process starts, all of it is synced: recovery has
-/// ensured that (R24).
+/// The state of a replica's log when its core is created. At process start, recovery has synced all of it (R24).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Stored {
-    /// The highest epoch that it acted in.
+    /// The highest epoch that the replica has entered.
     pub epoch: Epoch,
-    /// Epochs of its entries.
+    /// The epoch history of the log.
     pub epochs: Epochs,
-    /// The last entry.
+    /// The offset of the last entry.
     pub last: Offset,
     /// A lower bound of the commit offset, from the entries' `commit_lag`.
     pub commit: Offset,
-    /// Entries up to this one are in the snapshot only; later ones are in the log, too. 0: the log has all.
+    /// The entries up to this offset exist only in the snapshot. 0 means that the log is complete.
     pub floor: Offset,
-    /// Entries up to this one are in the snapshot and cannot be cut. Never below `floor`, never above `commit`.
+    /// The entries up to this offset are in the snapshot and cannot be truncated. It lies between `floor` and `commit`.
     pub snapshot: Offset,
-    /// The copy is damaged (R30): it must not lead or count, and is rebuilt from the leader's.
+    /// Whether the replica is corrupt (R30). It must then neither lead nor acknowledge, and is rebuilt from the leader.
     pub damaged: bool,
-    /// The last epoch whose leader lacked entries that are committed here. Up to that epoch this copy must not lead or
-    /// count, and must not be replaced either.
+    /// The last epoch whose leader lacked entries that are committed here. Through that epoch, the replica must not
+    /// lead, acknowledge or be replaced.
     pub contradicted: Option<Epoch>,
-    /// For a core that is rebuilt while its process runs: the last write of the previous core that the log took. New
-    /// numbers continue after it, and nothing above counts as synced until it is reported as synced. 0 when a process
-    /// starts.
+    /// The previous core's last successful write if the core is rebuilt at run time, or 0 at process start. Write
+    /// numbers continue from it, and unless it is 0, no entry counts as synced until a sync is reported.
     pub written: Write,
 }
 
@@ -112,7 +110,7 @@ pub enum Input {
     View(View),
     /// The options of the table have changed.
     Options(Options),
-    /// The tablet's lease from the nameserver is valid until then (R17).
+    /// The tablet's lease from the nameserver is valid until this time (R17).
     MetaLease(Millis),
     /// A stream to a follower is open in both directions. This tablet opened it as leader.
     Connected {
@@ -120,7 +118,7 @@ pub enum Input {
         conn: Conn,
         /// The follower's tablet.
         peer: TabletId,
-        /// The follower's run.
+        /// The follower's incarnation.
         incarnation: Incarnation,
     },
     /// A connection, which either side may have opened, is closed.
@@ -131,12 +129,12 @@ pub enum Input {
         conn: Conn,
         /// The leader's tablet.
         peer: TabletId,
-        /// The leader's run.
+        /// The leader's incarnation.
         incarnation: Incarnation,
         /// The message.
         message: ToFollower,
     },
-    /// A message of a follower.
+    /// A message from a follower.
     FromFollower {
         /// The connection.
         conn: Conn,
@@ -145,24 +143,24 @@ pub enum Input {
     },
     /// All writes up to this one are on disk.
     Synced(Write),
-    /// A snapshot of this copy, up to that entry, is on disk.
+    /// A snapshot of this replica up to this offset is on disk.
     Snapshot(Offset),
-    /// From now on, entries up to this one are in the snapshot only. The snapshot was reported before.
+    /// The log entries up to this offset have been deleted and exist only in the snapshot, which was reported earlier.
     Floor(Offset),
-    /// The answer to the pending proposal. Without an answer there is no input.
+    /// The meta group's reply to the pending proposal. A timeout produces no input.
     Verdict {
         /// The version that the proposal expected.
         expected: Version,
-        /// The set that it proposed, which distinguishes it from an earlier proposal at the same version.
+        /// The proposed set, which distinguishes the proposal from an earlier one for the same version.
         in_sync: Vec<Member>,
-        /// `true`: applied (the new view follows). `false`: it has not taken effect and never will.
+        /// Whether the proposal was applied, in which case a new view follows. Otherwise it will never take effect.
         applied: bool,
     },
     /// Stop admitting writes, let the pending ones commit, then surrender leadership (R12).
     Drain {
         /// The epoch to surrender.
         epoch: Epoch,
-        /// The deadline.
+        /// The time after which the drain is cancelled.
         deadline: Millis,
     },
     /// Time has passed. Needed at least every 50 ms while the replica is not idle.
@@ -172,37 +170,38 @@ pub enum Input {
 /// A message from the leader of a partition to a follower.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ToFollower {
-    /// "I lead in this epoch."
+    /// Announces the sender as the leader, and prompts the follower to send `Hello`.
     Lead {
         /// The epoch.
         epoch: Epoch,
     },
-    /// "Our logs are equal up to this entry: cut what is behind."
+    /// Replies to `Hello` with the last offset that both logs share. The follower truncates its log after it.
     CommonPoint {
         /// The epoch.
         epoch: Epoch,
         /// The nonce of the Hello that it answers.
         nonce: u64,
-        /// The common point.
+        /// The last offset that both logs share.
         offset: Offset,
-        /// The epoch is marked unclean: entries that are known to be committed may be cut.
+        /// Whether there was an unclean election, which allows truncating committed entries.
         unclean: bool,
     },
-    /// "You need a snapshot: my log does not go back to where our logs differ, or your copy is damaged." The follower
-    /// gives up its copy then. So this is sent only to one that is in no in-sync set that may have been decided.
+    /// Replies to `Hello` that the follower needs a snapshot, because the leader's log no longer reaches back to the
+    /// common point or the follower requested a rebuild. The follower then discards its data, so this is only sent to a
+    /// replica that cannot be in the in-sync set.
     NeedSnapshot {
         /// The epoch.
         epoch: Epoch,
         /// The nonce of the Hello that it answers.
         nonce: u64,
-        /// The last entry up to which the logs are equal.
+        /// The last offset that both logs share.
         common: Offset,
-        /// The entry that the snapshot must reach.
+        /// The minimum offset that the snapshot must include.
         offset: Offset,
         /// As in `CommonPoint`.
         unclean: bool,
     },
-    /// Records have arrived; the driver keeps their bytes.
+    /// Log records to append. The driver holds their bytes.
     Records {
         /// The epoch of the leader.
         epoch: Epoch,
@@ -225,29 +224,30 @@ pub enum ToFollower {
 /// A message from a follower to the leader of a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ToLeader {
-    /// "I have synced your epoch; this is my log."
+    /// Describes the follower's log, once it has synced the leader's epoch.
     Hello {
         /// The epoch.
         epoch: Epoch,
-        /// Identifies this joining (R4).
+        /// Identifies this join handshake (R4).
         nonce: u64,
-        /// Epochs of the entries.
+        /// The epoch history of the log.
         history: Epochs,
-        /// The last entry.
+        /// The offset of the last entry.
         last: Offset,
-        /// The copy is damaged, or its snapshot would have to be cut: it asks for a snapshot.
+        /// Requests a snapshot, because the replica is corrupt or diverges inside its own snapshot.
         rebuild: bool,
     },
-    /// "My log equals yours up to this entry" (R3), and it is stored as the table's `sync` asks.
+    /// Confirms that the follower's log matches the leader's up to `offset` (R3), and is as durable as the table's
+    /// `sync` option requires.
     Ack {
         /// The epoch.
         epoch: Epoch,
-        /// The nonce of the joining.
+        /// The nonce of the join handshake.
         nonce: u64,
-        /// The last stored entry.
+        /// The offset of the last durable entry.
         offset: Offset,
     },
-    /// "I do not follow you in this partition any more, since I know of this higher epoch."
+    /// Reports that the replica no longer follows this leader, because it knows of a higher epoch.
     Left {
         /// The higher epoch.
         epoch: Epoch,
@@ -263,12 +263,12 @@ pub enum Output {
         write: Write,
         /// The epoch.
         epoch: Epoch,
-        /// The first offset that can be assigned in it: log end + 1.
+        /// The first offset of the epoch, one past the end of the log.
         first: Offset,
-        /// Whether this replica leads in it.
+        /// Whether this replica is the leader of the epoch.
         leads: bool,
     },
-    /// Save the entries behind `to` to `lost+found` (synced), then write a `Truncate` record (R4).
+    /// Save the entries after `to` to `lost+found` and sync them, then write a `Truncate` record (R4).
     Truncate {
         /// The number of the write.
         write: Write,
@@ -281,81 +281,81 @@ pub enum Output {
         write: Write,
         /// The first index.
         from: usize,
-        /// The index behind the last.
+        /// The exclusive end index.
         to: usize,
     },
     /// Send to a follower.
     SendFollower(Conn, ToFollower),
     /// Send to the leader.
     SendLeader(Conn, ToLeader),
-    /// Ship entries from `from` on over that connection, until `StopShip` or the end of the connection.
+    /// Ship entries over `conn`, starting at `from`, until `StopShip` or until the connection closes.
     Ship {
         /// The connection.
         conn: Conn,
         /// The first entry.
         from: Offset,
-        /// Offset and epoch of the entry before.
+        /// The offset and epoch of the preceding entry.
         prev: (Offset, Epoch),
     },
     /// Stop shipping over that connection.
     StopShip(Conn),
-    /// Fetch a snapshot from the leader. Install it if [`awaits_snapshot`](crate::core::Replica::awaits_snapshot) is
-    /// still true then, and rebuild the core. Repeated until that is done.
+    /// Fetch a snapshot from the leader. If [`awaits_snapshot`](crate::core::Replica::awaits_snapshot) is still true
+    /// when it arrives, install it and rebuild the core. This output is repeated until then.
     FetchSnapshot {
         /// The leader.
         peer: TabletId,
-        /// The leader's run.
+        /// The leader's incarnation.
         incarnation: Incarnation,
-        /// The last entry up to which the logs are equal: later ones must be saved before they are removed (R4).
+        /// The last offset that both logs share. Later entries must be saved before they are removed (R4).
         common: Offset,
-        /// The entry that the snapshot must reach.
+        /// The minimum offset that the snapshot must include.
         offset: Offset,
     },
     /// Propose this set to the meta group (R7).
     Propose {
         /// The epoch.
         epoch: Epoch,
-        /// The version that it changes.
+        /// The partition version that the proposal replaces.
         expected: Version,
         /// The new set.
         in_sync: Vec<Member>,
     },
-    /// Entries up to this one are committed: add them to the index. It never decreases.
+    /// Apply the entries up to this offset, which are now committed.
     Committed(Offset),
     /// Acknowledge writes up to this one to their callers (leader only; follows `Committed`).
     Acknowledged(Offset),
-    /// The leader serves in this epoch from now on; `start` is its log end at activation (R10).
+    /// The leader has passed its barrier and starts serving (R10).
     Serving {
         /// The epoch.
         epoch: Epoch,
-        /// Its log end at activation.
+        /// The end of the leader's log at its election.
         start: Offset,
     },
-    /// It does not lead any more: the outcome of waiting writes is unknown, and waiting reads must go to the new
-    /// leader.
+    /// The replica is no longer the leader. Waiting writes have an unknown outcome, and waiting reads must go to the
+    /// new leader.
     SteppedDown,
-    /// Answer waiting writes with an unknown outcome: there is no lease, and the commit offset does not move (R9).
+    /// Fail the waiting writes with an unknown outcome, because there is no lease and commits have stalled (R9).
     FailWaiting,
-    /// The drain is complete: it neither reads nor acknowledges in this epoch any more (R12).
+    /// The drain is complete. The leader no longer reads or acknowledges in this epoch (R12).
     Surrendered(Epoch),
-    /// The leader of this epoch lacks what is committed here. The copy is set aside: it neither reads nor leads, and is
-    /// kept as it is.
+    /// The replica has diverged, because this epoch's leader lacks entries that are committed here. It keeps its data,
+    /// but neither serves reads nor leads.
     Quarantined(String),
-    /// A later epoch is known, so a copy that was set aside takes part again.
+    /// A later epoch is known, so a diverged replica takes part in replication again.
     TakesPart,
 }
 
-/// Why a write is not admitted, or a read not served.
+/// The reason why a write is not admitted or a read is not served.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
-    /// It does not lead.
+    /// The replica is not the leader.
     NotLeader,
-    /// It leads, but does not serve yet, or is being drained.
+    /// The leader has not passed its barrier yet, or is draining.
     NotServing,
-    /// It can neither commit nor renew its lease (R9).
+    /// The leader lacks the lease or the read permits that the request needs (R9, R11).
     LeaseExpired,
     /// There are too few replicas in sync (R36).
     NotEnoughInSync,
-    /// The copy is quarantined (R30).
+    /// The replica is corrupt (R30) or diverged.
     Quarantined,
 }

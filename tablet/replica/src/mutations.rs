@@ -1,43 +1,43 @@
-//! Planted mistakes: rules that the simulation can break one at a time, to prove that it would notice.
+//! Deliberate bugs that the simulation enables one at a time, to prove that its checks detect them.
 //!
-//! Invariants: tablets run [`NoMutations`] only. Each switch is a constant, so the compiler removes it there. The names
-//! (`B1`...) are those of the table in the rules; the ones that are missing here are broken in the meta group's code.
+//! Tablets always use [`NoMutations`]. Each switch is a constant, so the compiler removes the mutated code. The
+//! mutations from `B1` to `B15` that are missing here are in the meta group's code.
 
-/// The planted mistakes that are active. Each constant breaks one rule.
+/// Selects the active mutations. Each constant violates one rule.
 pub trait Mutations {
-    /// B1: a member does not count from the moment its removal is proposed (against R6).
+    /// B1: a member leaves the commit set as soon as its removal is proposed (violates R6).
     const ACK_BEFORE_REMOVAL: bool = false;
-    /// B3: a follower checks the offsets of records only, not their leader (against R3, R5).
+    /// B3: a follower checks only the offsets of records, not their epoch or sender (violates R3, R5).
     const NO_EPOCH_CHECK: bool = false;
-    /// B4a: a new leader serves at once, with everything in its log (against R10).
+    /// B4a: a new leader immediately serves its entire log (violates R10).
     const SERVE_LOG_END: bool = false;
-    /// B4b: a new leader serves at once, up to the commit offset that it knew before (against R10).
+    /// B4b: a new leader immediately serves up to its previous commit offset (violates R10).
     const SERVE_OLD_COMMIT: bool = false;
-    /// B5a: a candidate does not count while its addition is pending (against R8).
+    /// B5a: a candidate is not in the commit set while its addition is pending (violates R8).
     const FORGET_CANDIDATE: bool = false;
-    /// B5c: a leader adds members before its barrier, by a commit offset that it does not know yet (against R8).
+    /// B5c: a leader adds members before its barrier, using an outdated commit offset (violates R8).
     const ADD_BEFORE_BARRIER: bool = false;
-    /// B6: a restarted leader continues in its epoch (against R1).
+    /// B6: a restarted leader continues in its old epoch (violates R1).
     const RESUME_EPOCH: bool = false;
-    /// B7: a follower carries out every order to cut its log, also a repeated one (against R4).
+    /// B7: a follower obeys every truncation request, including duplicates (violates R4).
     const REPEAT_TRUNCATE: bool = false;
-    /// B8: a new leader does not wait for the permits that it granted (against R11).
+    /// B8: a new leader does not wait for the permits that it granted to expire (violates R11).
     const SKIP_GRANT_WAIT: bool = false;
-    /// B9: a leader counts acknowledgements of earlier epochs (against R3).
+    /// B9: a leader counts acknowledgements of earlier epochs (violates R3).
     const OLD_ACKS: bool = false;
-    /// B11: a write counts as stored before it is synced (against R6, R24).
+    /// B11: a write counts as durable before it is synced (violates R6, R24).
     const ACK_BEFORE_SYNC: bool = false;
-    /// B12: a leader surrenders and continues to lead (against R12).
+    /// B12: a leader continues to lead after surrendering (violates R12).
     const RESUME_AFTER_SURRENDER: bool = false;
-    /// B13: a leader reads without permits (against R11).
+    /// B13: a leader reads without permits (violates R11).
     const READ_WITHOUT_PERMIT: bool = false;
-    /// B15: where the leader alone is enough for a table, it is enough for every write (against R34).
+    /// B15: a table's `ack=leader` overrides a stronger level that a write requests (violates R34).
     const WEAKER_LEVEL: bool = false;
-    /// B5b, in part: a leader relies on what the former copy of a replica had (against R8).
+    /// Part of B5b: a leader keeps the acknowledgements of a replica that has been recreated (violates R8).
     const KEEP_JOINED: bool = false;
 }
 
-/// No mistake: used by every tablet.
+/// The correct behavior, which every tablet uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct NoMutations;
 

@@ -1,11 +1,11 @@
-//! How long each follower keeps writes waiting, as the leading tablet measures it for all of its partitions (R7b).
+//! Detects slow followers by measuring how long each one delays writes, across all partitions that a tablet leads
+//! (R7b).
 //!
-//! One entry at a time is timed for each follower: from when it is on the leader's own disk until it is acknowledged,
-//! less the round trip. So neither a distant follower nor a leader with a slow disk makes a follower look slow. What
-//! counts is an average over about the last eight measurements, beside that of the other followers: on a busy machine all
-//! of them take longer.
+//! One entry at a time is timed per follower: from its sync on the leader until its acknowledgement, minus the network
+//! round trip. Neither distance nor a slow leader disk therefore makes a follower look slow. The moving average over
+//! about eight samples is compared with that of the other followers, because all of them take longer on a busy machine.
 //!
-//! Only a member of an in-sync set becomes slow. One that catches up must not appear so.
+//! Only members of an in-sync set can be marked as slow, so that a follower is not penalized for catching up.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use stela_types::ids::{Offset, PartitionKey, TabletId};
 
 use crate::message::Timing;
 
-/// The share of the average that a measurement replaces, as a divisor.
+/// Each sample replaces this fraction (1/n) of the moving average.
 const WEIGHT: u32 = 8;
-/// Without a measurement for this many times `slow_for`, a follower counts as well again.
+/// A follower is no longer considered slow after this many `slow_for` periods without a sample.
 const FORGET: u32 = 2;
-/// A slow follower takes more than this many times what others take.
+/// A slow follower takes more than this many times as long as the others.
 const SLOWER: u32 = 3;
 
-/// The followers of a tablet.
+/// The write latencies of a tablet's followers.
 #[derive(Clone, Debug, Default)]
 pub struct Paces {
     of: BTreeMap<TabletId, Pace>,
@@ -30,33 +30,33 @@ pub struct Paces {
 
 #[derive(Clone, Debug, Default)]
 struct Pace {
-    /// The entry whose acknowledgement is awaited, and since when.
+    /// The entry that is being timed, and the start of the measurement.
     timed: Option<(PartitionKey, Offset, Millis)>,
-    /// The round trip without a disk.
+    /// The network round-trip time.
     round_trip: Duration,
-    /// `WEIGHT` times the average.
+    /// The moving average of the delay, multiplied by `SMOOTHING_DIVISOR`.
     waits: Duration,
-    /// Since when the average has been above the limit.
+    /// The time since which the average has exceeded the limit.
     slow: Option<Millis>,
-    /// The last measurement.
+    /// The time of the last sample.
     measured: Millis,
 }
 
 impl Paces {
-    /// The follower has answered a message that needs no disk, after that time. The shortest recent time counts.
-    pub fn answered(&mut self, tablet: TabletId, after: Duration) {
+    /// Records the round-trip time of a message that needs no disk write. The estimate tracks the recent minimum.
+    pub fn answered(&mut self, tablet: TabletId, sample: Duration) {
         let pace = self.of.entry(tablet).or_default();
         let known = pace.round_trip;
-        pace.round_trip = after.min(known + known / 16 + ms(1));
+        pace.round_trip = sample.min(known + known / 16 + ms(1));
     }
 
-    /// The leader has this entry on its disk, and the follower has acknowledged those up to `acked`. `counts`: writes
-    /// wait for it.
+    /// Starts timing an entry that the leader has synced. The follower has acknowledged up to `acked`, and `in_sync` is
+    /// whether writes wait for it.
     pub(crate) fn stored(
         &mut self,
         tablet: TabletId,
         (key, offset): (PartitionKey, Offset),
-        (acked, counts): (Offset, bool),
+        (acked, in_sync): (Offset, bool),
         now: Millis,
         timing: &Timing,
     ) {
@@ -66,7 +66,7 @@ impl Paces {
         }
         let usual = self.usual(tablet);
         let pace = self.of.entry(tablet).or_default();
-        // A sync that takes longer than anything is timed: the same partition still waits.
+        // The previous entry is still unacknowledged after `replica_lag`, so record the delay so far.
         if let Some((.., since)) = timed.filter(|(at, to, _)| *at == key && *to > acked) {
             let waited = now.since(since).saturating_sub(pace.round_trip);
             pace.measure(waited, usual, now, timing);
@@ -77,12 +77,12 @@ impl Paces {
         } else {
             pace.timed = Some((key, offset, now));
         }
-        if counts && pace.waits > (WEIGHT * timing.slow_follower).max(SLOWER * usual) {
+        if in_sync && pace.waits > (WEIGHT * timing.slow_follower).max(SLOWER * usual) {
             pace.slow.get_or_insert(now);
         }
     }
 
-    /// The follower has acknowledged the entries up to this one.
+    /// Records an acknowledgement, which completes the measurement if it covers the timed entry.
     pub fn acked(
         &mut self,
         tablet: TabletId,
@@ -101,7 +101,7 @@ impl Paces {
         pace.measure(waited, usual, now, timing);
     }
 
-    /// What the others take: the middle one, or the faster one of two.
+    /// Returns the lower median of the other followers' scaled delays.
     fn usual(&self, tablet: TabletId) -> Duration {
         let others = self.of.iter().filter(|(other, _)| **other != tablet);
         let mut waits: Vec<Duration> = others.map(|(_, pace)| pace.waits).collect();
@@ -109,24 +109,24 @@ impl Paces {
         waits.get(waits.len().saturating_sub(1) / 2).copied().unwrap_or_default()
     }
 
-    /// The connection is closed: another run may have another disk.
+    /// Forgets a follower whose connection has closed, because its next incarnation may have another disk.
     pub fn dropped(&mut self, tablet: TabletId) {
         self.of.remove(&tablet);
     }
 
-    /// Whether it has kept writes waiting for so long that it should leave the in-sync sets.
+    /// Returns whether the follower has been slow for long enough to be removed from the in-sync sets.
     pub(crate) fn should_go(&self, tablet: TabletId, now: Millis, timing: &Timing) -> bool {
         let slow = self.slow_since(tablet, now, timing);
         !timing.slow_follower.is_zero()
             && slow.is_some_and(|since| now.since(since) >= timing.slow_for)
     }
 
-    /// The followers that have kept writes waiting for so long.
+    /// Returns the followers that have been slow for long enough to be removed.
     pub fn too_slow(&self, now: Millis, timing: &Timing) -> impl Iterator<Item = TabletId> {
         self.of.keys().copied().filter(move |tablet| self.should_go(*tablet, now, timing))
     }
 
-    /// Whether it is as fast as it should be, as far as that is known.
+    /// Returns whether the follower is not known to be slow.
     pub(crate) fn is_well(&self, tablet: TabletId, now: Millis, timing: &Timing) -> bool {
         timing.slow_follower.is_zero() || self.slow_since(tablet, now, timing).is_none()
     }
@@ -136,7 +136,7 @@ impl Paces {
         pace.slow.filter(|_| now.since(pace.measured) < FORGET * timing.slow_for)
     }
 
-    /// The followers that are slow, each with the time for which a write waits for it.
+    /// Returns the slow followers with their average write delay.
     pub fn slow(&self, now: Millis, timing: &Timing) -> impl Iterator<Item = (TabletId, Duration)> {
         let slow = self.of.iter().filter(move |(t, _)| !self.is_well(**t, now, timing));
         slow.map(|(tablet, pace)| (*tablet, pace.waits / WEIGHT))
@@ -164,7 +164,7 @@ mod tests {
         PartitionKey::new(1, 0)
     }
 
-    /// Writes for `length` ms, each of which waits that long for the follower. Returns the time afterwards.
+    /// Simulates writes for `length` ms, each of which the follower delays by `waits` ms. Returns the end time.
     fn write(paces: &mut Paces, from: Millis, length: u64, waits: u64, counts: bool) -> Millis {
         let (mut now, mut offset) = (from, from.0);
         while now.since(from) < ms(length) {
@@ -241,7 +241,7 @@ mod tests {
         assert!(paces.is_well(TABLET, now, &TIMING));
     }
 
-    /// The entry would be timed for ever.
+    /// Without a timeout, such an entry would be timed forever.
     #[test]
     fn an_entry_that_is_never_acknowledged_does_not_end_the_measurements() {
         let mut paces = Paces::default();

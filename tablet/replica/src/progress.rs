@@ -1,9 +1,9 @@
-//! What a leader knows about one follower.
+//! The leader's record of one follower's replication progress.
 //!
-//! Invariants: only acknowledgements of the current joining count, given in this epoch by the run that the in-sync set
-//! names (R3, R8); a new connection starts from nothing. The highest offset that a member acknowledged in this epoch is
-//! kept separately, to check its next joining (R6). After the follower has sent `Left`, its joining does not count any
-//! more (R11).
+//! Invariants: an acknowledgement counts only if it belongs to the current handshake and epoch, and comes from the
+//! incarnation that the in-sync set names (R3, R8). A new connection starts without any. The highest offset that a
+//! member has acknowledged in this epoch is kept separately, to detect data loss when it rejoins (R6). After the
+//! follower has sent `Left`, its handshake no longer counts (R11).
 
 use stela_types::clock::Millis;
 use stela_types::ids::{Incarnation, Offset, TabletId};
@@ -11,12 +11,12 @@ use stela_types::wire::Member;
 
 use crate::message::Conn;
 
-/// A joining (R4): the follower has described its log, and was told where that differs from the leader's.
+/// A completed join handshake: the follower has described its log and received the common point (R4).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Joining {
-    /// Its nonce.
+    /// The nonce of the follower's `Hello`.
     pub(crate) nonce: u64,
-    /// The last entry that it has acknowledged.
+    /// The last offset acknowledged since the handshake.
     pub(crate) acked: Option<Offset>,
 }
 
@@ -25,34 +25,34 @@ pub(crate) struct Joining {
 pub(crate) struct Link {
     /// The id of the connection.
     pub(crate) conn: Conn,
-    /// The follower's run.
+    /// The follower's incarnation.
     pub(crate) incarnation: Incarnation,
-    /// When it was opened.
+    /// The time at which the connection was opened.
     pub(crate) since: Millis,
-    /// When the follower was last told who leads.
+    /// The time at which `Lead` was last sent.
     pub(crate) told: Option<Millis>,
-    /// Its joining.
+    /// The current handshake, if the follower has joined.
     pub(crate) joining: Option<Joining>,
-    /// It knows of a higher epoch: its messages in this one do not count.
+    /// Whether the follower has sent `Left`, after which its messages in this epoch are ignored.
     pub(crate) left: bool,
 }
 
-/// A follower.
+/// The replication progress of one follower.
 #[derive(Clone, Debug)]
 pub(crate) struct FollowerProgress {
     /// The follower's tablet.
     pub(crate) tablet: TabletId,
-    /// The connection to it.
+    /// The current connection.
     pub(crate) link: Option<Link>,
-    /// When its last connection was closed.
+    /// The time at which the connection closed, while there is none.
     pub(crate) broken: Option<Millis>,
-    /// The highest entry that it acknowledged in this epoch, as a member or as a candidate.
+    /// The highest offset that the follower acknowledged in this epoch, as a member or a candidate.
     pub(crate) floor: Offset,
-    /// It has joined without entries that it had acknowledged (R6).
+    /// Whether the follower rejoined without entries that it had acknowledged (R6).
     pub(crate) untrusted: bool,
-    /// When it was last removed from the in-sync set.
+    /// The time of the follower's last removal from the in-sync set.
     pub(crate) removed: Option<Millis>,
-    /// An entry that it lacks, and since when.
+    /// An offset that the follower lacks, and the time since which it has lacked it.
     behind: Option<(Offset, Millis)>,
 }
 
@@ -70,43 +70,44 @@ impl FollowerProgress {
         }
     }
 
-    /// Whether this is its connection.
+    /// Returns whether `conn` is the follower's current connection.
     pub(crate) fn is_on(&self, conn: Conn) -> bool {
         self.link.is_some_and(|l| l.conn == conn)
     }
 
-    /// It is connected, and must join again.
+    /// Records a new connection, on which the follower must rejoin.
     pub(crate) fn connected(&mut self, conn: Conn, incarnation: Incarnation, now: Millis) {
         self.link =
             Some(Link { conn, incarnation, since: now, told: None, joining: None, left: false });
         self.broken = None;
     }
 
-    /// Its connection is closed.
+    /// Records that the connection has closed.
     pub(crate) fn disconnected(&mut self, last: Offset, now: Millis) {
         self.link = None;
         self.broken = Some(now);
         self.behind.get_or_insert((last, now));
     }
 
-    /// The last entry that its joining has acknowledged.
+    /// Returns the last offset acknowledged in the current handshake.
     pub(crate) fn acked(&self) -> Option<Offset> {
         self.link.filter(|l| !l.left)?.joining?.acked
     }
 
-    /// The last entry that counts for the commit offset if the set names it as `member`.
+    /// Returns the acknowledged offset that counts toward the commit offset, if the follower is trusted and is the
+    /// incarnation that `member` names.
     pub(crate) fn counted(&self, member: &Member) -> Option<Offset> {
-        let same_run = self.link.is_some_and(|l| l.incarnation == member.incarnation);
-        self.acked().filter(|_| same_run && !self.untrusted)
+        let same_incarnation = self.link.is_some_and(|l| l.incarnation == member.incarnation);
+        self.acked().filter(|_| same_incarnation && !self.untrusted)
     }
 
-    /// The connection on which that run of it follows in this epoch.
+    /// Returns the connection on which `incarnation` has joined in this epoch.
     pub(crate) fn follows(&self, incarnation: Incarnation) -> Option<Conn> {
         let link = self.link.filter(|l| !l.left && l.incarnation == incarnation)?;
         link.joining.map(|_| link.conn)
     }
 
-    /// Records whether it is behind. `counted` is what it has of the entries up to `last`.
+    /// Updates the lag tracking. `counted` is the follower's offset, and `last` is the end of the leader's log.
     pub(crate) fn observe(&mut self, counted: Option<Offset>, last: Offset, now: Millis) {
         match (counted, self.behind) {
             (Some(acked), _) if acked >= last => self.behind = None,
@@ -116,12 +117,12 @@ impl FollowerProgress {
         }
     }
 
-    /// Since when it has been behind.
+    /// Returns the time since which the follower has lagged.
     pub(crate) fn behind_since(&self) -> Option<Millis> {
         self.behind.map(|(_, since)| since)
     }
 
-    /// It is not in the set: what was recorded of it as a member is void.
+    /// Clears the state that only applies to members of the commit set.
     pub(crate) fn outside(&mut self) {
         self.floor = Offset(0);
         self.untrusted = false;

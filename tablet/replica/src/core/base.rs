@@ -12,11 +12,11 @@ use crate::pace::Paces;
 /// The state that all replicas of a tablet share.
 #[derive(Clone, Copy, Debug)]
 pub struct Env<'a> {
-    /// The permits that it has received as leader (R11).
+    /// The read permits that the tablet has received as a leader (R11).
     pub permits: &'a Permits,
-    /// The permits that it has granted as follower (R11).
+    /// The read permits that the tablet has granted as a follower (R11).
     pub grants: &'a Grants,
-    /// How long its followers keep writes waiting (R7b).
+    /// The write latencies of the tablet's followers (R7b).
     pub paces: &'a Paces,
 }
 
@@ -34,28 +34,29 @@ pub(super) struct Base {
     pub(super) log: Journal,
     /// The last known decision of the meta group; its version never decreases (R7).
     pub(super) view: Option<View>,
-    /// Entries up to this one are committed; it never decreases.
+    /// The commit offset. It decreases only after an unclean election.
     pub(super) commit: Offset,
     /// When the tablet's lease from the nameserver ends (R17).
     pub(super) lease_until: Millis,
-    /// The permits that it has granted to former leaders (R11).
+    /// The read permits that this replica has granted to former leaders (R11).
     pub(super) given: Given,
-    /// Entries up to this one are in the snapshot only.
+    /// The entries up to this offset exist only in the snapshot, not in the log.
     pub(super) floor: Offset,
-    /// Entries up to this one are in the snapshot, and cannot be cut.
+    /// The entries up to this offset are in the snapshot and cannot be truncated.
     pub(super) snapshot: Offset,
-    /// The copy is damaged (R30): it neither leads nor acknowledges, and is rebuilt from the leader's.
+    /// Whether the replica is corrupt (R30). A corrupt replica neither leads nor acknowledges, and is rebuilt from the
+    /// leader.
     pub(super) damaged: bool,
-    /// The epoch whose leader lacked entries that are committed here: the replica does not take part in it.
+    /// The epoch whose leader lacked entries that are committed here. The replica does not take part in that epoch.
     pub(super) contradicted: Option<Epoch>,
-    /// It has had everything that a leader had committed, or has led itself.
+    /// Whether the replica has caught up with a leader's commit offset, or has been the leader, since it started.
     pub(super) proven: bool,
     nonce: u64,
 }
 
 impl Base {
     pub(super) fn new(me: Identity, stored: Stored, now: Millis) -> Self {
-        // A replica that has stored no epoch has joined no leader, so nobody has a permit from it.
+        // A replica without a stored epoch has never joined a leader, so it has granted no permits.
         let given = if stored.epoch == Epoch(0) { Given::default() } else { Given::since(now) };
         Self {
             me,
@@ -68,8 +69,7 @@ impl Base {
             damaged: stored.damaged,
             contradicted: stored.contradicted,
             proven: false,
-            // A rebuilt core has new connections; still, its joinings must have other names than those of the previous
-            // core.
+            // A rebuilt core gets new connections, but its nonces must still differ from those of the previous core.
             nonce: now.0,
             log: Journal::new(stored),
         }
@@ -81,7 +81,7 @@ impl Base {
         self.log.epoch().max(viewed)
     }
 
-    /// Whether this run is the elected leader.
+    /// Returns whether `view` names this incarnation as the leader.
     pub(super) fn is_elected(view: &View, me: &Identity) -> bool {
         (view.leader, view.leader_incarnation) == (me.tablet, me.incarnation)
     }
@@ -91,20 +91,20 @@ impl Base {
         now < self.lease_until
     }
 
-    /// A new name for a joining (R4).
+    /// Returns a fresh nonce to identify a join handshake (R4).
     pub(super) fn nonce(&mut self) -> u64 {
         self.nonce += 1;
         self.nonce
     }
 
-    /// Begins an epoch: its record must be synced before any message is sent in it (R2).
+    /// Enters an epoch. Its record must be synced before any message is sent in that epoch (R2).
     pub(super) fn store_epoch(&mut self, epoch: Epoch, leads: bool, out: &mut Vec<Output>) {
         let first = self.log.last().next();
         let write = self.log.store_epoch(epoch);
         out.push(Output::StoreEpoch { write, epoch, first, leads });
     }
 
-    /// Entries up to `to` are committed, as far as they are here.
+    /// Advances the commit offset to `to`, or to the end of the local log if that is shorter.
     pub(super) fn committed(&mut self, to: Offset, out: &mut Vec<Output>) {
         self.proven |= to <= self.log.last();
         let to = to.min(self.log.last());
@@ -114,19 +114,20 @@ impl Base {
         }
     }
 
-    /// Whether the copy is not known to be whole: it neither serves reads nor leads.
+    /// Returns whether the replica is corrupt or diverged, and therefore must neither serve reads nor lead.
     pub(super) fn quarantined(&self) -> bool {
         self.damaged || self.contradicted.is_some()
     }
 
-    /// The log of this epoch's leader contradicts what is known here to be committed: one of the two has lost
-    /// something.
-    pub(super) fn contradict(&mut self, why: String, out: &mut Vec<Output>) {
+    /// Marks the replica as diverged. The leader's log conflicts with entries that are committed here, so one of the
+    /// two has lost data.
+    pub(super) fn contradict(&mut self, reason: String, out: &mut Vec<Output>) {
         self.contradicted = Some(self.log.epoch());
-        out.push(Output::Quarantined(why));
+        out.push(Output::Quarantined(reason));
     }
 
-    /// That epoch is known. Its leader may have what an earlier one lacked, or be this replica.
+    /// Clears the diverged mark once a later epoch is known, because the new leader may have the missing entries or may
+    /// be this replica.
     pub(super) fn reconsider(&mut self, epoch: Epoch, out: &mut Vec<Output>) {
         if self.contradicted.is_some_and(|contradicted| contradicted < epoch) {
             self.contradicted = None;

@@ -1,8 +1,8 @@
-//! A planned change of leader, as seen by the old one (R12): it admits no more writes, lets the pending ones commit,
-//! and surrenders.
+//! The old leader's side of a planned leadership transfer (R12). The leader stops admitting writes, lets the pending
+//! ones commit, and then surrenders its epoch.
 //!
-//! Invariants: after the surrender it neither reads nor acknowledges in this epoch, whatever happens. A drain that
-//! misses its deadline before is cancelled, and the leader continues.
+//! Invariants: after surrendering, the leader never reads or acknowledges in this epoch again. If the deadline passes
+//! before it surrenders, the drain is cancelled and the leader resumes.
 
 use stela_types::clock::Millis;
 use stela_types::ids::Epoch;
@@ -12,14 +12,14 @@ use super::leader::Leader;
 use crate::message::Output;
 use crate::mutations::Mutations;
 
-/// The state of a planned change.
+/// The state of a leadership transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Drain {
-    /// None is in progress.
+    /// No transfer is in progress.
     Off,
-    /// The pending writes must commit until then.
+    /// The pending writes must commit before this deadline.
     Until(Millis),
-    /// It has surrendered in this epoch.
+    /// The leader has surrendered in this epoch.
     Surrendered,
 }
 
@@ -29,16 +29,17 @@ impl Leader {
         epoch: Epoch,
         deadline: Millis,
         base: &mut Base,
-        at: At<'_>,
+        ctx: At<'_>,
         out: &mut Vec<Output>,
     ) {
-        if epoch == base.log.epoch() && at.now < deadline && !self.surrendered() {
+        if epoch == base.log.epoch() && ctx.now < deadline && !self.surrendered() {
             self.drain = Drain::Until(deadline);
-            self.advance::<V>(base, at, out);
+            self.advance::<V>(base, ctx, out);
         }
     }
 
-    /// Surrenders if a drain is in progress and all entries are committed; cancels it after the deadline.
+    /// Surrenders if a drain is in progress and all entries are committed. Cancels the drain if its deadline has
+    /// passed.
     pub(super) fn surrender<V: Mutations>(
         &mut self,
         base: &Base,

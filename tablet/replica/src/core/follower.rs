@@ -1,23 +1,26 @@
-//! The follower's role: it joins the leader of the highest epoch that it knows, and stores the entries that this leader
-//! ships.
+//! The follower role. A follower joins the leader of the highest epoch that it knows, and stores the entries that this
+//! leader ships.
 //!
-//! Invariants: no message is sent in an epoch before its record is synced (R2), and no message of an epoch below the
-//! highest known one is accepted (R3). Each connection is joined separately, with a nonce of its own. A joining cuts
-//! the log at most once, never below what was acknowledged in its epoch or is known to be committed (R4). From then on
-//! the whole log equals the leader's, so an acknowledgement is the end of the log, as far as it is stored as the table
-//! asks. When a higher epoch becomes known, `Left` is sent on each connection on which a Hello was sent (R11).
+//! Invariants: no message is sent in an epoch before the epoch's record is synced (R2), and messages of an epoch below
+//! the highest known one are ignored (R3). Each connection has its own join handshake, identified by a nonce. A
+//! handshake truncates the log at most once, and never removes entries that were acknowledged in this epoch or are
+//! known to be committed (R4).
 //!
-//! A damaged copy (R30) also stores the epoch and sends a Hello, so that it listens only to the leader of the highest
-//! epoch that it knows (R2, R3). With its Hello it asks for a snapshot, and it acknowledges nothing. So does a copy
-//! whose log differs from the leader's within its snapshot. The copy is given up only after the leader has answered
-//! that it is in no in-sync set that may have been decided, and only while no later message of the epoch overrules
-//! that.
+//! After the handshake, the log is a prefix of the leader's, so the follower acknowledges its last entry that is as
+//! durable as the table requires. When it learns of a higher epoch, it sends `Left` on every connection on which it has
+//! sent `Hello` (R11).
 //!
-//! A copy that has committed entries which its leader lacks is set aside for that epoch: it is neither cut nor rebuilt,
-//! and takes no part. One of the two has lost something, and a later epoch decides which: then it joins again, or leads.
+//! A corrupt replica (R30) also stores the epoch and sends `Hello`, so that it only listens to the leader of the
+//! highest known epoch (R2, R3). It requests a snapshot and acknowledges nothing. The same applies to a replica whose
+//! log diverges from the leader's inside its snapshot. The replica discards its data only after the leader has
+//! confirmed that it cannot be in the in-sync set, and only if no later message of the epoch supersedes that reply.
 //!
-//! A joining moves to another connection when `Lead` arrives there, or when its own connection is closed. A leader that
-//! has reconnected sends `Lead` first, and repeats it to a follower that does not acknowledge.
+//! A replica that has committed entries which its leader lacks is marked as diverged for that epoch. It is neither
+//! truncated nor rebuilt, and takes no part in replication. One of the two has lost data, and a later epoch decides
+//! which: the replica then either rejoins or leads.
+//!
+//! The handshake moves to another connection when `Lead` arrives there, or when its own connection closes. A leader
+//! that has reconnected sends `Lead` first, and resends it to a follower that does not acknowledge.
 
 use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
 
@@ -25,19 +28,20 @@ use super::base::{At, Base};
 use crate::message::{Conn, Output, ToFollower, ToLeader};
 use crate::mutations::Mutations;
 
-/// The state of a joining.
+/// The stage of a join handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     /// The epoch is being stored.
     Storing,
-    /// Hello was sent.
+    /// `Hello` has been sent, and the reply is outstanding.
     Asked,
-    /// The leader has answered that the log cannot be continued: a snapshot is needed.
+    /// The leader has replied that the follower needs a snapshot.
     Fetching,
-    /// The logs are equal. The offset is the last one that was acknowledged.
+    /// The log matches the leader's. The value is the last acknowledged offset.
     Joined(Option<Offset>),
 }
 
+/// A join handshake with the leader on one connection.
 #[derive(Clone, Copy, Debug)]
 struct Joining {
     conn: Conn,
@@ -46,7 +50,7 @@ struct Joining {
 }
 
 impl Joining {
-    /// Whether an answer with that nonce belongs to it, and is the first one (R4).
+    /// Returns whether a reply with `nonce` is the first reply to this handshake (R4).
     fn asked(&self, nonce: u64) -> bool {
         (self.nonce, self.stage) == (nonce, Stage::Asked)
     }
@@ -58,11 +62,11 @@ pub(super) struct Follower {
     /// The leader, known from its own messages.
     leader: Option<(TabletId, Incarnation)>,
     joining: Option<Joining>,
-    /// The connections on which a Hello was sent in this epoch: the leader relies on these.
+    /// The connections on which `Hello` was sent in this epoch. The leader relies on permits from these connections.
     greeted: Vec<Conn>,
-    /// The highest entry that it acknowledged in this epoch.
+    /// The highest offset acknowledged in this epoch.
     acked: Offset,
-    /// The leader's log differs from this one within the snapshot, which cannot be cut.
+    /// Whether the log diverges from the leader's inside the snapshot, which cannot be truncated.
     overtaken: bool,
 }
 
@@ -80,42 +84,45 @@ impl Follower {
         self.leader
     }
 
-    /// Whether its log has been a part of its leader's since it joined.
+    /// Returns whether the follower has acknowledged an entry in this epoch, which makes its log a prefix of the
+    /// leader's.
     pub(super) fn has_joined(&self) -> bool {
         self.acked > Offset(0)
     }
 
-    /// Whether it waits for a snapshot.
+    /// Returns whether the follower is waiting for a snapshot.
     pub(super) fn awaits_snapshot(&self) -> bool {
         self.joining.is_some_and(|j| j.stage == Stage::Fetching)
     }
 
-    /// A higher epoch is known, so this one is over. Its leader is told before it gets another permit (R11).
+    /// Leaves the current epoch because a higher one is known. The old leader must be notified before it gets another
+    /// permit (R11).
     pub(super) fn leave(
         &mut self,
         epoch: Epoch,
         base: &mut Base,
-        at: At<'_>,
+        ctx: At<'_>,
         out: &mut Vec<Output>,
     ) {
-        self.note_grants(base, at);
+        self.note_grants(base, ctx);
         out.extend(
             self.greeted.drain(..).map(|conn| Output::SendLeader(conn, ToLeader::Left { epoch })),
         );
         self.joining = None;
     }
 
-    /// A connection is closed, and the permits that its other end can still have are recorded. A joining there moves to
-    /// another connection on which a Hello was sent: the leader relies on that, and may have nothing more to send.
+    /// Handles a closed connection, and records the permits that the leader may still hold. A handshake on that
+    /// connection moves to another one on which `Hello` was sent, because the leader may have nothing to send that
+    /// would trigger a new handshake.
     pub(super) fn disconnected(
         &mut self,
         conn: Conn,
         base: &mut Base,
-        at: At<'_>,
+        ctx: At<'_>,
         out: &mut Vec<Output>,
     ) {
         if self.greeted.contains(&conn) {
-            self.note_grants(base, at);
+            self.note_grants(base, ctx);
             self.greeted.retain(|c| *c != conn);
         }
         if self.joining.is_some_and(|j| j.conn == conn) {
@@ -126,14 +133,15 @@ impl Follower {
         }
     }
 
-    /// Records the last grant to the leader: it covers this partition on connections on which a Hello was sent.
-    fn note_grants(&self, base: &mut Base, at: At<'_>) {
+    /// Records the last permit granted to the leader. A permit covers this partition only on connections on which
+    /// `Hello` was sent.
+    fn note_grants(&self, base: &mut Base, ctx: At<'_>) {
         if let Some((peer, _)) = self.leader.filter(|_| !self.greeted.is_empty()) {
-            base.given.left(peer, at.env.grants.last(peer));
+            base.given.left(peer, ctx.env.grants.last(peer));
         }
     }
 
-    /// Writes are on disk: sends the messages that waited for that.
+    /// Sends the messages that were waiting for a log sync.
     pub(super) fn synced<V: Mutations>(&mut self, base: &mut Base, out: &mut Vec<Output>) {
         match self.joining {
             Some(Joining { stage: Stage::Storing, conn, .. }) if base.log.settled() => {
@@ -144,13 +152,13 @@ impl Follower {
         }
     }
 
-    /// "I lead in this epoch", which is not below any known one: joins on that connection.
+    /// Handles `Lead` by starting a handshake on its connection. `epoch` must not be below any known epoch.
     pub(super) fn lead<V: Mutations>(
         &mut self,
         sender: Sender,
         epoch: Epoch,
         base: &mut Base,
-        at: At<'_>,
+        ctx: At<'_>,
         out: &mut Vec<Output>,
     ) {
         base.reconsider(epoch, out);
@@ -159,18 +167,18 @@ impl Follower {
         }
         let leader = (sender.peer, sender.incarnation);
         if epoch > base.log.epoch() {
-            self.leave(epoch, base, at, out);
+            self.leave(epoch, base, ctx, out);
             base.store_epoch(epoch, false, out);
             *self = Self { leader: Some(leader), ..Self::default() };
         } else if !V::RESUME_EPOCH && self.leader.is_some_and(|known| known != leader) {
-            // An epoch has one leader, and one run of it (R1).
+            // An epoch belongs to one incarnation of one tablet (R1).
             return;
         }
         self.leader = Some(leader);
         self.join(sender.conn, base, out);
     }
 
-    /// Joins on that connection from the start.
+    /// Starts a new handshake on `conn`.
     fn join(&mut self, conn: Conn, base: &mut Base, out: &mut Vec<Output>) {
         if base.log.settled() {
             self.greet(conn, base, out);
@@ -193,7 +201,7 @@ impl Follower {
         ));
     }
 
-    /// Handles a message of the stored epoch, or of any epoch with the planted mistake B3.
+    /// Handles a message of the stored epoch, or of any epoch under mutation B3.
     pub(super) fn on_message<V: Mutations>(
         &mut self,
         sender: Sender,
@@ -213,7 +221,7 @@ impl Follower {
             return;
         }
         let Some(joining) = self.joining else {
-            // The connection that was joined is closed, and this one is not: ask the leader here.
+            // The joined connection has closed, so start a handshake on this one.
             return self.join(sender.conn, base, out);
         };
         if joining.conn != sender.conn {
@@ -221,8 +229,8 @@ impl Follower {
         }
         match message {
             ToFollower::CommonPoint { nonce, offset, unclean, .. } => {
-                let asked = joining.asked(nonce) && !base.damaged && !self.overtaken;
-                if asked || (V::REPEAT_TRUNCATE && joining.stage != Stage::Storing) {
+                let expected = joining.asked(nonce) && !base.damaged && !self.overtaken;
+                if expected || (V::REPEAT_TRUNCATE && joining.stage != Stage::Storing) {
                     self.cut::<V>(joining, offset, unclean, base, out);
                 }
             }
@@ -233,7 +241,7 @@ impl Follower {
                     out.push(Output::FetchSnapshot { peer, incarnation, common, offset });
                 }
             }
-            // Between Hello and its answer, records of the previous joining may arrive.
+            // Records of the previous handshake may still arrive between `Hello` and its reply.
             ToFollower::Records { prev, entries, commit, .. } => {
                 if matches!(joining.stage, Stage::Joined(_)) {
                     self.append::<V>(joining.conn, prev, &entries, commit, base, out);
@@ -248,40 +256,42 @@ impl Follower {
         }
     }
 
-    /// The logs are equal up to `to`: cuts the entries behind (R4).
+    /// Truncates the log after `common_offset`, the last entry shared with the leader. If that would remove committed
+    /// entries, the replica is marked as diverged instead, unless the election was unclean (R4).
     fn cut<V: Mutations>(
         &mut self,
-        joining: Joining,
-        to: Offset,
+        handshake: Joining,
+        common_offset: Offset,
         unclean: bool,
         base: &mut Base,
         out: &mut Vec<Output>,
     ) {
         let last = base.log.last();
-        // No correct leader names a point behind the end of the log that it was told.
-        if to > last {
+        // A correct leader never reports a common point past the end of the follower's log.
+        if common_offset > last {
             return;
         }
-        if to < last {
-            if !V::REPEAT_TRUNCATE && self.contradicted_by(to, unclean, base, out) {
+        if common_offset < last {
+            if !V::REPEAT_TRUNCATE && self.contradicted_by(common_offset, unclean, base, out) {
                 return;
             }
-            if to < base.snapshot {
-                // It asks for a snapshot, and gives up its copy when the leader has made sure that nobody relies on it.
+            if common_offset < base.snapshot {
+                // Request a snapshot. The data is discarded once the leader confirms that the in-sync set does not rely
+                // on it.
                 self.overtaken = true;
-                return self.greet(joining.conn, base, out);
+                return self.greet(handshake.conn, base, out);
             }
-            let write = base.log.truncate(to);
-            out.push(Output::Truncate { write, to });
-            // Only an unclean epoch takes back committed entries (R16).
-            base.commit = base.commit.min(to);
+            let write = base.log.truncate(common_offset);
+            out.push(Output::Truncate { write, to: common_offset });
+            // Only an unclean election can roll back committed entries (R16).
+            base.commit = base.commit.min(common_offset);
         }
-        self.joining = Some(Joining { stage: Stage::Joined(None), ..joining });
+        self.joining = Some(Joining { stage: Stage::Joined(None), ..handshake });
         self.acknowledge::<V>(base, out);
     }
 
-    /// Whether an entry behind `to`, up to which the logs are equal, is acknowledged or committed (R4). Then one of the
-    /// two has lost something, and this copy is neither cut nor rebuilt.
+    /// Marks the replica as diverged and returns `true` if an entry after `common_offset` is acknowledged or committed
+    /// (R4). Either this replica or the leader has then lost data, so the replica is neither truncated nor rebuilt.
     fn contradicted_by(
         &mut self,
         to: Offset,
@@ -316,8 +326,8 @@ impl Follower {
         out: &mut Vec<Output>,
     ) {
         let Some(present) = present(base, prev, entries) else {
-            // There is a gap, or the leader's log is not the one that was joined: ask the leader again, which ships
-            // from there.
+            // There is a gap, or the leader's log differs from the one that was joined. Repeat the handshake, so that
+            // the leader ships from the common point.
             return self.greet(conn, base, out);
         };
         self.append_from::<V>(present, entries, commit, base, out);
@@ -339,7 +349,7 @@ impl Follower {
         base.committed(commit, out);
     }
 
-    /// Appends records whose offsets continue this log, without further checks (planted mistake B3).
+    /// Appends records whose offsets continue this log, without checking their epochs (mutation B3).
     fn append_unchecked<V: Mutations>(
         &mut self,
         entries: &[(Offset, Epoch)],
@@ -353,23 +363,24 @@ impl Follower {
         }
     }
 
-    /// Acknowledges the end of the log, if it has changed and everything before it is stored.
+    /// Acknowledges the durable end of the log if it has changed, once the epoch and any truncation are synced.
     fn acknowledge<V: Mutations>(&mut self, base: &Base, out: &mut Vec<Output>) {
-        let Some(Joining { conn, nonce, stage: Stage::Joined(said) }) = &mut self.joining else {
+        let Some(Joining { conn, nonce, stage: Stage::Joined(last_ack) }) = &mut self.joining
+        else {
             return;
         };
         let offset = base.log.stable::<V>(base.me.options.sync);
-        if *said == Some(offset) || !(base.log.settled() || V::ACK_BEFORE_SYNC) {
+        if *last_ack == Some(offset) || !(base.log.settled() || V::ACK_BEFORE_SYNC) {
             return;
         }
-        *said = Some(offset);
+        *last_ack = Some(offset);
         self.acked = self.acked.max(offset);
         let ack = ToLeader::Ack { epoch: base.log.epoch(), nonce: *nonce, offset };
         out.push(Output::SendLeader(*conn, ack));
     }
 }
 
-/// The number of records that are already in this log; `None` if they do not continue it.
+/// Returns how many of `entries` are already in this log, or `None` if they do not continue it.
 fn present(base: &Base, prev: (Offset, Epoch), entries: &[(Offset, Epoch)]) -> Option<usize> {
     let (epochs, last) = (base.log.epochs(), base.log.last());
     if prev.0 > last || epochs.epoch_at(prev.0) != prev.1 {

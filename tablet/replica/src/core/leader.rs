@@ -1,8 +1,8 @@
-//! The leader's role: its state, and its side of the streams.
+//! The leader role: its state, and its side of the replication streams.
 //!
-//! Invariants: nothing is sent before the epoch is on disk (R2). A follower's message counts if it arrives on the
-//! connection that was opened last, in this epoch, and names the joining that was answered last (R3). After a follower
-//! has sent `Left`, its later messages on that connection are ignored (R11).
+//! Invariants: nothing is sent before the epoch is synced (R2). A follower's message counts only if it arrives on the
+//! latest connection, belongs to this epoch, and carries the nonce of the latest handshake (R3). After a follower has
+//! sent `Left`, its later messages on that connection are ignored (R11).
 
 use std::time::Duration;
 
@@ -18,16 +18,17 @@ use crate::message::{Conn, FollowerStatus, Output, ToFollower, ToLeader};
 use crate::mutations::Mutations;
 use crate::progress::{FollowerProgress, Joining, Link};
 
-/// The state of a leader, from the decision that elected it.
+/// The state of a leader since its election.
 #[derive(Clone, Debug)]
 pub(super) struct Leader {
-    /// The end of its log at that time (R10).
+    /// The end of the log at the election. The commit set must confirm this offset before the leader serves (R10).
     pub(super) start: Offset,
-    /// It neither reads nor acknowledges before (R11).
+    /// The time at which the permits that this replica granted to earlier leaders have expired. It neither reads nor
+    /// acknowledges before then (R11).
     pub(super) wait_until: Millis,
-    /// The epoch is on disk: messages may be sent.
+    /// Whether the epoch is synced, so that messages may be sent.
     pub(super) announced: bool,
-    /// It has passed the barrier, and serves.
+    /// Whether the leader has passed its barrier.
     pub(super) serving: bool,
     /// The other replicas, by tablet.
     pub(super) followers: Vec<FollowerProgress>,
@@ -35,30 +36,31 @@ pub(super) struct Leader {
     pub(super) set: CommitSet,
     /// The proposal whose outcome is unknown.
     pub(super) open: Option<Open>,
-    /// A rejected proposal, which is not repeated before that time.
+    /// A rejected proposal, and the earliest time at which it may be retried.
     pub(super) rejected: Option<(Open, Millis)>,
-    /// A follower knows of a higher epoch: no proposal in this one can succeed.
+    /// Whether a follower knows of a higher epoch, so that no proposal in this epoch can succeed.
     pub(super) superseded: bool,
     /// The state of a planned change of leader (R12).
     pub(super) drain: Drain,
     /// The last write that was acknowledged to its caller.
     pub(super) acknowledged: Offset,
-    /// When the commit offset last changed, or a write began to wait for it.
+    /// The time at which the commit offset last advanced, or a write started waiting for it.
     pub(super) moved: Millis,
-    /// Waiting writes were answered with an unknown outcome, and the commit offset has not changed since (R9).
+    /// Whether the waiting writes were failed with an unknown outcome since the commit offset last advanced (R9).
     pub(super) failed: bool,
-    /// Nothing was under way after the last tick, and nothing has happened since.
+    /// Whether the leader had no work in progress after the last tick and has had no input since.
     pub(super) rests: bool,
-    /// Since when this process has had regular ticks: before, it could not receive messages.
+    /// The time since which this process has had regular ticks. Before that it was paused and could not receive
+    /// messages.
     pub(super) awake: Millis,
 }
 
 impl Leader {
-    /// A leader that was just elected. Its view is known, and its epoch is about to be stored.
-    pub(super) fn new<V: Mutations>(base: &Base, at: At<'_>) -> Self {
+    /// Creates a newly elected leader. Its view must be set, and its epoch is about to be stored.
+    pub(super) fn new<V: Mutations>(base: &Base, ctx: At<'_>) -> Self {
         let start = base.log.last();
         let surrendered = base.view.as_ref().and_then(|v| v.surrendered);
-        let granted = base.given.last(surrendered).max(at.env.grants.start());
+        let granted = base.given.last(surrendered).max(ctx.env.grants.start());
         let wait =
             if V::SKIP_GRANT_WAIT { Duration::ZERO } else { base.me.timing.read_lease_grantor };
         let mut leader = Self {
@@ -73,12 +75,12 @@ impl Leader {
             superseded: false,
             drain: Drain::Off,
             acknowledged: Offset(0),
-            moved: at.now,
+            moved: ctx.now,
             failed: false,
             rests: false,
-            awake: at.now,
+            awake: ctx.now,
         };
-        leader.update_followers::<V>(base, at.now);
+        leader.update_followers::<V>(base, ctx.now);
         leader
     }
 
@@ -109,7 +111,7 @@ impl Leader {
         self.followers.iter().find(|f| f.tablet == tablet)
     }
 
-    /// The followers, each with the last entry that it has acknowledged, and whether it counts.
+    /// Returns the status of each follower.
     pub(super) fn followers(&self) -> impl Iterator<Item = FollowerStatus> + '_ {
         self.followers.iter().map(|f| FollowerStatus {
             tablet: f.tablet,
@@ -118,7 +120,7 @@ impl Leader {
         })
     }
 
-    /// The same, without those that have acknowledged nothing in this epoch.
+    /// Returns the status of each follower that has sent an acknowledgement in this epoch.
     pub(super) fn joined(&self) -> impl Iterator<Item = FollowerStatus> + '_ {
         let joined = self.followers.iter().filter_map(|f| Some((f.tablet, f.acked()?)));
         joined.map(|(tablet, acked)| FollowerStatus {
@@ -128,12 +130,12 @@ impl Leader {
         })
     }
 
-    /// Its connections.
+    /// Returns the connections to the followers.
     pub(super) fn links(&self) -> Vec<(TabletId, Link)> {
         self.followers.iter().filter_map(|f| Some((f.tablet, f.link?))).collect()
     }
 
-    /// Takes over the connections of this tablet's previous leadership; the followers must join again.
+    /// Takes over the connections from this tablet's previous epoch as leader. The followers must rejoin.
     pub(super) fn take_over(&mut self, links: Vec<(TabletId, Link)>) {
         for (tablet, link) in links {
             if let Some(follower) = self.followers.iter_mut().find(|f| f.tablet == tablet) {
@@ -142,54 +144,54 @@ impl Leader {
         }
     }
 
-    /// A follower is connected.
+    /// Handles a new connection to a follower.
     pub(super) fn connected(
         &mut self,
         conn: Conn,
         peer: TabletId,
         incarnation: Incarnation,
         base: &Base,
-        at: At<'_>,
+        ctx: At<'_>,
         out: &mut Vec<Output>,
     ) {
         if let Some(follower) = self.followers.iter_mut().find(|f| f.tablet == peer) {
-            follower.connected(conn, incarnation, at.now);
+            follower.connected(conn, incarnation, ctx.now);
             if self.announced {
-                tell(follower, base.log.epoch(), at.now, out);
+                tell(follower, base.log.epoch(), ctx.now, out);
             }
         }
     }
 
-    /// A connection is closed. A member behind it is proposed for removal (H39).
+    /// Handles a closed connection. If the follower is in the in-sync set, its removal is proposed (H39).
     pub(super) fn disconnected<V: Mutations>(
         &mut self,
         conn: Conn,
         base: &mut Base,
-        at: At<'_>,
+        ctx: At<'_>,
         out: &mut Vec<Output>,
     ) {
         let last = base.log.last();
         if let Some(follower) = self.followers.iter_mut().find(|f| f.is_on(conn)) {
-            follower.disconnected(last, at.now);
-            self.propose_membership::<V>(base, at, out);
+            follower.disconnected(last, ctx.now);
+            self.propose_membership::<V>(base, ctx, out);
         }
     }
 
-    /// Writes are on disk. The first one is the epoch: from now on messages may be sent (R2).
+    /// Handles a log sync. The first sync covers the epoch record, after which messages may be sent (R2).
     pub(super) fn synced<V: Mutations>(
         &mut self,
         base: &mut Base,
-        at: At<'_>,
+        ctx: At<'_>,
         out: &mut Vec<Output>,
     ) {
         if !self.announced && base.log.settled() {
             self.announced = true;
             for follower in &mut self.followers {
-                tell(follower, base.log.epoch(), at.now, out);
+                tell(follower, base.log.epoch(), ctx.now, out);
             }
-            self.propose_membership::<V>(base, at, out);
+            self.propose_membership::<V>(base, ctx, out);
         }
-        self.advance::<V>(base, at, out);
+        self.advance::<V>(base, ctx, out);
     }
 
     /// Handles a follower's message.
@@ -198,30 +200,30 @@ impl Leader {
         conn: Conn,
         message: ToLeader,
         base: &mut Base,
-        at: At<'_>,
+        ctx: At<'_>,
         out: &mut Vec<Output>,
     ) {
-        let mine = base.log.epoch();
+        let own_epoch = base.log.epoch();
         let Some(index) = self.followers.iter_mut().position(|f| f.is_on(conn)) else { return };
         if !self.announced {
             return;
         }
         match message {
-            ToLeader::Hello { epoch, nonce, history, last, rebuild } if epoch == mine => {
+            ToLeader::Hello { epoch, nonce, history, last, rebuild } if epoch == own_epoch => {
                 self.join(index, nonce, (&history, last), rebuild, base, out);
-                self.propose_membership::<V>(base, at, out);
+                self.propose_membership::<V>(base, ctx, out);
             }
             ToLeader::Ack { epoch, nonce, offset }
-                if epoch == mine || (V::OLD_ACKS && epoch < mine) =>
+                if epoch == own_epoch || (V::OLD_ACKS && epoch < own_epoch) =>
             {
-                if self.acked(index, (epoch < mine, nonce), offset, base, at.now) {
-                    self.advance::<V>(base, at, out);
+                if self.acked(index, (epoch < own_epoch, nonce), offset, base, ctx.now) {
+                    self.advance::<V>(base, ctx, out);
                     if self.has_candidates(base) {
-                        self.propose_membership::<V>(base, at, out);
+                        self.propose_membership::<V>(base, ctx, out);
                     }
                 }
             }
-            ToLeader::Left { epoch } if epoch > mine => {
+            ToLeader::Left { epoch } if epoch > own_epoch => {
                 if let Some(link) = &mut self.followers[index].link {
                     link.left = true;
                     link.joining = None;
@@ -229,12 +231,13 @@ impl Leader {
                     out.push(Output::StopShip(conn));
                 }
             }
-            // It belongs to an epoch that is over, or to one that this leader does not know yet.
+            // The message belongs to a past epoch, or to one that this leader does not know yet.
             ToLeader::Hello { .. } | ToLeader::Ack { .. } | ToLeader::Left { .. } => {}
         }
     }
 
-    /// A follower has described its log. It is told where that differs from this one, and gets the entries behind (R4).
+    /// Handles a follower's `Hello`: replies with the last offset that both logs share, and ships the entries after it
+    /// (R4).
     fn join(
         &mut self,
         index: usize,
@@ -245,24 +248,24 @@ impl Leader {
         out: &mut Vec<Output>,
     ) {
         let follower = &mut self.followers[index];
-        let counted_on = self.set.member(follower.tablet).is_some();
-        if !counted_on {
+        let in_commit_set = self.set.member(follower.tablet).is_some();
+        if !in_commit_set {
             follower.outside();
         }
         let Some(link) = follower.link.as_mut().filter(|l| !l.left) else { return };
         let offset = base.log.epochs().common_point(base.log.last(), history, last);
-        // Acknowledged entries that are missing have been lost: nothing in this copy counts (R6).
+        // A follower that lacks entries which it acknowledged has lost data, and no longer counts (R6).
         follower.untrusted |= offset < follower.floor;
         let (conn, epoch) = (link.conn, base.log.epoch());
-        // An unclean epoch since its last entry may take back entries that it knows to be committed (R16).
+        // An unclean election after the follower's last entry may roll back entries that it knows as committed (R16).
         let known = history.last().map_or(Epoch(0), |(epoch, _)| epoch);
         let unclean = base.view.as_ref().is_some_and(|v| v.last_unclean > known);
         if rebuild || offset < base.floor {
             link.joining = None;
             out.push(Output::StopShip(conn));
-            if counted_on {
-                // A replica that may be in the set may be elected: it must not give up its copy before it is removed.
-                // It is told again.
+            if in_commit_set {
+                // A possible member of the in-sync set is electable, so it must keep its data until it has been
+                // removed. It gets `Lead` again later.
                 follower.untrusted = true;
             } else {
                 let (common, offset) = (offset, base.floor);
@@ -284,7 +287,7 @@ impl Leader {
         out.push(Output::SendFollower(conn, ToFollower::Commit { epoch, commit: base.commit }));
     }
 
-    /// A follower's log equals this one up to `offset`. Returns whether that is new.
+    /// Records that a follower's log matches up to `offset`. Returns whether this is progress.
     fn acked(
         &mut self,
         index: usize,
@@ -297,7 +300,7 @@ impl Leader {
         let follower = &mut self.followers[index];
         let Some(link) = follower.link.as_mut().filter(|l| !l.left) else { return false };
         let joining = match &mut link.joining {
-            // Planted mistake B9.
+            // Mutation B9.
             joining if old => joining.get_or_insert(Joining { nonce: 0, acked: None }),
             Some(joining) if joining.nonce == nonce => joining,
             _ => return false,
@@ -316,26 +319,26 @@ impl Leader {
         true
     }
 
-    /// The log begins later now. Followers that are being shipped older entries join again, and learn what they need
-    /// (H37).
-    pub(super) fn floor_moved(&mut self, base: &Base, at: At<'_>, out: &mut Vec<Output>) {
+    /// Handles the deletion of the start of the log. Followers that still need the deleted entries rejoin, and learn
+    /// that they need a snapshot (H37).
+    pub(super) fn floor_moved(&mut self, base: &Base, ctx: At<'_>, out: &mut Vec<Output>) {
         for follower in &mut self.followers {
             let joining = follower.link.and_then(|link| link.joining);
             if joining.is_some_and(|j| j.acked.is_none_or(|acked| acked < base.floor)) {
-                follower.join_again(base.log.epoch(), at.now, out);
+                follower.join_again(base.log.epoch(), ctx.now, out);
             }
         }
     }
 
-    /// Repeats `Lead` to followers on which it had no effect: on a connection that was taken for another, or because
-    /// their core was rebuilt since.
+    /// Resends `Lead` to followers that have not responded to it, because it was sent on a superseded connection or
+    /// their core has been rebuilt.
     pub(super) fn tell_again(&mut self, base: &Base, now: Millis, out: &mut Vec<Output>) {
-        let pause = base.me.timing.propose_again;
+        let resend_interval = base.me.timing.propose_again;
         for follower in &mut self.followers {
             let silent = follower.link.is_some_and(|l| {
                 !l.left
                     && l.joining.is_none_or(|j| j.acked.is_none())
-                    && l.told.is_some_and(|told| now.since(told) >= pause)
+                    && l.told.is_some_and(|told| now.since(told) >= resend_interval)
             });
             if silent {
                 tell(follower, base.log.epoch(), now, out);
@@ -345,7 +348,7 @@ impl Leader {
 }
 
 impl FollowerProgress {
-    /// Lets a follower that has joined, or begun to, join from the start.
+    /// Restarts the handshake of a follower that has joined or is joining.
     pub(super) fn join_again(&mut self, epoch: Epoch, now: Millis, out: &mut Vec<Output>) {
         if let Some(link) = self.link.as_mut().filter(|link| link.joining.is_some()) {
             link.joining = None;
@@ -355,7 +358,7 @@ impl FollowerProgress {
     }
 }
 
-/// Sends "I lead in this epoch".
+/// Announces this replica as the leader of `epoch`.
 fn tell(follower: &mut FollowerProgress, epoch: Epoch, now: Millis, out: &mut Vec<Output>) {
     if let Some(link) = &mut follower.link {
         link.told = Some(now);

@@ -1,24 +1,24 @@
 //! Decides which replicas should be in the in-sync set, and proposes changes (R7, R8).
 //!
-//! Invariants: there is one proposal at a time. It is repeated unchanged until the partition's version changes, or
-//! until this set at this version is rejected. Every replica that may be in the set counts meanwhile (`commit`). A
-//! leader adds members only after its barrier, when an acknowledgement of this epoch has reached the commit offset, and
-//! names the run that gave it.
+//! Invariants: at most one proposal is pending. It is resent unchanged until the partition's version changes or the
+//! proposal is rejected. Meanwhile the commit set includes every replica that may be in the in-sync set (see `commit`).
+//! A leader adds a follower only after its barrier, once the follower has acknowledged the commit offset in this epoch.
+//! The proposal names the incarnation that sent this acknowledgement.
 //!
-//! A member that joins without entries that it has acknowledged is marked first (R6), so that it is not elected,
-//! whatever happens to its removal. A member is removed
-//! * at once when it is untrusted, or when its connection is closed (H39). The last other member is removed only when
-//!   two attempts to reconnect have failed: a leader without followers is a single copy, and the meta group would
-//!   rather elect the other member while it believes that to be healthy (R20b);
-//! * when it has been behind, not joined, or silent for `replica_lag`. If that would leave the leader alone, members stay
-//!   while they are receiving a large message: an election would only send the same message over the same slow links;
-//! * when its disk has kept every write waiting for a while, and a majority of the replicas remains that does not
+//! A member that rejoins without entries that it had acknowledged is first marked as untrusted (R6), so that it cannot
+//! be elected even if its removal fails. A member is removed:
+//! * immediately, if it is untrusted or its connection closes (H39). The last remaining follower is removed only after
+//!   two reconnection attempts have failed, because a leader without followers holds the only replica, and the meta
+//!   group would rather elect that follower while it appears healthy (R20b);
+//! * after it has lagged, failed to join, or been unresponsive for `replica_lag`. If that would leave the leader alone,
+//!   members that are receiving a large message stay, because a new leader would only send the same message over the
+//!   same slow links;
+//! * if its disk has delayed every write for some time, and a majority of faster replicas remains
 //!   ([`pace`](crate::pace)).
 //!
-//! It is added again when it has caught up, can be reached, is fast enough or needed for a majority, and has been out
-//! for `replica_lag`. So a connection that
-//! breaks repeatedly costs the meta group two commands in that time, not hundreds. Time in which this process itself
-//! had no ticks does not count.
+//! A replica is added again when it has caught up, is reachable, is fast enough or needed for a majority, and has been
+//! out of the set for `replica_lag`. A flapping connection therefore costs the meta group two commands in that period,
+//! not hundreds. Time during which this process was paused does not count toward removal.
 
 use std::time::Duration;
 
@@ -54,14 +54,14 @@ impl Open {
 }
 
 impl Leader {
-    /// Time has passed.
+    /// Handles a tick: updates follower lag, resends unanswered messages, and proposes membership changes.
     pub(super) fn tick<V: Mutations>(
         &mut self,
         base: &mut Base,
-        at: At<'_>,
+        ctx: At<'_>,
         out: &mut Vec<Output>,
     ) {
-        let now = at.now;
+        let now = ctx.now;
         let last = base.log.last();
         for follower in &mut self.followers {
             let counted = match self.set.member(follower.tablet) {
@@ -70,20 +70,20 @@ impl Leader {
             };
             follower.observe(counted, last, now);
         }
-        self.advance::<V>(base, at, out);
+        self.advance::<V>(base, ctx, out);
         if self.announced && !self.superseded {
             self.tell_again(base, now, out);
             self.repeat(base, now, out);
         }
-        self.propose_membership::<V>(base, at, out);
+        self.propose_membership::<V>(base, ctx, out);
         self.fail_waiting(base, now, out);
     }
 
-    /// A later decision in this epoch settles a pending proposal at an earlier version.
+    /// Handles a new view in this epoch, which settles any proposal for an earlier version.
     pub(super) fn decided<V: Mutations>(
         &mut self,
         base: &mut Base,
-        at: At<'_>,
+        ctx: At<'_>,
         out: &mut Vec<Output>,
     ) {
         self.open = None;
@@ -92,41 +92,41 @@ impl Leader {
             let gone =
                 self.followers.iter().filter(|f| !has_copy(f.tablet, view)).filter_map(|f| f.link);
             out.extend(gone.map(|link| Output::StopShip(link.conn)));
-            // A replica outside the set may have been removed and added again while this leader heard nothing. What its
-            // former copy had counts for nothing: it joins again (R8).
+            // A replica outside the set may have been deleted and recreated while this leader missed views. Its earlier
+            // acknowledgements then mean nothing, so it must rejoin (R8).
             let outside = |f: &&mut FollowerProgress| {
                 view.replicas.contains(&f.tablet)
                     && view.in_sync.iter().all(|m| m.tablet != f.tablet)
             };
             for follower in self.followers.iter_mut().filter(outside).filter(|_| !V::KEEP_JOINED) {
-                follower.join_again(base.log.epoch(), at.now, out);
+                follower.join_again(base.log.epoch(), ctx.now, out);
             }
         }
-        self.rearranged::<V>(base, at, out);
+        self.rearranged::<V>(base, ctx, out);
     }
 
-    /// The answer to a proposal. An applied one takes effect when its view arrives.
+    /// Handles the reply to a proposal. An accepted proposal takes effect only when its view arrives.
     pub(super) fn verdict<V: Mutations>(
         &mut self,
         expected: Version,
         in_sync: &[Member],
         applied: bool,
         base: &mut Base,
-        at: At<'_>,
+        ctx: At<'_>,
         out: &mut Vec<Output>,
     ) {
         if applied || !self.open.as_ref().is_some_and(|o| o.is(expected, in_sync)) {
             return;
         }
-        let until = at.now.plus(base.me.timing.propose_again);
+        let until = ctx.now.plus(base.me.timing.propose_again);
         self.rejected = self.open.take().map(|open| (open, until));
-        self.rearranged::<V>(base, at, out);
+        self.rearranged::<V>(base, ctx, out);
     }
 
-    fn rearranged<V: Mutations>(&mut self, base: &mut Base, at: At<'_>, out: &mut Vec<Output>) {
-        self.update_followers::<V>(base, at.now);
-        self.advance::<V>(base, at, out);
-        self.propose_membership::<V>(base, at, out);
+    fn rearranged<V: Mutations>(&mut self, base: &mut Base, ctx: At<'_>, out: &mut Vec<Output>) {
+        self.update_followers::<V>(base, ctx.now);
+        self.advance::<V>(base, ctx, out);
+        self.propose_membership::<V>(base, ctx, out);
     }
 
     fn repeat(&mut self, base: &Base, now: Millis, out: &mut Vec<Output>) {
@@ -142,7 +142,7 @@ impl Leader {
     pub(super) fn propose_membership<V: Mutations>(
         &mut self,
         base: &mut Base,
-        at: At<'_>,
+        ctx: At<'_>,
         out: &mut Vec<Output>,
     ) {
         if !self.announced || self.superseded || self.surrendered() || self.open.is_some() {
@@ -150,87 +150,88 @@ impl Leader {
         }
         let Some(view) = &base.view else { return };
         let proposed = self
-            .distrust(view, at)
-            .or_else(|| self.removal(view, base, at))
-            .or_else(|| self.relief(view, base, at))
-            .or_else(|| self.addition::<V>(view, base, at));
+            .distrust(view, ctx)
+            .or_else(|| self.removal(view, base, ctx))
+            .or_else(|| self.relief(view, base, ctx))
+            .or_else(|| self.addition::<V>(view, base, ctx));
         let Some(proposed) = proposed else { return };
-        let open = Open { expected: view.version, proposed, sent: at.now };
+        let open = Open { expected: view.version, proposed, sent: ctx.now };
         open.send(base, out);
         self.open = Some(open);
-        self.update_followers::<V>(base, at.now);
-        // B1: without the member to be removed, enough may have acknowledged already. In a correct leader the set is
-        // still the same.
-        self.advance::<V>(base, at, out);
+        self.update_followers::<V>(base, ctx.now);
+        // Only mutation B1 can commit here, by not waiting for the member being removed. Otherwise a proposal never
+        // shrinks the commit set.
+        self.advance::<V>(base, ctx, out);
     }
 
-    /// The set with a mark on members that lost acknowledged entries (R6).
-    fn distrust(&self, view: &View, at: At<'_>) -> Option<Proposed> {
+    /// Returns a proposal that marks the members that lost acknowledged entries as untrusted (R6).
+    fn distrust(&self, view: &View, ctx: At<'_>) -> Option<Proposed> {
         let lost = |m: &Member| self.follower(m.tablet).is_some_and(|f| f.untrusted);
         if view.in_sync.iter().all(|m| m.untrusted || !lost(m)) {
             return None;
         }
         let marked = |m: &Member| Member { untrusted: m.untrusted || lost(m), ..*m };
         let set = Proposed::Removal(view.in_sync.iter().map(marked).collect());
-        Some(set).filter(|p| !self.was_rejected(view.version, p, at.now))
+        Some(set).filter(|p| !self.was_rejected(view.version, p, ctx.now))
     }
 
-    /// The set without the members that must be removed (R7).
-    fn removal(&self, view: &View, base: &Base, at: At<'_>) -> Option<Proposed> {
+    /// Returns a proposal without the members that must be removed (R7).
+    fn removal(&self, view: &View, base: &Base, ctx: At<'_>) -> Option<Proposed> {
         let me = base.me.tablet;
         let stays =
-            |m: &Member, broken_for| m.tablet == me || !self.should_go(m, broken_for, base, at);
+            |m: &Member, broken_for| m.tablet == me || !self.should_go(m, broken_for, base, ctx);
         let others_stay = view.in_sync.iter().any(|m| m.tablet != me && stays(m, Duration::ZERO));
         let stays = |m: &Member, broken_for| {
-            stays(m, broken_for) || (!others_stay && self.is_receiving(m, base, at))
+            stays(m, broken_for) || (!others_stay && self.is_receiving(m, base, ctx))
         };
         let broken_for = if others_stay { Duration::ZERO } else { base.me.timing.read_lease / 3 };
-        // Nearly always all members stay.
+        // Avoid the allocation in the common case that all members stay.
         if view.in_sync.iter().all(|m| stays(m, broken_for)) {
             return None;
         }
         let in_sync = view.in_sync.iter().filter(|m| stays(m, broken_for)).copied().collect();
-        Some(Proposed::Removal(in_sync)).filter(|p| !self.was_rejected(view.version, p, at.now))
+        Some(Proposed::Removal(in_sync)).filter(|p| !self.was_rejected(view.version, p, ctx.now))
     }
 
-    /// The set without the members that are slow, if enough others stay.
-    fn relief(&self, view: &View, base: &Base, at: At<'_>) -> Option<Proposed> {
+    /// Returns a proposal without the slow members, if enough members remain.
+    fn relief(&self, view: &View, base: &Base, ctx: At<'_>) -> Option<Proposed> {
         let (me, timing) = (base.me.tablet, &base.me.timing);
-        let slow = |m: &Member| m.tablet != me && at.env.paces.should_go(m.tablet, at.now, timing);
+        let slow =
+            |m: &Member| m.tablet != me && ctx.env.paces.should_go(m.tablet, ctx.now, timing);
         if !self.serving || !view.in_sync.iter().any(slow) {
             return None;
         }
         let in_sync: Vec<Member> = view.in_sync.iter().filter(|m| !slow(m)).copied().collect();
         let enough = are_enough(in_sync.len(), view, base);
         Some(Proposed::Removal(in_sync))
-            .filter(|p| enough && !self.was_rejected(view.version, p, at.now))
+            .filter(|p| enough && !self.was_rejected(view.version, p, ctx.now))
     }
 
-    fn should_go(&self, member: &Member, broken_for: Duration, base: &Base, at: At<'_>) -> bool {
+    fn should_go(&self, member: &Member, broken_for: Duration, base: &Base, ctx: At<'_>) -> bool {
         let Some(follower) = self.follower(member.tablet) else { return false };
         let lag = base.me.timing.replica_lag;
-        let broken = follower.broken.is_some_and(|since| at.now.since(since) >= broken_for);
-        let behind = follower.behind_since().is_some_and(|since| self.over(since, lag, at.now));
+        let broken = follower.broken.is_some_and(|since| ctx.now.since(since) >= broken_for);
+        let behind = follower.behind_since().is_some_and(|since| self.over(since, lag, ctx.now));
         member.untrusted
             || follower.untrusted
             || broken
             || behind
-            || self.is_silent(follower, lag, at)
+            || self.is_silent(follower, lag, ctx)
     }
 
     /// Whether a trusted member has recently reported progress on a large message.
-    fn is_receiving(&self, member: &Member, base: &Base, at: At<'_>) -> bool {
+    fn is_receiving(&self, member: &Member, base: &Base, ctx: At<'_>) -> bool {
         let follower = self.follower(member.tablet).filter(|f| !f.untrusted && !member.untrusted);
-        let reported = follower.and_then(|f| at.env.permits.receiving(f.link?.conn));
-        reported.is_some_and(|reported| at.now.since(reported) < base.me.timing.replica_lag)
+        let reported = follower.and_then(|f| ctx.env.permits.receiving(f.link?.conn));
+        reported.is_some_and(|reported| ctx.now.since(reported) < base.me.timing.replica_lag)
     }
 
-    /// Whether no permit was granted that was requested in that time. (A hung follower stalls reads until it is
-    /// removed.)
-    fn is_silent(&self, follower: &FollowerProgress, lag: Duration, at: At<'_>) -> bool {
+    /// Returns whether the follower has granted no permit that was requested within `lag`. A hung follower blocks reads
+    /// until it is removed.
+    fn is_silent(&self, follower: &FollowerProgress, lag: Duration, ctx: At<'_>) -> bool {
         follower.link.is_some_and(|link| {
-            let heard = at.env.permits.asked(link.conn).unwrap_or_default();
-            self.over(heard.max(link.since), lag, at.now)
+            let last_permit = ctx.env.permits.asked(link.conn).unwrap_or_default();
+            self.over(last_permit.max(link.since), lag, ctx.now)
         })
     }
 
@@ -238,17 +239,17 @@ impl Leader {
         now.since(since.max(self.awake)) >= lag
     }
 
-    /// The set with one more replica that has caught up (R8).
-    fn addition<V: Mutations>(&self, view: &View, base: &Base, at: At<'_>) -> Option<Proposed> {
+    /// Returns a proposal that adds one replica that has caught up (R8).
+    fn addition<V: Mutations>(&self, view: &View, base: &Base, ctx: At<'_>) -> Option<Proposed> {
         if !self.serving && !V::ADD_BEFORE_BARRIER {
             return None;
         }
-        let candidates = self.followers.iter().filter_map(|f| self.candidate(f, view, base, at));
+        let candidates = self.followers.iter().filter_map(|f| self.candidate(f, view, base, ctx));
         let sets = candidates.map(|member| {
             let set = view.in_sync.iter().copied().chain([member]).collect();
             Proposed::Addition(set)
         });
-        let mut sets = sets.filter(|p| !self.was_rejected(view.version, p, at.now));
+        let mut sets = sets.filter(|p| !self.was_rejected(view.version, p, ctx.now));
         sets.next()
     }
 
@@ -257,21 +258,22 @@ impl Leader {
         follower: &FollowerProgress,
         view: &View,
         base: &Base,
-        at: At<'_>,
+        ctx: At<'_>,
     ) -> Option<Member> {
         let (tablet, link, timing) = (follower.tablet, follower.link?, &base.me.timing);
         let caught_up = follower.acked()? >= base.commit;
-        let settled = follower.removed.is_none_or(|t| at.now.since(t) >= timing.replica_lag);
-        let heard = at.env.permits.holds(link.conn, at.now, timing.read_lease);
+        let settled = follower.removed.is_none_or(|t| ctx.now.since(t) >= timing.replica_lag);
+        let responsive = ctx.env.permits.holds(link.conn, ctx.now, timing.read_lease);
         let behind = follower
             .behind_since()
-            .is_some_and(|since| self.over(since, timing.replica_lag, at.now));
-        // A new copy is not kept away, since operations wait for it.
+            .is_some_and(|since| self.over(since, timing.replica_lag, ctx.now));
+        // A new replica is added even if it is slow, because operations wait for it.
         let fast = follower.removed.is_none()
-            || at.env.paces.is_well(tablet, at.now, timing)
+            || ctx.env.paces.is_well(tablet, ctx.now, timing)
             || !are_enough(view.in_sync.len(), view, base);
-        let may = may_come(tablet, view) && caught_up && settled && heard && !behind && fast;
-        may.then_some(Member { tablet, incarnation: link.incarnation, untrusted: false })
+        let eligible =
+            may_come(tablet, view) && caught_up && settled && responsive && !behind && fast;
+        eligible.then_some(Member { tablet, incarnation: link.incarnation, untrusted: false })
     }
 
     /// Whether a connected replica may be added to the set.
@@ -287,19 +289,19 @@ impl Leader {
     }
 }
 
-/// Whether the tablet has a copy of the partition, or has been counted on until now.
+/// Returns whether the tablet hosts a replica of the partition or is still in the in-sync set.
 pub(super) fn has_copy(tablet: TabletId, view: &View) -> bool {
     view.replicas.contains(&tablet) || view.in_sync.iter().any(|m| m.tablet == tablet)
 }
 
-/// Whether so many members are a majority of the replicas, and as many as the table asks for. Then nobody has to wait for
-/// a slow one.
+/// Returns whether `members` replicas form a majority and satisfy `min_insync`, so that writes need not wait for a slow
+/// replica.
 fn are_enough(members: usize, view: &View, base: &Base) -> bool {
-    let wanted = usize::try_from(base.me.options.min_insync).unwrap_or(usize::MAX);
-    2 * members > view.replicas.len() && members >= wanted
+    let min_insync = usize::try_from(base.me.options.min_insync).unwrap_or(usize::MAX);
+    2 * members > view.replicas.len() && members >= min_insync
 }
 
-/// Whether it is a replica that is neither in the set nor held back.
+/// Returns whether the tablet hosts a replica that is neither in the in-sync set nor held.
 fn may_come(tablet: TabletId, view: &View) -> bool {
     view.replicas.contains(&tablet)
         && !view.held.contains(&tablet)

@@ -1,18 +1,21 @@
-//! The state machine of one replica. It starts as a follower (R1), and leads when, and as long as, the meta group has
-//! elected it.
+//! The state machine of one replica. A replica always starts as a follower, and leads only in an epoch for which the
+//! meta group has elected it (R1).
 //!
-//! Invariants, each with the module that keeps it:
+//! Invariants, with the modules that maintain them:
 //! * no message is sent in an epoch before that epoch is synced (R2): `base`, `journal`;
-//! * a follower's log equals its leader's up to what it acknowledges (R3-R5): `follower`;
-//! * a leader commits what its whole commit set has, and nothing before its barrier (R6, R9, R10): `serve`;
-//! * it reads while its whole commit set permits it, and a new leader waits for the permits that it granted itself
-//!   (R11): `serve`;
-//! * it proposes one change of its set at a time, and counts every replica that may be in it (R7, R8): `members`.
+//! * a follower's log equals its leader's up to the offset that it acknowledges (R3-R5): `follower`;
+//! * a leader commits only entries that its entire commit set has, and only after its barrier, the point at which that
+//!   set has confirmed the log that the leader inherited (R6, R9, R10): `serve`;
+//! * a leader reads only with a permit from every member of its commit set, and a new leader waits until the permits
+//!   that it granted as a follower have expired (R11): `serve`;
+//! * a leader proposes one change of the in-sync set at a time, and waits for every replica that may be in the set (R7,
+//!   R8): `members`.
 //!
-//! The driver carries out the outputs of a step in order, except that all records are written first, as one batch. If a
-//! write fails, no other output of that step is carried out, and the core is rebuilt from the log. There is no clock,
-//! and no input except those of [`message`](crate::message). Time is compared and never awaited, so a replica needs
-//! ticks while it is not [`idle`](Replica::idle).
+//! The driver executes the outputs of a step in order, except that it first writes all records as one batch. If that
+//! write fails, it discards the other outputs and rebuilds the core from the log.
+//!
+//! The core has no clock, and its only inputs are those in [`message`](crate::message). It sets no timers, so a replica
+//! needs ticks while it is not [`idle`](Replica::idle).
 
 mod base;
 mod drain;
@@ -40,16 +43,16 @@ use crate::message::{
 use crate::mutations::{Mutations, NoMutations};
 use crate::pace::Paces;
 
-/// A client's write that was assigned a place in the log.
+/// A client write that has been assigned an offset in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Admitted {
-    /// Its offset.
+    /// The assigned offset.
     pub offset: Offset,
-    /// Its epoch.
+    /// The leader's epoch.
     pub epoch: Epoch,
-    /// The present commit offset.
+    /// The commit offset at the time of admission.
     pub commit: Offset,
-    /// The number of the write.
+    /// The sequence number of the log write.
     pub write: Write,
 }
 
@@ -68,7 +71,7 @@ pub struct Replica<V: Mutations = NoMutations> {
 }
 
 impl<V: Mutations> Replica<V> {
-    /// A replica that follows no leader yet (R1).
+    /// Creates a replica from its stored state. It starts as a follower without a leader (R1).
     #[must_use]
     pub fn new(me: Identity, stored: Stored, now: Millis) -> Self {
         Self {
@@ -78,51 +81,51 @@ impl<V: Mutations> Replica<V> {
         }
     }
 
-    /// Handles an input. The outputs are added to `out`.
+    /// Handles an input and appends the resulting outputs to `out`.
     pub fn step(&mut self, now: Millis, env: &Env<'_>, input: Input, out: &mut Vec<Output>) {
-        let at = At { now, env };
+        let ctx = At { now, env };
         if let Role::Leader(leader) = &mut self.role {
             leader.awake = leader.awake.max(env.permits.regular());
-            // A longer lease gives a leader at rest nothing to do.
+            // A lease extension creates no work for a quiescent leader.
             leader.rests &= matches!(input, Input::Tick | Input::MetaLease(_));
         }
         match input {
-            Input::View(view) => self.view_changed(view, at, out),
+            Input::View(view) => self.view_changed(view, ctx, out),
             Input::Options(options) => {
                 self.base.me.options = options;
                 match &mut self.role {
                     Role::Follower(follower) => follower.synced::<V>(&mut self.base, out),
-                    Role::Leader(leader) => leader.advance::<V>(&mut self.base, at, out),
+                    Role::Leader(leader) => leader.advance::<V>(&mut self.base, ctx, out),
                 }
             }
             Input::MetaLease(until) => {
                 self.base.lease_until = self.base.lease_until.max(until);
                 if let Role::Leader(leader) = &mut self.role {
-                    leader.leased::<V>(&mut self.base, at, out);
+                    leader.leased::<V>(&mut self.base, ctx, out);
                 }
             }
             Input::Connected { conn, peer, incarnation } => {
                 if let Role::Leader(leader) = &mut self.role {
-                    leader.connected(conn, peer, incarnation, &self.base, at, out);
+                    leader.connected(conn, peer, incarnation, &self.base, ctx, out);
                 }
             }
             Input::Disconnected(conn) => match &mut self.role {
-                Role::Follower(follower) => follower.disconnected(conn, &mut self.base, at, out),
-                Role::Leader(leader) => leader.disconnected::<V>(conn, &mut self.base, at, out),
+                Role::Follower(follower) => follower.disconnected(conn, &mut self.base, ctx, out),
+                Role::Leader(leader) => leader.disconnected::<V>(conn, &mut self.base, ctx, out),
             },
             Input::FromLeader { conn, peer, incarnation, message } => {
-                self.hear_leader(Sender { conn, peer, incarnation }, message, at, out);
+                self.hear_leader(Sender { conn, peer, incarnation }, message, ctx, out);
             }
             Input::FromFollower { conn, message } => {
                 if let Role::Leader(leader) = &mut self.role {
-                    leader.on_message::<V>(conn, message, &mut self.base, at, out);
+                    leader.on_message::<V>(conn, message, &mut self.base, ctx, out);
                 }
             }
             Input::Synced(write) => {
                 self.base.log.synced(write);
                 match &mut self.role {
                     Role::Follower(follower) => follower.synced::<V>(&mut self.base, out),
-                    Role::Leader(leader) => leader.synced::<V>(&mut self.base, at, out),
+                    Role::Leader(leader) => leader.synced::<V>(&mut self.base, ctx, out),
                 }
             }
             Input::Snapshot(to) => self.base.snapshot = self.base.snapshot.max(to),
@@ -130,22 +133,22 @@ impl<V: Mutations> Replica<V> {
                 self.base.floor = self.base.floor.max(to);
                 self.base.snapshot = self.base.snapshot.max(to);
                 if let Role::Leader(leader) = &mut self.role {
-                    leader.floor_moved(&self.base, at, out);
+                    leader.floor_moved(&self.base, ctx, out);
                 }
             }
             Input::Verdict { expected, in_sync, applied } => {
                 if let Role::Leader(leader) = &mut self.role {
-                    leader.verdict::<V>(expected, &in_sync, applied, &mut self.base, at, out);
+                    leader.verdict::<V>(expected, &in_sync, applied, &mut self.base, ctx, out);
                 }
             }
             Input::Drain { epoch, deadline } => {
                 if let Role::Leader(leader) = &mut self.role {
-                    leader.drain::<V>(epoch, deadline, &mut self.base, at, out);
+                    leader.drain::<V>(epoch, deadline, &mut self.base, ctx, out);
                 }
             }
             Input::Tick => {
                 if let Role::Leader(leader) = &mut self.role {
-                    leader.tick::<V>(&mut self.base, at, out);
+                    leader.tick::<V>(&mut self.base, ctx, out);
                     leader.rests = leader.has_nothing_under_way(&self.base);
                 }
             }
@@ -153,7 +156,7 @@ impl<V: Mutations> Replica<V> {
     }
 
     /// Handles a decision of the meta group. Older decisions, from a nameserver that lags behind, are ignored (R7).
-    fn view_changed(&mut self, view: View, at: At<'_>, out: &mut Vec<Output>) {
+    fn view_changed(&mut self, view: View, ctx: At<'_>, out: &mut Vec<Output>) {
         let base = &mut self.base;
         if base.view.as_ref().is_some_and(|known| view.version <= known.version) {
             return;
@@ -168,33 +171,34 @@ impl<V: Mutations> Replica<V> {
         if let Role::Leader(leader) = &mut self.role
             && epoch <= stored
         {
-            return leader.decided::<V>(base, at, out);
+            return leader.decided::<V>(base, ctx, out);
         }
         let fresh = epoch > stored || (V::RESUME_EPOCH && epoch == stored);
         if elected && fresh && !base.quarantined() {
-            self.activate(epoch, at, out);
+            self.activate(epoch, ctx, out);
         } else if epoch > known {
-            self.leave(epoch, at, out);
+            self.leave(epoch, ctx, out);
         }
     }
 
-    /// This run is elected in that epoch (R1, R2, R10). It serves later.
-    fn activate(&mut self, epoch: Epoch, at: At<'_>, out: &mut Vec<Output>) {
+    /// Becomes the leader in `epoch`. The leader serves only after it has stored the epoch and passed its barrier (R2,
+    /// R10).
+    fn activate(&mut self, epoch: Epoch, ctx: At<'_>, out: &mut Vec<Output>) {
         let former = match &mut self.role {
             Role::Follower(_) => None,
             Role::Leader(leader) => Some(leader.links()),
         };
-        self.leave(epoch, at, out);
+        self.leave(epoch, ctx, out);
         self.base.store_epoch(epoch, true, out);
-        let mut leader = Leader::new::<V>(&self.base, at);
+        let mut leader = Leader::new::<V>(&self.base, ctx);
         leader.take_over(former.unwrap_or_default());
         self.role = Role::Leader(Box::new(leader));
     }
 
-    /// A higher epoch is known: ends the present role.
-    fn leave(&mut self, epoch: Epoch, at: At<'_>, out: &mut Vec<Output>) {
+    /// Ends the current role because a higher epoch is known.
+    fn leave(&mut self, epoch: Epoch, ctx: At<'_>, out: &mut Vec<Output>) {
         match &mut self.role {
-            Role::Follower(follower) => follower.leave(epoch, &mut self.base, at, out),
+            Role::Follower(follower) => follower.leave(epoch, &mut self.base, ctx, out),
             Role::Leader(_) => {
                 out.push(Output::SteppedDown);
                 self.role = Role::Follower(Follower::default());
@@ -206,7 +210,7 @@ impl<V: Mutations> Replica<V> {
         &mut self,
         sender: Sender,
         message: ToFollower,
-        at: At<'_>,
+        ctx: At<'_>,
         out: &mut Vec<Output>,
     ) {
         let (stored, known) = (self.base.log.epoch(), self.base.known_epoch());
@@ -219,20 +223,20 @@ impl<V: Mutations> Replica<V> {
         };
         if let ToFollower::Lead { .. } = message {
             if epoch < known {
-                // The leader there must learn that it gets nothing from this replica (R3, R11).
+                // Notify the stale leader that this replica no longer acknowledges or grants it permits (R3, R11).
                 return out.push(Output::SendLeader(sender.conn, ToLeader::Left { epoch: known }));
             }
             if !self.may_follow(sender, epoch) {
                 return;
             }
             if epoch > stored && matches!(self.role, Role::Leader(_)) {
-                self.leave(epoch, at, out);
+                self.leave(epoch, ctx, out);
             }
             if let Role::Follower(follower) = &mut self.role {
-                follower.lead::<V>(sender, epoch, &mut self.base, at, out);
+                follower.lead::<V>(sender, epoch, &mut self.base, ctx, out);
             }
         } else if let Role::Follower(follower) = &mut self.role {
-            // An epoch that was left, or never joined, gets no messages (R3).
+            // Ignore messages of an epoch that this replica has left or never joined (R3).
             let current = epoch == stored && epoch == known;
             let unchecked = V::NO_EPOCH_CHECK && matches!(message, ToFollower::Records { .. });
             if current || unchecked {
@@ -241,7 +245,7 @@ impl<V: Mutations> Replica<V> {
         }
     }
 
-    /// Whether that run leads in the epoch, as far as this replica knows.
+    /// Returns whether `sender` may be the leader in `epoch`, according to the last known view.
     fn may_follow(&self, sender: Sender, epoch: Epoch) -> bool {
         let named = self.base.view.as_ref().filter(|v| v.epoch == epoch);
         V::RESUME_EPOCH
@@ -250,20 +254,19 @@ impl<V: Mutations> Replica<V> {
             })
     }
 
-    /// Which replicas must have a write before it is acknowledged (R34): those that it asks for, or else those of its
-    /// table.
+    /// Returns the acknowledgement level of a write: the requested level, or else the table's default (R34).
     #[must_use]
-    pub fn level(&self, asked: Option<Ack>) -> Ack {
+    pub fn level(&self, requested: Option<Ack>) -> Ack {
         let table = self.base.me.options.ack;
-        if V::WEAKER_LEVEL && table == Ack::Leader { table } else { asked.unwrap_or(table) }
+        if V::WEAKER_LEVEL && table == Ack::Leader { table } else { requested.unwrap_or(table) }
     }
 
-    /// Assigns an offset to a client's write. `level` says which replicas must have it before it is acknowledged. A
-    /// leader that does not serve yet refuses writes: these are certainly not applied, and the client can repeat them.
-    /// The write must be in the log before the next step.
+    /// Assigns an offset to a client write. `level` determines which replicas must have the write before it is
+    /// acknowledged. The caller must append the write to the log before the next step.
     ///
     /// # Errors
-    /// Why it is not admitted; nothing has changed then.
+    /// Fails if the replica cannot accept writes, for example because it is not serving yet. A rejected write has had
+    /// no effect, so the client can safely retry it.
     pub fn admit(&mut self, level: Ack, now: Millis) -> Result<Admitted, Refusal> {
         match &mut self.role {
             _ if self.base.quarantined() => Err(Refusal::Quarantined),
@@ -275,7 +278,8 @@ impl<V: Mutations> Replica<V> {
         }
     }
 
-    /// The last write that may be acknowledged if it asks for the leader alone (R34); `None`: none at the moment.
+    /// Returns the last offset that may be acknowledged with `ack=leader` (R34), or `None` if the replica is not a
+    /// serving leader with a lease.
     #[must_use]
     pub fn stored(&self, now: Millis) -> Option<Offset> {
         match &self.role {
@@ -284,18 +288,20 @@ impl<V: Mutations> Replica<V> {
         }
     }
 
-    /// The log refused an admitted write. If there are several, the last one must be revoked first, and all before the
-    /// next step.
+    /// Undoes the admission of a write that the log rejected. Several writes must be revoked in reverse order, and all
+    /// before the next step.
     pub fn revoke(&mut self, admitted: Admitted) {
         self.base.log.revoke(admitted.write, admitted.offset);
     }
 
-    /// Whether the result of a read that has just been done may be returned (R11: the permit is checked after the
-    /// work). `since` is when the read arrived. A table with [`Read::Confirm`](stela_types::schema::Read::Confirm)
-    /// needs permits that were requested later.
+    /// Checks whether the result of a completed read may be returned. Permits must be checked after the read, not
+    /// before it (R11).
+    ///
+    /// `since` is the arrival time of the read. A table with [`Read::Confirm`](stela_types::schema::Read::Confirm)
+    /// needs permits that were requested after that time.
     ///
     /// # Errors
-    /// Why not. [`Refusal::LeaseExpired`] and [`Refusal::NotServing`] may pass soon.
+    /// Fails if the read could be stale. [`Refusal::LeaseExpired`] and [`Refusal::NotServing`] are usually transient.
     pub fn may_read(&self, since: Millis, now: Millis, env: &Env<'_>) -> Result<(), Refusal> {
         match &self.role {
             _ if self.base.quarantined() => Err(Refusal::Quarantined),
@@ -304,7 +310,7 @@ impl<V: Mutations> Replica<V> {
         }
     }
 
-    /// Its log is synced: measures how long its followers take for the same entries.
+    /// Starts measuring how long the followers take to store the entries that the leader has just synced.
     pub fn time_followers(&self, paces: &mut Paces, now: Millis) {
         let Role::Leader(leader) = &self.role else { return };
         let (base, me) = (&self.base, &self.base.me);
@@ -314,10 +320,11 @@ impl<V: Mutations> Replica<V> {
         }
     }
 
-    /// Whether the repetition of a write may wait until that is committed.
+    /// Checks whether a retried write may wait for the original to commit.
     ///
     /// # Errors
-    /// Why not.
+    /// Fails if the replica is not a healthy leader, too few replicas are in sync, or commits have stalled without a
+    /// lease.
     pub fn may_wait(&self, now: Millis) -> Result<(), Refusal> {
         match &self.role {
             _ if self.base.quarantined() => Err(Refusal::Quarantined),
@@ -326,10 +333,10 @@ impl<V: Mutations> Replica<V> {
         }
     }
 
-    /// Whether the repetition of a committed write may be acknowledged (R9, R36).
+    /// Checks whether a retry of a committed write may be acknowledged (R9, R36).
     ///
     /// # Errors
-    /// Why not.
+    /// Fails if the replica is not a serving leader, lacks a required lease, or too few replicas are in sync.
     pub fn may_acknowledge(&self, now: Millis) -> Result<(), Refusal> {
         match &self.role {
             _ if self.base.quarantined() => Err(Refusal::Quarantined),
@@ -338,32 +345,33 @@ impl<V: Mutations> Replica<V> {
         }
     }
 
-    /// Whether it leads, serving or not.
+    /// Returns whether the replica is the leader, even if it is not serving yet.
     #[must_use]
     pub fn leads(&self) -> bool {
         matches!(self.role, Role::Leader(_))
     }
 
-    /// Whether it leads, has passed its barrier (R10), and has not surrendered (R12).
+    /// Returns whether the replica is a leader that has passed its barrier (R10) and has not surrendered (R12).
     #[must_use]
     pub fn serving(&self) -> bool {
         matches!(&self.role, Role::Leader(leader) if leader.serving())
     }
 
-    /// Whether it leads, does not serve yet, and waits only for other replicas (R23).
+    /// Returns whether the replica is a leader whose barrier is delayed only by other replicas. Such a leader is not
+    /// replaced for being slow (R23).
     #[must_use]
     pub fn waits_for_others(&self) -> bool {
         matches!(&self.role, Role::Leader(leader) if leader.waits_for_others::<V>(&self.base))
     }
 
-    /// The epoch in which it has surrendered (R12), as long as it acts in no higher one.
+    /// Returns the epoch in which the leader has surrendered (R12), until it enters a higher epoch.
     #[must_use]
     pub fn surrendered(&self) -> Option<Epoch> {
         matches!(&self.role, Role::Leader(leader) if leader.surrendered())
             .then(|| self.base.log.epoch())
     }
 
-    /// Whether it needs no ticks until the next other input.
+    /// Returns whether the replica needs no ticks until its next input.
     #[must_use]
     pub fn idle(&self) -> bool {
         match &self.role {
@@ -372,8 +380,8 @@ impl<V: Mutations> Replica<V> {
         }
     }
 
-    /// Whether it needs ticks. A leader at rest needs them only while a follower of this tablet may have fallen
-    /// `silent`.
+    /// Returns whether the replica needs ticks. A quiescent leader needs them only if `silent` is set, which means that
+    /// a follower of this tablet may have stopped responding.
     #[must_use]
     pub fn wants_tick(&self, silent: bool) -> bool {
         match &self.role {
@@ -382,46 +390,47 @@ impl<V: Mutations> Replica<V> {
         }
     }
 
-    /// Extends the lease from the nameserver. `true`: this leader may have waited for it, and needs
-    /// [`Input::MetaLease`], too.
+    /// Extends the lease from the nameserver. Returns `true` if the leader may be waiting for the lease, in which case
+    /// the caller must also pass [`Input::MetaLease`].
     pub fn extend_lease(&mut self, until: Millis) -> bool {
         self.base.lease_until = self.base.lease_until.max(until);
         matches!(&self.role, Role::Leader(leader) if !leader.rests)
     }
 
-    /// Whether it waits for a snapshot that may replace its copy. False again when a later epoch is known, or while the
-    /// leader is being asked again.
+    /// Returns whether the replica is waiting for a snapshot that may replace its data. This ends when it learns of a
+    /// later epoch or restarts the join handshake.
     #[must_use]
     pub fn awaits_snapshot(&self) -> bool {
         matches!(&self.role, Role::Follower(follower) if follower.awaits_snapshot())
     }
 
-    /// Whether the leader of the epoch that it acts in has every entry of this log: it has joined that leader.
+    /// Returns whether the replica has joined the leader of its epoch, which means that the leader has every entry of
+    /// this log.
     #[must_use]
     pub fn has_joined(&self) -> bool {
         matches!(&self.role, Role::Follower(follower) if follower.has_joined())
     }
 
-    /// The highest epoch that it acts in.
+    /// Returns the highest epoch that the replica has entered.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.base.log.epoch()
     }
 
-    /// The commit offset, as far as it is known here.
+    /// Returns the commit offset known to this replica.
     #[must_use]
     pub fn commit(&self) -> Offset {
         self.base.commit
     }
 
-    /// Whether it has had everything that a leader had committed, or has led itself. Before that its copy may be an older
-    /// one than the others rely on.
+    /// Returns whether the replica has caught up with a leader's commit offset, or has been the leader, since it
+    /// started. Until then its data may come from a stale disk.
     #[must_use]
     pub fn proven(&self) -> bool {
         self.base.proven
     }
 
-    /// The last entry.
+    /// Returns the offset of the last entry.
     #[must_use]
     pub fn last(&self) -> Offset {
         self.base.log.last()
@@ -433,7 +442,7 @@ impl<V: Mutations> Replica<V> {
         self.base.view.as_ref()
     }
 
-    /// The leader, as far as it is known here.
+    /// Returns the leader known to this replica.
     #[must_use]
     pub fn leader(&self) -> Option<(TabletId, Incarnation)> {
         let (base, me) = (&self.base, &self.base.me);
@@ -442,23 +451,24 @@ impl<V: Mutations> Replica<V> {
             Role::Follower(follower) => follower,
         };
         let viewed = base.view.as_ref();
-        let heard =
+        let announced =
             follower.leader().filter(|_| viewed.is_none_or(|v| v.epoch <= base.log.epoch()));
-        heard
+        announced
             .or_else(|| viewed.map(|v| (v.leader, v.leader_incarnation)))
-            // It would be this tablet, which does not lead: a former run of it did, or it does not know of its election
-            // yet.
+            // This tablet is not leading: either an earlier incarnation was the leader, or the election has not been
+            // applied yet.
             .filter(|(tablet, _)| *tablet != me.tablet)
     }
 
-    /// The epoch whose leader lacks what is committed here. The replica does not take part in it.
+    /// Returns the epoch in which this replica has diverged, because that epoch's leader lacks entries that are
+    /// committed here. The replica does not take part in that epoch.
     #[must_use]
     pub fn contradicted(&self) -> Option<Epoch> {
         self.base.contradicted
     }
 
-    /// The followers of a leader, each with the last entry that it acknowledged in this epoch, and whether it counts
-    /// for the commit offset.
+    /// Returns each follower's last acknowledged offset in this epoch, and whether it is in the commit set. The result
+    /// is empty on a follower.
     pub fn followers(&self) -> impl Iterator<Item = FollowerStatus> + '_ {
         let leader = match &self.role {
             Role::Follower(_) => None,

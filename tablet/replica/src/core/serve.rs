@@ -1,12 +1,15 @@
 //! Decides what a leader commits and acknowledges, and when it may read.
 //!
 //! Invariants: the commit offset is the last entry that every member of the commit set has, and never decreases (R6).
-//! Nothing is committed, acknowledged or read before the barrier (R10): every member must have confirmed, in this
-//! epoch, the log as it was at activation, and the permits that this replica granted to others must have expired (R11).
-//! A leader that is alone in its commit set acknowledges and reads only while it has a lease from the nameserver, and
-//! without one commits nothing behind its barrier (R9). A read is answered only while every other member of the commit
-//! set permits it, on the connection on which it has joined (R11). Tables with `ack=leader` (R34) are not covered by
-//! these promises: there the leader acknowledges and reads while it has a lease.
+//! Nothing is committed, acknowledged or read before the barrier: every member must have confirmed, in this epoch, the
+//! log that the leader inherited (R10), and the permits that this replica granted to others must have expired (R11).
+//!
+//! A leader that is alone in its commit set needs a lease from the nameserver to acknowledge, to read, and to commit
+//! past its barrier (R9). A read also needs a permit from every other member of the commit set, on the connection on
+//! which that member joined (R11).
+//!
+//! These guarantees do not cover tables with `ack=leader`, whose leader only needs its lease to acknowledge and read
+//! (R34).
 
 use stela_types::clock::Millis;
 use stela_types::ids::Offset;
@@ -24,14 +27,13 @@ impl Leader {
         self.serving && !self.surrendered()
     }
 
-    /// Whether its own part of the barrier is done: it waits for others to confirm (R10), or for permits to expire
-    /// (R11).
+    /// Returns whether the leader's own log is durable, and its barrier only waits for confirmations (R10) or for
+    /// permits to expire (R11).
     pub(super) fn waits_for_others<V: Mutations>(&self, base: &Base) -> bool {
         self.announced && !self.serving && base.log.stable::<V>(base.me.options.sync) >= self.start
     }
 
-    /// Whether it neither waits for anything nor has a replica to watch: followers in the set, and those that may be
-    /// added.
+    /// Returns whether the leader has no pending work and no followers to monitor, neither members nor candidates.
     pub(super) fn idle(&self, base: &Base) -> bool {
         self.serving()
             && self.set.is_alone()
@@ -41,8 +43,8 @@ impl Leader {
             && self.followers.iter().all(|f| f.link.is_none())
     }
 
-    /// Whether nothing is under way: every follower is in the set and has everything, or is neither in the set nor
-    /// connected. Then it only has to notice one that falls silent.
+    /// Returns whether no work is in progress: every follower is either a member that has all entries, or a
+    /// disconnected non-member. The leader then only needs to detect unresponsive followers.
     pub(super) fn has_nothing_under_way(&self, base: &Base) -> bool {
         let last = base.log.last();
         self.serving()
@@ -56,11 +58,11 @@ impl Leader {
             })
     }
 
-    /// Something has happened that can move the commit offset.
+    /// Passes the barrier, advances the commit offset and acknowledges writes, as far as the current state allows.
     pub(super) fn advance<V: Mutations>(
         &mut self,
         base: &mut Base,
-        at: At<'_>,
+        ctx: At<'_>,
         out: &mut Vec<Output>,
     ) {
         if !self.announced || self.surrendered() {
@@ -69,41 +71,42 @@ impl Leader {
         let own = base.log.stable::<V>(base.me.options.sync);
         let reached = self.reached(own);
         if !self.serving {
-            let at_once = V::SERVE_LOG_END || V::SERVE_OLD_COMMIT;
-            let passed = reached.is_some_and(|r| r >= self.start) && at.now >= self.wait_until;
-            if !passed && !at_once {
+            let skips_barrier = V::SERVE_LOG_END || V::SERVE_OLD_COMMIT;
+            let passed = reached.is_some_and(|r| r >= self.start) && ctx.now >= self.wait_until;
+            if !passed && !skips_barrier {
                 return;
             }
             self.serving = true;
             out.push(Output::Serving { epoch: base.log.epoch(), start: self.start });
             if !V::SERVE_OLD_COMMIT {
-                self.commit(self.start, base, at.now, out);
+                self.commit(self.start, base, ctx.now, out);
             }
         }
         if let Some(reached) = reached
-            && self.may_commit(base, at.now)
+            && self.may_commit(base, ctx.now)
         {
-            self.commit(reached, base, at.now, out);
+            self.commit(reached, base, ctx.now, out);
         }
-        if base.commit > self.acknowledged && self.may_acknowledge(base, at.now).is_ok() {
+        if base.commit > self.acknowledged && self.may_acknowledge(base, ctx.now).is_ok() {
             self.acknowledged = base.commit;
             out.push(Output::Acknowledged(base.commit));
         }
-        self.surrender::<V>(base, at.now, out);
+        self.surrender::<V>(base, ctx.now, out);
     }
 
-    /// The tablet's lease from the nameserver was renewed.
+    /// Handles a renewal of the tablet's lease from the nameserver.
     pub(super) fn leased<V: Mutations>(
         &mut self,
         base: &mut Base,
-        at: At<'_>,
+        ctx: At<'_>,
         out: &mut Vec<Output>,
     ) {
-        self.failed = self.failed && !base.leased(at.now);
-        self.advance::<V>(base, at, out);
+        self.failed = self.failed && !base.leased(ctx.now);
+        self.advance::<V>(base, ctx, out);
     }
 
-    /// The last entry that the whole commit set has; `None` if a member has confirmed nothing in this epoch.
+    /// Returns the last offset that the entire commit set has, or `None` if a member has confirmed nothing in this
+    /// epoch.
     fn reached(&self, own: Offset) -> Option<Offset> {
         self.set.others().iter().try_fold(own, |least, member| {
             let acked = self.follower(member.tablet)?.counted(member)?;
@@ -125,13 +128,14 @@ impl Leader {
         );
     }
 
-    /// A leader that is alone needs the lease to commit, since another one may have been elected without its consent
-    /// (R9, R16).
+    /// A leader that is alone needs the lease to commit, because another leader may have been elected without its
+    /// knowledge (R9, R16).
     fn may_commit(&self, base: &Base, now: Millis) -> bool {
         !self.set.is_alone() || base.leased(now)
     }
 
-    /// A write that waits for an earlier one might wait forever (R9, R36). Before the barrier that is not known.
+    /// Rejects waiting for an earlier write if that write may never commit (R9, R36). This cannot be known before the
+    /// barrier.
     pub(super) fn may_wait(&self, base: &Base, now: Millis) -> Result<(), Refusal> {
         if self.serving() && !enough_in_sync(base) {
             Err(Refusal::NotEnoughInSync)
@@ -155,7 +159,7 @@ impl Leader {
         }
     }
 
-    /// Whether a write may be admitted (R9, R10, R12, R36).
+    /// Assigns the next offset to a write, if the leader may accept writes (R9, R10, R12, R36).
     pub(super) fn admit(
         &mut self,
         level: Ack,
@@ -179,8 +183,8 @@ impl Leader {
         Ok(Admitted { offset: base.log.last(), epoch, commit: base.commit, write })
     }
 
-    /// The last write that may be acknowledged if it asks for the leader alone (R34): it is stored here as the table's
-    /// `sync` asks, while this replica serves and the lease is valid.
+    /// Returns the last offset that may be acknowledged with `ack=leader` (R34). The entry must be as durable as the
+    /// table's `sync` option requires, and the leader must be serving with a valid lease.
     pub(super) fn stored<V: Mutations>(&self, base: &Base, now: Millis) -> Option<Offset> {
         (self.serving() && base.leased(now)).then(|| base.log.stable::<V>(base.me.options.sync))
     }
@@ -191,7 +195,7 @@ impl Leader {
         !base.leased(now) && base.commit < base.log.last() && since >= base.me.timing.replica_lag
     }
 
-    /// Answers writes that have waited too long without a lease, once.
+    /// Fails the writes that have waited too long without a lease, once per stall.
     pub(super) fn fail_waiting(&mut self, base: &Base, now: Millis, out: &mut Vec<Output>) {
         if self.serving() && !self.failed && self.stalled(base, now) {
             self.failed = true;
@@ -204,7 +208,7 @@ impl Leader {
         &self,
         base: &Base,
         since: Millis,
-        at: At<'_>,
+        ctx: At<'_>,
     ) -> Result<(), Refusal> {
         if !self.serving() {
             return Err(Refusal::NotServing);
@@ -213,19 +217,19 @@ impl Leader {
             return Ok(());
         }
         if base.me.options.ack == Ack::Leader {
-            // Acknowledged writes are here, no matter which other replicas have them (R34).
-            return if base.leased(at.now) { Ok(()) } else { Err(Refusal::LeaseExpired) };
+            // The leader has every acknowledged write, whatever the followers have (R34).
+            return if base.leased(ctx.now) { Ok(()) } else { Err(Refusal::LeaseExpired) };
         }
         let permitted = |conn| match base.me.options.read {
-            Read::Permit => at.env.permits.holds(conn, at.now, base.me.timing.read_lease),
-            // Uses no clock, only the order of this replica's own steps (R38).
-            Read::Confirm => at.env.permits.asked(conn).is_some_and(|asked| asked > since),
+            Read::Permit => ctx.env.permits.holds(conn, ctx.now, base.me.timing.read_lease),
+            // This check does not depend on clock rates, only on the order of this replica's own steps (R38).
+            Read::Confirm => ctx.env.permits.asked(conn).is_some_and(|asked| asked > since),
         };
         let all = self.set.others().iter().all(|member| {
             let follower = self.follower(member.tablet);
             follower.and_then(|f| f.follows(member.incarnation)).is_some_and(permitted)
         });
-        if all && self.may_commit(base, at.now) { Ok(()) } else { Err(Refusal::LeaseExpired) }
+        if all && self.may_commit(base, ctx.now) { Ok(()) } else { Err(Refusal::LeaseExpired) }
     }
 }
 

@@ -1,4 +1,4 @@
-//! R10, R11: when a new leader begins to serve.
+//! When a new leader starts serving (R10, R11).
 
 use super::*;
 
@@ -27,7 +27,7 @@ fn serves_when_the_whole_commit_set_has_its_log_in_this_epoch() {
     );
 }
 
-/// An empty log must be confirmed too: silence is no confirmation.
+/// Even an empty log needs an explicit confirmation.
 #[test]
 fn an_empty_log_is_confirmed_like_any_other() {
     let mut b = Bench::new(Stored::default());
@@ -39,7 +39,7 @@ fn an_empty_log_is_confirmed_like_any_other() {
     assert_eq!(b.ack(2, 1, 1, 0), [Output::Serving { epoch: Epoch(1), start: Offset(0) }]);
 }
 
-/// A member that has not confirmed can be removed instead, when that is committed.
+/// A committed removal of the unconfirmed member also completes the barrier.
 #[test]
 fn a_member_that_was_removed_is_waited_for_no_longer() {
     let mut b = Bench::new(stored(1, &[1]));
@@ -55,7 +55,8 @@ fn a_member_that_was_removed_is_waited_for_no_longer() {
     assert!(serves(&b.decide(view(6, 2, ME, &[1, 2]))));
 }
 
-/// R11: it waits until the permits that it granted as a follower have expired, but not those granted after it had left.
+/// The leader waits for the permits that it granted as a follower, but not for those granted after it left the epoch
+/// (R11).
 #[test]
 fn waits_for_the_last_permit_it_gave_before_it_left() {
     let mut b = Bench::new(stored(1, &[1]));
@@ -64,7 +65,7 @@ fn waits_for_the_last_permit_it_gave_before_it_left() {
     b.now = Millis(LATER + 150);
     let left = said_to_leader(2, ToLeader::Left { epoch: Epoch(3) });
     assert_eq!(b.decide(view(8, 3, 3, &[1, 3])), [left]);
-    // The two lead other partitions, and grant each other permits all the time.
+    // The two tablets lead other partitions, so they keep granting each other permits.
     b.grants.grant(TabletId(2), Millis(LATER + 390));
     b.now = Millis(LATER + 400);
     assert!(!serves(&b.leading(9, 4, &[1])));
@@ -74,7 +75,7 @@ fn waits_for_the_last_permit_it_gave_before_it_left() {
     assert!(serves(&b.step(Input::Tick)));
 }
 
-/// A closed connection ends what its other end may rely on. Earlier grants still count here.
+/// Closing a connection stops further grants, but the earlier ones must still expire.
 #[test]
 fn waits_for_what_it_granted_on_a_connection_that_is_gone() {
     let mut b = Bench::new(stored(1, &[1]));
@@ -88,7 +89,7 @@ fn waits_for_what_it_granted_on_a_connection_that_is_gone() {
     assert!(serves(&b.pass(50)));
 }
 
-/// After a restart the grants of the previous run are unknown.
+/// After a restart, the grants of the previous incarnation are unknown.
 #[test]
 fn after_a_start_it_waits_for_everybody() {
     let mut b = Bench::new(stored(1, &[1]));
@@ -98,7 +99,7 @@ fn after_a_start_it_waits_for_everybody() {
     assert!(serves(&b.pass(50)));
 }
 
-/// A copy that was just created has granted no permit.
+/// A newly created replica has granted no permits.
 #[test]
 fn a_new_partition_is_served_at_once() {
     let mut b = Bench::new(Stored::default());
@@ -107,7 +108,7 @@ fn a_new_partition_is_served_at_once() {
     assert!(serves(&b.leading(9, 1, &[1])));
 }
 
-/// R12: the leader that surrendered does not read any more; other tablets may.
+/// A leader that has surrendered no longer reads, but other tablets still may (R12).
 #[test]
 fn a_surrender_frees_from_the_wait_for_its_leader() {
     for (surrendered, at_once) in [(None, false), (Some(2), true), (Some(3), false)] {

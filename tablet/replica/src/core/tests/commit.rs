@@ -1,4 +1,4 @@
-//! R6, R9, R36: what is committed, and what is acknowledged.
+//! When writes are committed and acknowledged (R6, R9, R36).
 
 use super::*;
 
@@ -33,7 +33,7 @@ fn interval_tables_commit_what_is_written() {
     assert_eq!(acknowledged(&b.ack(2, 2, 1, 1)), Some(1));
 }
 
-/// A write that the log refused does not exist.
+/// A write that the log rejected leaves no trace.
 #[test]
 fn revoked_writes_are_given_again() {
     let mut b = Bench::new(stored(1, &[1]));
@@ -60,7 +60,7 @@ fn a_member_counts_until_its_removal_is_committed() {
     assert_eq!(acknowledged(&b.decide(view(6, 2, ME, &[1, 2]))), Some(1));
 }
 
-/// R8: a candidate counts from the moment of proposing.
+/// A candidate is in the commit set as soon as its addition is proposed (R8).
 #[test]
 fn a_candidate_counts_from_when_it_is_proposed() {
     let mut b = Bench::new(stored(1, &[]));
@@ -74,7 +74,7 @@ fn a_candidate_counts_from_when_it_is_proposed() {
     assert_eq!(acknowledged(&b.ack(3, 2, 1, 1)), Some(1));
 }
 
-/// R8: a member that has restarted counts as the run that the set names, once that run has joined.
+/// A restarted member counts only once it has joined and the in-sync set names its new incarnation (R8).
 #[test]
 fn a_member_counts_as_the_run_that_the_set_names() {
     let mut b = Bench::new(stored(1, &[]));
@@ -132,7 +132,7 @@ fn alone_it_acknowledges_and_reads_only_with_a_lease() {
     assert_eq!(b.write(), []);
 }
 
-/// R9: with followers that answer it continues without a lease.
+/// A leader with responsive followers continues without a lease (R9).
 #[test]
 fn with_followers_it_goes_on_without_a_lease() {
     let mut b = Bench::new(stored(1, &[]));
@@ -142,7 +142,7 @@ fn with_followers_it_goes_on_without_a_lease() {
     assert_eq!(b.may_read(), Ok(()));
 }
 
-/// R9: without lease and progress, waiting writes fail once, and new ones are refused.
+/// Without a lease or progress, waiting writes fail once and new ones are rejected (R9).
 #[test]
 fn without_lease_and_progress_it_refuses_and_fails_who_waits() {
     let mut b = Bench::new(stored(1, &[]));
@@ -161,7 +161,7 @@ fn without_lease_and_progress_it_refuses_and_fails_who_waits() {
     assert!(b.admit().is_ok());
 }
 
-/// R36: checked when a write is admitted, and again when it is acknowledged.
+/// `min_insync` is checked when a write is admitted, and again when it is acknowledged (R36).
 #[test]
 fn min_insync_is_tested_at_admission_and_at_acknowledgement() {
     let mut b = Bench::<NoMutations>::of(stored(1, &[]), |me| me.options.min_insync = 2);

@@ -1,4 +1,4 @@
-//! R12: a planned switch, at the leader that hands over.
+//! The old leader's side of a planned leadership transfer (R12).
 
 use super::*;
 
@@ -49,7 +49,6 @@ fn a_drain_of_another_epoch_or_of_the_past_is_none() {
     assert!(b.admit().is_ok());
 }
 
-/// It surrenders at once if no write is pending.
 #[test]
 fn an_idle_leader_surrenders_at_once() {
     let mut b = Bench::new(stored(1, &[]));

@@ -1,4 +1,4 @@
-//! R5, R28: records that continue the log, and which of them become visible.
+//! How a follower appends records, and when they become visible (R5, R28).
 
 use super::*;
 
@@ -56,7 +56,7 @@ fn what_does_not_continue_the_log_makes_the_follower_join_anew() {
         assert_eq!(nonce_of(&out), Some(nonce + 1), "{prev:?} {epochs:?}: {out:?}");
         assert_eq!(out.len(), 1, "{out:?}");
         assert_eq!(b.replica.last(), Offset(2));
-        // Records that are still on their way are ignored until the answer arrives.
+        // Records that are still in flight are ignored until the reply arrives.
         assert_eq!(b.records(2, 2, (2, 1), &[2], 2), []);
         b.point(2, 2, nonce + 1, 2);
         assert!(!b.records(2, 2, (2, 1), &[2], 2).is_empty());
@@ -77,7 +77,7 @@ fn a_frame_with_a_hole_is_not_taken() {
     assert_eq!(b.replica.last(), Offset(2));
 }
 
-/// R28: the commit offset follows the leader's, as far as the entries are here, and never decreases.
+/// The commit offset follows the leader's up to the end of the local log, and never decreases (R28).
 #[test]
 fn shows_what_is_committed_and_here() {
     let (mut b, _) = joined();
@@ -92,7 +92,7 @@ fn shows_what_is_committed_and_here() {
     assert_eq!(b.replica.commit(), Offset(3));
 }
 
-/// Before the common point is known, a leader's commit offset says nothing about this log (H33).
+/// Until the common point is known, the leader's commit offset does not apply to this log (H33).
 #[test]
 fn shows_nothing_more_before_it_has_joined() {
     let mut b = Bench::new(stored(1, &[1, 1]));

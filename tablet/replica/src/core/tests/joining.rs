@@ -1,4 +1,4 @@
-//! R4: where two logs diverge, and what is truncated.
+//! The join handshake: finding where two logs diverge, and truncating the tail (R4).
 
 use super::*;
 
@@ -26,7 +26,7 @@ fn a_leader_names_the_common_point_and_ships_from_there() {
     assert_eq!(out, [said_to_follower(2, point), ship, commit_of(2, 4, 4)]);
 }
 
-/// Nothing is acknowledged before the truncation is on disk; then the whole log is.
+/// The follower acknowledges its entire log, but only after the truncation is synced.
 #[test]
 fn a_follower_cuts_what_lies_beyond_and_acknowledges_when_that_is_synced() {
     let (mut b, nonce) = asked(&[1, 1, 2, 2], 1);
@@ -44,7 +44,7 @@ fn a_follower_with_nothing_to_cut_acknowledges_at_once_even_an_empty_log() {
     assert_eq!(b.point(2, 3, nonce, 0), [ack_of(2, 3, nonce, 0)]);
 }
 
-/// H10: a second answer, or one to an earlier Hello, cuts nothing.
+/// A duplicate reply, or a reply to an earlier `Hello`, truncates nothing (H10).
 #[test]
 fn the_log_is_cut_at_most_once_for_each_joining() {
     let (mut b, nonce) = asked(&[1, 1, 2, 2], 1);
@@ -52,7 +52,7 @@ fn the_log_is_cut_at_most_once_for_each_joining() {
     b.sync();
     assert_eq!(b.point(2, 3, nonce, 2), []);
     assert_eq!(b.replica.last(), Offset(3));
-    // It joins again, and the answer to the first request arrives late.
+    // The follower rejoins, and the reply to the first request arrives late.
     let again = nonce_of(&b.lead(2, 3)).unwrap();
     assert_eq!(b.point(2, 3, nonce, 2), []);
     assert_eq!(b.point(2, 3, again, 3), [ack_of(2, 3, again, 3)]);
@@ -69,7 +69,7 @@ fn what_was_acknowledged_in_this_epoch_is_never_cut() {
     assert_eq!(b.lead(2, 3), [], "it takes no part any more");
 }
 
-/// Committed entries are cut only in an epoch that is marked unclean (R16).
+/// Committed entries are truncated only in an epoch that is marked as unclean (R16).
 #[test]
 fn what_is_committed_is_cut_only_when_that_is_on_record() {
     let (mut b, nonce) = asked(&[1, 1, 2], 2);
@@ -81,8 +81,8 @@ fn what_is_committed_is_cut_only_when_that_is_on_record() {
     assert_eq!(b.say(2, point), [cut(2, 1)]);
 }
 
-/// Messages on one connection never affect the joining of another. When its own is closed, the leader is asked on the
-/// next.
+/// Messages on one connection never affect the handshake on another. When the joined connection closes, the follower
+/// rejoins on the next one.
 #[test]
 fn a_joining_belongs_to_its_connection() {
     let mut b = Bench::new(stored(1, &[1]));
@@ -104,7 +104,7 @@ fn a_joining_belongs_to_its_connection() {
     );
 }
 
-/// R3: an acknowledgement counts on its connection and for its joining only.
+/// An acknowledgement counts only on its own connection and for its own handshake (R3).
 #[test]
 fn a_leader_counts_the_joining_that_it_answered_last() {
     let mut b = Bench::new(stored(1, &[1]));
@@ -157,9 +157,8 @@ fn what_a_predecessor_wrote_is_acknowledged_when_it_is_synced() {
     assert_eq!(b.point(2, 2, nonce, 2), [ack_of(2, 2, nonce, 2)]);
 }
 
-/// Found by the simulation: a late message on a connection that the leader had given up moved the joining there. When
-/// that connection ended, the follower waited for the next write before it joined again on the one that the leader
-/// used.
+/// A late message can move the handshake to a connection that the leader has abandoned. When that connection closes,
+/// the follower must rejoin on the live one without waiting for the next write.
 #[test]
 fn a_joining_that_was_drawn_to_an_old_connection_comes_back_when_that_one_ends() {
     let (mut b, nonce) = asked(&[1, 1], 1);

@@ -12,7 +12,7 @@ fn verdict(b: &mut Bench, version: u64, in_sync: &[u32], applied: bool) -> Vec<O
     b.step(Input::Verdict { expected: Version(version), in_sync: members(in_sync), applied })
 }
 
-/// H39: proposed at once, with the version that the proposal changes.
+/// The proposal is immediate, and names the version that it replaces (H39).
 #[test]
 fn a_member_whose_connection_breaks_is_proposed_for_removal_at_once() {
     let mut b = leader(&[1, 2, 3]);
@@ -90,7 +90,7 @@ fn members_that_receive_a_large_message_stay_unless_another_one_keeps_up() {
     assert_eq!((0..4).flat_map(|_| receive(&mut spare, &[2])).collect::<Vec<_>>(), [vec![1, 2]]);
 }
 
-/// Thousands of partitions that nobody uses must cost nearly nothing.
+/// Thousands of idle partitions must cost almost nothing.
 #[test]
 fn a_leader_at_rest_needs_ticks_only_while_a_follower_may_be_silent() {
     let mut b = leader(&[1, 2, 3]);
@@ -100,7 +100,7 @@ fn a_leader_at_rest_needs_ticks_only_while_a_follower_may_be_silent() {
     assert!(b.replica.wants_tick(false), "followers may fall behind");
 }
 
-/// The leaders at rest of a tablet do not cost more while another tablet is down.
+/// A tablet's quiescent leaders cost no more while another tablet is down.
 #[test]
 fn a_leader_rests_while_a_replica_is_away_and_not_in_the_set() {
     let mut b = leader(&[1, 2, 3]);
@@ -112,7 +112,7 @@ fn a_leader_rests_while_a_replica_is_away_and_not_in_the_set() {
     assert!(!b.replica.wants_tick(false));
 }
 
-/// However long nothing has happened before.
+/// This holds however long the leader has been quiescent.
 #[test]
 fn a_member_that_falls_silent_after_a_rest_is_removed_after_the_lag() {
     let mut b = leader(&[1, 2, 3]);
@@ -139,7 +139,7 @@ fn a_pause_of_the_leader_itself_removes_nobody() {
     assert_eq!(proposed(&b.pass(100)), [vec![1]]);
 }
 
-/// R14: marked by the meta group.
+/// The meta group has marked the member as untrusted (R14).
 #[test]
 fn an_untrusted_member_is_removed_at_once() {
     let mut b = leader(&[1, 2, 3]);
@@ -192,8 +192,8 @@ fn a_late_rejection_of_another_set_does_not_close_an_addition() {
     );
 }
 
-/// R8: a member is added only after the barrier, with all committed entries, if it can be reached and is not held, and
-/// as the run that has joined.
+/// A follower is added only after the barrier, if it has all committed entries, is reachable and is not held. The
+/// proposal names the incarnation that joined (R8).
 #[test]
 fn a_follower_is_added_when_it_has_what_is_committed() {
     let mut b = leader(&[1, 2]);
@@ -222,8 +222,8 @@ fn a_follower_is_added_when_it_has_what_is_committed() {
     assert_eq!(proposed(&b.ack(3, 2, 2, 1)), [vec![1, 2, 3]]);
 }
 
-/// R8: a leader that hears no nameserver for a while does not see that a replica is removed and added again. The new
-/// copy is empty, and nobody has opened another connection.
+/// A leader that misses views does not see that a replica was deleted and recreated. The new replica is empty, although
+/// the connection is the same (R8).
 #[test]
 fn a_new_copy_is_not_added_for_what_the_former_one_had() {
     let mut b = leader(&[1, 2, 3]);
@@ -289,7 +289,7 @@ fn a_replica_that_is_gone_is_left_alone() {
     assert_eq!(b.replica.followers().count(), 1);
 }
 
-/// Without followers and pending work it needs no ticks.
+/// A leader without followers or pending work needs no ticks.
 #[test]
 fn a_leader_alone_is_idle() {
     let mut b = leader(&[1]);
@@ -304,12 +304,12 @@ fn a_leader_alone_is_idle() {
     assert!(!b.replica.idle());
 }
 
-/// A member whose disk keeps every write waiting leaves, if a majority remains, and returns when it is fast.
+/// A member whose disk delays every write is removed if a majority remains, and is added again once it is fast.
 #[test]
 fn a_slow_member_leaves_while_a_majority_stays_and_returns_when_it_is_fast() {
     let mut b = leader(&[1, 2, 3]);
     let mut out = Vec::new();
-    // Follower 3 takes 100 ms for each write, and 2 none.
+    // Follower 3 takes 100 ms for each write, and follower 2 responds immediately.
     let mut writes = |b: &mut Bench, count: u64, slow: u64, nonce: u64| {
         for _ in 0..count {
             let (key, last) = (PartitionKey::new(1, 0), b.write_next());
@@ -328,7 +328,7 @@ fn a_slow_member_leaves_while_a_majority_stays_and_returns_when_it_is_fast() {
     b.hello(3, 2, 2, &entries);
     assert_eq!(writes(&mut b, 50, 100, 2), [[0; 0]; 0], "it is still slow");
     assert_eq!(writes(&mut b, 30, 0, 2).first(), Some(&vec![1, 2, 3]));
-    // Without it there would be one copy: it is welcome although it is slow.
+    // The slow member stays if its removal would leave a single replica.
     let mut b = leader(&[1, 3]);
     assert_eq!(writes(&mut b, 90, 100, 1), [[0; 0]; 0]);
 }

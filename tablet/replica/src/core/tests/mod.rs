@@ -1,4 +1,4 @@
-//! Small scenarios, each driven by [`Replica::step`](super::Replica::step) alone: its inputs, and all of its outputs.
+//! Small scenarios that drive [`Replica::step`](super::Replica::step) directly and check all of its outputs.
 
 mod barrier;
 mod commit;
@@ -30,12 +30,12 @@ use crate::pace::Paces;
 
 /// The tablet under test.
 const ME: u32 = 1;
-/// When its process started.
+/// The start time of its process.
 const START: u64 = 1_000;
-/// Long after that: all permits that were granted before have expired.
+/// A time at which all permits granted before the start have expired.
 const LATER: u64 = 10_000;
 
-/// The run of a tablet.
+/// Returns the incarnation of a tablet.
 fn run(tablet: u32) -> Incarnation {
     Incarnation(u64::from(tablet) * 100)
 }
@@ -84,7 +84,7 @@ fn stored(epoch: u64, epochs: &[u64]) -> Stored {
     Stored { epoch: Epoch(epoch), epochs, last, ..Stored::default() }
 }
 
-/// One replica and its surroundings.
+/// One replica with its environment and a simulated clock.
 struct Bench<V: Mutations = NoMutations> {
     replica: Replica<V>,
     permits: Permits,
@@ -131,7 +131,7 @@ impl<V: Mutations> Bench<V> {
         out
     }
 
-    /// Lets time pass, with a tick every 50 ms. Returns all outputs.
+    /// Advances the clock with a tick every 50 ms, and returns all outputs.
     fn pass(&mut self, length: u64) -> Vec<Output> {
         let mut out = Vec::new();
         let until = self.now.plus(ms(length));
@@ -142,7 +142,7 @@ impl<V: Mutations> Bench<V> {
         out
     }
 
-    /// The same, while these followers grant permits.
+    /// Advances the clock while `followers` keep granting permits.
     fn pass_heard(&mut self, length: u64, followers: &[u32]) -> Vec<Output> {
         let mut out = Vec::new();
         let until = self.now.plus(ms(length));
@@ -162,7 +162,7 @@ impl<V: Mutations> Bench<V> {
         self.step(Input::View(view))
     }
 
-    /// Everything written so far is on disk.
+    /// Reports all writes so far as synced.
     fn sync(&mut self) -> Vec<Output> {
         self.step(Input::Synced(self.replica.base.log.written()))
     }
@@ -208,7 +208,7 @@ impl<V: Mutations> Bench<V> {
         self.step(Input::FromFollower { conn: conn(follower), message })
     }
 
-    /// A leader sends a message.
+    /// Delivers a message from a leader.
     fn say(&mut self, leader: u32, message: ToFollower) -> Vec<Output> {
         self.say_on(leader, conn(leader), message)
     }
@@ -236,7 +236,7 @@ impl<V: Mutations> Bench<V> {
         self.say(leader, message)
     }
 
-    /// Records behind the entry `prev`, given by their epochs.
+    /// Delivers the records after the entry `prev`, given by their epochs.
     fn records(
         &mut self,
         leader: u32,
@@ -265,7 +265,7 @@ impl<V: Mutations> Bench<V> {
         self.replica.may_read(since, self.now, &env)
     }
 
-    /// A follower that has joined, and its nonce.
+    /// Joins a leader and returns the nonce of the handshake.
     fn follow(&mut self, leader: u32, epoch: u64, common: u64) -> u64 {
         self.lead(leader, epoch);
         let nonce = nonce_of(&self.sync()).or_else(|| nonce_of(&self.lead(leader, epoch))).unwrap();
@@ -274,7 +274,8 @@ impl<V: Mutations> Bench<V> {
         nonce
     }
 
-    /// A leader in that epoch, with its log on disk. These followers have joined with nonce 1 and have all entries.
+    /// Becomes the leader in `epoch` with a synced log. The followers in `in_sync` join with nonce 1 and have all
+    /// entries.
     fn leading(&mut self, version: u64, epoch: u64, in_sync: &[u32]) -> Vec<Output> {
         let mut out = self.decide(view(version, epoch, ME, in_sync));
         out.extend(self.sync());
@@ -296,7 +297,7 @@ impl<V: Mutations> Bench<V> {
         out
     }
 
-    /// The same, and returns its offset.
+    /// Admits and syncs a write, and returns its offset.
     fn write_next(&mut self) -> Offset {
         self.write();
         self.replica.last()

@@ -1,5 +1,4 @@
-//! A table's options: which replicas must have a write (R34), when it counts as stored, and a change of them while the
-//! replica runs.
+//! The durability options of a table (`ack` and `sync`, R34), and changes to them at run time.
 
 use super::*;
 

@@ -38,7 +38,7 @@ fn r38_a_read_that_is_to_be_confirmed_needs_permits_asked_for_after_it_came() {
     assert_eq!(b.may_read_since(came), Err(Refusal::LeaseExpired), "3 has not been asked");
     b.permit(3);
     assert_eq!(b.may_read_since(came), Ok(()));
-    // The permit does not expire: it is no lease.
+    // Unlike a lease, this permit does not expire.
     b.now = b.now.plus(ms(10_000));
     assert_eq!(b.may_read_since(came), Ok(()));
     assert_eq!(b.may_read_since(b.now), Err(Refusal::LeaseExpired), "the next read asks again");
@@ -56,7 +56,8 @@ fn a_permit_of_a_connection_that_was_not_joined_is_none() {
     assert_eq!(b.may_read(), Ok(()));
 }
 
-/// Grants continue for other partitions. In this one they do not count any more, nor does an earlier Hello.
+/// A follower that has left still grants permits for other partitions. They no longer count for this one, and neither
+/// does a late `Hello`.
 #[test]
 fn who_has_left_permits_nothing() {
     let mut b = leader();
@@ -97,7 +98,7 @@ fn who_is_proposed_must_permit_too() {
     assert_eq!(b.may_read(), Ok(()));
 }
 
-/// A follower that learns of a higher epoch tells the leader on each connection on which that relies on it.
+/// A follower that learns of a higher epoch notifies the leader on every connection that the leader may rely on.
 #[test]
 fn a_follower_says_that_it_leaves_on_every_connection_that_it_greeted() {
     let mut b = Bench::new(stored(1, &[1]));
@@ -109,7 +110,7 @@ fn a_follower_says_that_it_leaves_on_every_connection_that_it_greeted() {
     assert_eq!(b.decide(view(10, 4, 3, &[1, 3])), [], "it was told already");
 }
 
-/// The same if it learns this from the leader of the higher epoch.
+/// The follower also sends `Left` if it learns of the higher epoch from the new leader.
 #[test]
 fn a_follower_leaves_for_the_leader_of_a_higher_epoch() {
     let mut b = Bench::new(stored(1, &[1]));

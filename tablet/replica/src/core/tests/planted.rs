@@ -1,6 +1,6 @@
-//! The deliberate mistakes: each switch breaks its rule, and the correct replica does not.
+//! Checks that each mutation breaks its rule, and that the correct replica does not.
 //!
-//! The simulation tests that it finds them. These tests show that they take effect.
+//! The simulation tests check that the mutations are detected. These tests only check that they take effect.
 
 use super::*;
 
@@ -37,7 +37,7 @@ fn bench<V: Mutations>(stored: Stored) -> Bench<V> {
     Bench::of(stored, |_| {})
 }
 
-/// Runs a scenario with the correct replica and with a planted mistake: the results must differ.
+/// Runs a scenario with the correct replica and with a mutation, and checks both results.
 macro_rules! shows {
     ($test:ident, $planted:ty, $scenario:ident, $sound:expr, $broken:expr) => {
         #[test]

@@ -1,5 +1,5 @@
-//! Replicas that cannot continue from the leader's log: the log no longer has the entries, it diverges within their
-//! snapshot, or they are damaged (R29, R30).
+//! Replicas that need a snapshot because the leader's log no longer has their next entries, their log diverges inside
+//! their snapshot, or they are corrupt (R29, R30).
 
 use super::*;
 
@@ -34,7 +34,7 @@ fn leader() -> Bench {
     b
 }
 
-/// The Hello of a follower whose copy cannot be continued.
+/// Delivers a `Hello` that requests a rebuild.
 fn asks_to_be_rebuilt(b: &mut Bench, follower: u32, nonce: u64, epochs: &[u64]) -> Vec<Output> {
     let (history, last) = log(epochs);
     b.answer(follower, ToLeader::Hello { epoch: Epoch(4), nonce, history, last, rebuild: true })
@@ -56,7 +56,7 @@ fn a_leader_ships_from_its_floor_on_and_names_a_snapshot_below() {
     assert_eq!(b.pass_heard(50, &[2, 3]), [told(2, 4)], "asked again, should the answer be lost");
 }
 
-/// A replica that may be elected does not give up its copy: it is removed from the set first.
+/// An electable replica must keep its data, so it is removed from the in-sync set first.
 #[test]
 fn a_member_is_removed_before_it_is_told_to_give_up_its_copy() {
     let floor = Offset(2);
@@ -101,7 +101,7 @@ fn a_floor_that_moves_makes_those_below_it_join_anew() {
     assert_eq!(b.hello(2, 4, 9, &[1, 1, 2]).len(), 2);
 }
 
-/// A follower in epoch 3 with three entries that has sent a Hello, and its nonce.
+/// Returns a follower in epoch 3 that has sent `Hello`, and its nonce.
 fn asked(stored: Stored) -> (Bench, u64) {
     let mut b = Bench::new(stored);
     b.lead(2, 3);
@@ -118,7 +118,7 @@ fn a_follower_fetches_when_its_hello_is_answered_so() {
     assert_eq!(b.say(2, need(3, nonce, 1, 9)), [], "said once");
     assert_eq!(b.records(2, 3, (3, 2), &[3], 3), [], "it has not joined");
     assert_eq!(b.replica.last(), Offset(3), "nothing is cut");
-    // The leader asks again: the answer to the new Hello arrives.
+    // The leader resends `Lead`, and then replies to the new `Hello`.
     let again = nonce_of(&b.lead(2, 3)).unwrap();
     assert!(!b.replica.awaits_snapshot());
     assert_eq!(b.say(2, need(3, nonce, 1, 9)), [], "of the joining before");
@@ -126,7 +126,7 @@ fn a_follower_fetches_when_its_hello_is_answered_so() {
     assert!(b.replica.awaits_snapshot());
 }
 
-/// R3: the answer does not count from an earlier epoch, from another run, or on another connection.
+/// The reply is ignored if it comes from another epoch, incarnation or connection (R3).
 #[test]
 fn a_snapshot_is_needed_only_by_the_word_of_whoever_is_followed() {
     let (mut b, nonce) = asked(stored(2, &[1, 2, 2]));
@@ -141,7 +141,7 @@ fn a_snapshot_is_needed_only_by_the_word_of_whoever_is_followed() {
     assert!(!b.replica.awaits_snapshot());
 }
 
-/// What a former leader decided about its sets is void: the next one may rely on this copy.
+/// The former leader's reply no longer applies, because the next leader may rely on this replica.
 #[test]
 fn a_later_epoch_ends_the_wait_for_a_snapshot() {
     let (mut b, nonce) = asked(stored(2, &[1, 2, 2]));
@@ -156,14 +156,14 @@ fn a_later_epoch_ends_the_wait_for_a_snapshot() {
     assert_eq!(b.point(3, 4, nonce, 3), [ack_of(3, 4, nonce, 3)], "its log reaches far enough");
 }
 
-/// R4: entries that are committed here are not given up because a leader lacks them.
+/// Committed entries are not discarded just because a leader lacks them (R4).
 #[test]
 fn a_follower_with_more_than_the_leader_keeps_it() {
     let (mut b, nonce) = asked(Stored { commit: Offset(2), ..stored(2, &[1, 2, 2]) });
     assert!(is_quarantined(&b.say(2, need(3, nonce, 1, 9))));
     assert!(!b.replica.awaits_snapshot());
     assert_eq!(b.lead(2, 3), [], "it takes no part any more");
-    // An unclean epoch may take it back (R16).
+    // An unclean election may roll them back (R16).
     let (mut b, nonce) = asked(Stored { commit: Offset(2), ..stored(2, &[1, 2, 2]) });
     let (common, offset) = (Offset(1), Offset(9));
     let unclean =
@@ -171,7 +171,7 @@ fn a_follower_with_more_than_the_leader_keeps_it() {
     assert_eq!(b.say(2, unclean), [fetch(2, 1, 9)]);
 }
 
-/// A snapshot cannot be cut: after an unclean election it is replaced by another one.
+/// A snapshot cannot be truncated, so after an unclean election it is replaced.
 #[test]
 fn a_log_that_parts_within_the_snapshot_is_rebuilt() {
     let (mut b, nonce) = asked(Stored { snapshot: Offset(2), ..stored(2, &[1, 2, 2]) });
@@ -200,7 +200,7 @@ fn need_unclean(nonce: u64) -> ToFollower {
     ToFollower::NeedSnapshot { epoch: Epoch(3), nonce, common, offset, unclean: true }
 }
 
-/// R30: the epoch is stored and synced before it sends a message, and then it only asks for a snapshot.
+/// A corrupt replica syncs the epoch before it sends anything, and then only requests a snapshot (R30).
 #[test]
 fn a_damaged_copy_asks_whoever_leads_to_rebuild_it() {
     let mut b = Bench::new(Stored { damaged: true, ..stored(2, &[1, 2, 2]) });
@@ -220,7 +220,7 @@ fn a_damaged_copy_asks_whoever_leads_to_rebuild_it() {
     assert!(b.replica.awaits_snapshot());
 }
 
-/// R30: while there is no other leader it keeps its copy; it never leads.
+/// A corrupt replica never leads, and keeps its data until there is a leader to rebuild it (R30).
 #[test]
 fn a_damaged_copy_without_a_leader_waits() {
     let mut b = Bench::new(Stored { damaged: true, ..stored(2, &[1, 2, 2]) });
@@ -244,7 +244,8 @@ fn a_copy_that_a_leader_contradicts_is_not_rebuilt_when_its_core_is_made_anew() 
     assert_eq!(b.may_read(), Err(Refusal::Quarantined));
 }
 
-/// A copy with three entries, two of which are committed. The leader of epoch 3, tablet 2, has one of them.
+/// Returns a diverged replica with three entries, two of them committed. The leader of epoch 3, tablet 2, has only the
+/// first.
 fn set_aside() -> Bench {
     let (mut b, nonce) = asked(Stored { commit: Offset(2), ..stored(2, &[1, 2, 2]) });
     assert!(is_quarantined(&b.point(2, 3, nonce, 1)));
@@ -253,7 +254,7 @@ fn set_aside() -> Bench {
     b
 }
 
-/// R4, R16: an operator elects a copy that has more than the leader: it serves at once.
+/// A diverged replica serves immediately if an operator elects it (R4, R16).
 #[test]
 fn a_copy_that_was_set_aside_serves_when_it_is_elected() {
     let mut b = set_aside();
@@ -268,7 +269,7 @@ fn a_copy_that_was_set_aside_serves_when_it_is_elected() {
     assert_eq!(b.replica.commit(), Offset(4));
 }
 
-/// R4: the mark is about one leader. The next one may have everything, or lack the same.
+/// Divergence applies to one leader only. The next leader may have all entries, or lack the same ones (R4).
 #[test]
 fn a_copy_that_was_set_aside_compares_again_with_the_leader_of_a_new_epoch() {
     let mut b = set_aside();
@@ -285,7 +286,7 @@ fn a_copy_that_was_set_aside_compares_again_with_the_leader_of_a_new_epoch() {
     assert_eq!(b.replica.contradicted(), Some(Epoch(4)));
 }
 
-/// The installed copy continues where its snapshot ends.
+/// Replication continues from the end of the installed snapshot.
 #[test]
 fn an_installed_snapshot_is_joined_at_its_end() {
     let floor = Offset(3);

@@ -1,4 +1,4 @@
-//! R1, R2, R7: which replica leads, and when it may report so.
+//! Which replica leads, and when it may announce that (R1, R2, R7).
 
 use super::*;
 
@@ -6,7 +6,7 @@ fn store(write: u64, epoch: u64, first: u64, leads: bool) -> Output {
     Output::StoreEpoch { write: Write(write), epoch: Epoch(epoch), first: Offset(first), leads }
 }
 
-/// R1, R2: no message is sent in an epoch before that is on disk.
+/// No message is sent in an epoch before the epoch is synced (R1, R2).
 #[test]
 fn a_leader_speaks_when_its_epoch_is_synced() {
     let mut b = Bench::new(stored(1, &[1, 1]));
@@ -17,7 +17,7 @@ fn a_leader_speaks_when_its_epoch_is_synced() {
     assert_eq!(b.connect(3), [said_to_follower(3, ToFollower::Lead { epoch: Epoch(2) })]);
 }
 
-/// R2, R4: the same for a follower, which answers at once in an epoch that it has already stored.
+/// A follower also waits for the sync, but replies immediately in an epoch that it has already stored (R2, R4).
 #[test]
 fn a_follower_answers_when_the_epoch_is_synced() {
     let mut b = Bench::new(stored(1, &[1, 1]));
@@ -42,7 +42,7 @@ fn a_follower_answers_when_the_epoch_is_synced() {
     );
 }
 
-/// R1 (H3): leadership belongs to one run of the process; the next run needs a new epoch.
+/// Leadership belongs to one incarnation, so a restarted tablet needs a new epoch (R1, H3).
 #[test]
 fn a_restarted_leader_does_not_go_on() {
     let mut b = Bench::new(stored(5, &[5]));
@@ -51,7 +51,7 @@ fn a_restarted_leader_does_not_go_on() {
     assert_eq!(b.decide(former.clone()), []);
     assert!(!b.replica.leads());
     assert_eq!(b.replica.leader(), None, "it would be this tablet, and is not");
-    // Such a decision is late or repeated: the epoch is stored already, or it names a former run.
+    // These views are late or duplicates: the epoch is already stored, or the view names an earlier incarnation.
     former.version = Version(10);
     former.leader_incarnation = run(ME);
     assert_eq!(b.decide(former), []);
@@ -97,7 +97,7 @@ fn a_leader_that_is_elected_again_joins_its_followers_anew() {
     assert!(!b.replica.serving());
 }
 
-/// R3: the leader of an old epoch is told that it is over, and is not followed.
+/// The leader of an old epoch gets `Left` and is not followed (R3).
 #[test]
 fn a_leader_of_an_epoch_that_is_over_is_told_so() {
     let mut b = Bench::new(stored(3, &[1, 3]));
@@ -123,7 +123,7 @@ fn another_leader_of_the_same_epoch_is_not_followed() {
     assert_eq!(b.lead(3, 2), []);
 }
 
-/// R30: a copy that is not known to be whole does not lead.
+/// A corrupt replica does not lead (R30).
 #[test]
 fn a_damaged_copy_takes_no_part() {
     let mut b = Bench::new(Stored { damaged: true, ..stored(1, &[1]) });
