@@ -1,4 +1,4 @@
-//! The records that one critical section writes as one batch, and what follows when the log has taken or refused them.
+//! Writes the records of a critical section as one batch, and handles the success or failure of that write.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -17,45 +17,45 @@ use super::shard::Unsynced;
 
 /// A record to be written.
 pub enum Record<R: Replica> {
-    /// A new entry, of someone who waits for it.
+    /// A new entry from a client write.
     New {
-        /// Its place.
+        /// The assigned offset and epoch.
         admitted: Admitted,
-        /// Its content. The replica has its request id already.
+        /// The payload. Its request ID is already recorded for deduplication.
         body: R::Body,
-        /// Who waits.
+        /// The caller that waits for the acknowledgement.
         waiter: R::Waiter,
     },
     /// An entry that the leader has sent.
     Received {
         /// The entry.
         entry: R::Received,
-        /// The write of the core that it belongs to.
+        /// The core's write number.
         write: Write,
     },
-    /// The replica acts in another epoch.
+    /// The start of a new epoch.
     Epoch {
         /// The epoch.
         epoch: Epoch,
-        /// The next entry.
+        /// The first offset of the epoch.
         first: Offset,
-        /// Whether it leads.
+        /// Whether the replica is the leader of the epoch.
         leads: bool,
-        /// The write of the core.
+        /// The core's write number.
         write: Write,
     },
-    /// Later entries are void. The first record of its partition in a batch.
+    /// Invalidates the entries after an offset. This must be the partition's first record in its batch.
     Truncate {
         /// The last entry that stays.
         to: Offset,
-        /// The write of the core.
+        /// The core's write number.
         write: Write,
     },
-    /// All records of the partition are void.
+    /// Invalidates all records of the partition.
     Purge,
 }
 
-/// What a critical section has gathered: records to write, and what to do when they are in the log.
+/// The work that a critical section has accumulated: records to write, and outputs to execute once they are in the log.
 pub struct Work<R: Replica> {
     pub(crate) records: Vec<(PartitionKey, Record<R>)>,
     pub(crate) later: VecDeque<(PartitionKey, Output)>,
@@ -74,7 +74,7 @@ impl<R: Replica> Work<R> {
     }
 }
 
-/// Writes the records as one batch, or as several if it is long.
+/// Writes the pending records as one batch, or as several if they exceed the batch size.
 pub fn flush<H: Host>(host: &mut H) {
     let mut records = std::mem::take(&mut host.work().records).into_iter();
     while !records.as_slice().is_empty() {
@@ -84,7 +84,7 @@ pub fn flush<H: Host>(host: &mut H) {
                     written(host, key, record, at, appended.end);
                 }
             }
-            // Later records may depend on it.
+            // Later records may depend on the failed one, so they fail too.
             Err(e) => return not_written(host, records.collect(), &e),
         }
     }
@@ -108,7 +108,7 @@ fn written<H: Host>(
             shard.wait(key, admitted.offset, waiter);
             show_at_once(host, key);
             if host.shard().is_suspended(key) {
-                // An entry could not be applied, and those who waited before were told.
+                // An entry could not be applied. The earlier waiters were failed then, so fail this one too.
                 turn_away(host, key, Unanswered::NotLeading);
             }
             for outgoing in host.shard().outgoing.values_mut() {
@@ -150,7 +150,7 @@ fn written<H: Host>(
     }
 }
 
-/// The log refused a record: neither it nor those behind it take effect.
+/// Rolls back a record that the log rejected, and all records after it.
 fn not_written<H: Host>(
     host: &mut H,
     records: Vec<(PartitionKey, Record<H::Replica>)>,
@@ -164,7 +164,7 @@ fn not_written<H: Host>(
                 if let Some(p) = host.shard().partitions.get_mut(&key) {
                     p.core.revoke(admitted);
                     p.dedup.truncated(Offset(admitted.offset.0.saturating_sub(1)));
-                    // Repetitions in the same batch.
+                    // Retries of this write may have arrived in the same batch.
                     waiters.extend(p.waiting.remove(admitted.offset));
                 }
                 host.refuse(key, waiters, Unanswered::NotWritten(error));
@@ -172,7 +172,7 @@ fn not_written<H: Host>(
             Record::Received { .. } | Record::Epoch { .. } | Record::Truncate { .. } => {
                 failed.insert(key);
             }
-            // The host repeats it.
+            // The host retries a purge.
             Record::Purge => {}
         }
     }
@@ -181,7 +181,7 @@ fn not_written<H: Host>(
     }
 }
 
-/// Makes entries readable at once in tables where the leader alone acknowledges (R34).
+/// Makes new entries visible immediately if the table has `ack=leader` (R34).
 pub fn show_at_once<H: Host>(host: &mut H, key: PartitionKey) {
     let Some(p) = host.shard().partitions.get(&key) else { return };
     if p.options().ack == Ack::Leader {

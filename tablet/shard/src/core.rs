@@ -1,5 +1,5 @@
-//! The decisions of a replica, as those who carry them out need them: with the rules that ship, or in a test without one of
-//! them.
+//! The interface of the replication state machine. It lets the same driver run the production core and the mutated
+//! cores of the simulation.
 
 use stela_replica::core::{Admitted, Env, Replica};
 use stela_replica::message::{Input, Output, Refusal};
@@ -10,13 +10,13 @@ use stela_types::ids::{Epoch, Incarnation, Offset, TabletId};
 use stela_types::schema::Ack;
 use stela_types::wire::View;
 
-/// Declares the trait, for [`Replica`] and for a core of which only the run knows the rules.
+/// Declares the trait, and implements it for [`Replica`] and for a boxed core whose mutations are chosen at run time.
 macro_rules! core {
     (
         asks { $(fn $ask:ident($($a:ident: $at:ty),*) $(-> $answer:ty)?;)* }
         changes { $(fn $change:ident($($c:ident: $ct:ty),*) $(-> $outcome:ty)?;)* }
     ) => {
-        /// What a replica decides. Each function is described at [`Replica`].
+        /// The replication state machine of a replica. The methods are documented on [`Replica`].
         #[allow(missing_docs)]
         pub trait Core {
             $(fn $ask(&self, $($a: $at),*) $(-> $answer)?;)*

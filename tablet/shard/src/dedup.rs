@@ -1,14 +1,14 @@
-//! The request ids that a partition remembers (R32). They are a function of its log alone.
+//! Deduplicates retried writes by their request IDs (R32). The state is determined by the partition's log alone.
 //!
 //! **Invariants**
-//! * Of a session, the numbers above its highest minus [`WINDOW`] are remembered, with their offsets. Of the partition,
-//!   the [`SESSIONS`] sessions that appended last are remembered, in log order and never by time.
-//! * Number 0 is of a session that has a single request. Those among the last [`ONCE`] entries are remembered, besides.
-//! * Truncation reverts everything that the cut entries did, including what they displaced. That is kept until the
-//!   entry is committed, since committed entries are never cut.
-//! * So a leader, a follower, and either of them after a restart have the same state for the same log.
-//! * An unknown session may be new or forgotten. Its first number counts as new, unless the client says that it sent
-//!   the request before and the partition has forgotten sessions.
+//! * For each session, the last [`WINDOW`] sequence numbers are remembered with their offsets. For each partition, the
+//!   [`SESSIONS`] sessions that appended most recently are remembered. Recency is log order, never time.
+//! * Sequence number 0 marks a single-request session. These are remembered separately, for the last [`ONCE`] entries.
+//! * Truncation reverts every effect of the removed entries, including evictions. The undo information is dropped on
+//!   commit, because committed entries are never truncated.
+//! * The same log therefore yields the same state on a leader, on a follower, and after a restart.
+//! * An unknown session may be new or evicted. Its first request counts as new, unless the client marks it as a retry
+//!   and the partition has evicted sessions.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -16,24 +16,24 @@ use std::hash::{BuildHasherDefault, Hasher};
 use serde::{Deserialize, Serialize};
 use stela_types::ids::Offset;
 
-/// The numbers that are remembered of a session.
+/// The number of sequence numbers that are remembered per session.
 pub const WINDOW: u64 = 64;
-/// The sessions that are remembered of a partition.
+/// The number of sessions that are remembered per partition.
 pub const SESSIONS: usize = 256;
 
-/// Among how many entries requests of their own session are remembered.
+/// The number of log entries for which a single-request session is remembered.
 pub const ONCE: u64 = 1 << 16;
 
-/// What is known of a request.
+/// The result of looking up a request ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// It was not seen: apply it.
+    /// The request has not been seen, and should be applied.
     New,
-    /// It may have been seen and forgotten: do not apply it.
+    /// The request may have been applied and then evicted, so it must not be applied.
     Unknown,
-    /// It is in the log at that offset, and not committed yet.
+    /// The request is in the log at this offset, but not committed yet.
     Pending(Offset),
-    /// It is committed at that offset.
+    /// The request is committed at this offset.
     Committed(Offset),
 }
 
@@ -41,17 +41,17 @@ pub enum Verdict {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Dedup {
     sessions: HashMap<u64, Session, BuildHasherDefault<Mixed>>,
-    /// Sessions by their last entry.
+    /// The sessions, keyed by the offset of their last entry.
     order: BTreeMap<Offset, u64>,
-    /// What uncommitted entries changed, in log order.
+    /// The undo records of uncommitted entries, in log order.
     undo: VecDeque<Undo>,
-    /// How many sessions were forgotten.
+    /// The number of evicted sessions.
     forgotten: u64,
     committed: Offset,
     once: Once,
 }
 
-/// Sessions of a single request, each with its entry.
+/// The single-request sessions, each with the offset of its entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Once {
     known: HashMap<u64, Offset, BuildHasherDefault<Mixed>>,
@@ -86,8 +86,8 @@ impl Once {
     }
 }
 
-/// Hashes session numbers, which clients choose at random. If they are chosen to collide, a partition still has at most
-/// [`SESSIONS`] and [`ONCE`] of them.
+/// A fast hasher for session IDs, which clients choose at random. Deliberate collisions have a bounded cost, because
+/// [`SESSIONS`] and [`ONCE`] limit the size of the maps.
 #[derive(Default)]
 struct Mixed(u64);
 
@@ -106,30 +106,30 @@ impl Hasher for Mixed {
     }
 }
 
-/// The request ids of one partition at a committed offset, as a snapshot keeps them.
+/// The deduplication state at a committed offset, as stored in a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Remembered {
-    /// Each session, in the order of the numbers that clients gave them.
+    /// The sessions, ordered by session ID.
     sessions: BTreeMap<u64, Session>,
-    /// How many sessions were forgotten.
+    /// The number of evicted sessions.
     forgotten: u64,
     /// The last committed entry.
     committed: Offset,
-    /// Sessions of a single request, each after its entry. There are none below level 2.
+    /// The single-request sessions as `(offset, session)`. This is empty below format level 2.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     once: Vec<(Offset, u64)>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Session {
-    /// The first entry of the session.
+    /// The offset of the session's first entry.
     since: Offset,
-    /// Its last entry.
+    /// The offset of the session's last entry.
     last: Offset,
-    /// Its highest number.
+    /// The highest sequence number.
     highest: u64,
-    /// Numbers and their offsets, ascending. Those outside the window are removed when the entry that moved it is
-    /// committed.
+    /// Sequence numbers and their offsets, ascending. A number that leaves the window is removed once the entry that
+    /// moved the window is committed.
     seen: VecDeque<(u64, Offset)>,
 }
 
@@ -138,9 +138,9 @@ struct Undo {
     at: Offset,
     session: u64,
     seq: u64,
-    /// The session's last entry and highest number before; `None`: it was unknown.
+    /// The session's previous last offset and highest sequence number, or `None` if the session was new.
     before: Option<(Offset, u64)>,
-    /// The session that was forgotten for it.
+    /// The session that this entry evicted.
     evicted: Option<Box<(u64, Session)>>,
 }
 
@@ -156,32 +156,32 @@ impl Session {
         if seq > self.highest {
             return None;
         }
-        let behind = self.seen.partition_point(|(s, _)| *s <= seq);
-        self.seen.get(behind.checked_sub(1)?).filter(|(s, _)| *s == seq).map(|(_, at)| *at)
+        let end = self.seen.partition_point(|(s, _)| *s <= seq);
+        self.seen.get(end.checked_sub(1)?).filter(|(s, _)| *s == seq).map(|(_, at)| *at)
     }
 }
 
 impl Remembered {
-    /// Nothing is known of the requests up to that entry.
+    /// Returns a state that remembers no requests up to `committed`.
     #[must_use]
     pub fn nothing(committed: Offset) -> Self {
         Self { committed, ..Self::default() }
     }
 
-    /// Checks that these can be the request ids of a partition at that offset.
+    /// Validates the state for a snapshot at the offset `at`.
     ///
     /// # Errors
-    /// What is wrong.
+    /// Returns a description of the inconsistency.
     pub fn check(&self, at: Offset) -> Result<(), &'static str> {
         let mut lasts: Vec<Offset> = self.sessions.values().map(|s| s.last).collect();
         lasts.sort_unstable();
-        let known = |s: &Session| {
+        let is_valid = |s: &Session| {
             s.since <= s.last && s.last <= at && s.seen.iter().is_sorted_by(|a, b| a < b)
         };
         if self.committed != at || self.sessions.len() > SESSIONS {
             return Err("the request ids are not those of the last entry");
         }
-        if !lasts.is_sorted_by(|a, b| a < b) || !self.sessions.values().all(known) {
+        if !lasts.is_sorted_by(|a, b| a < b) || !self.sessions.values().all(is_valid) {
             return Err("the request ids are not in order");
         }
         let in_order = self.once.is_sorted_by(|a, b| a.0 < b.0);
@@ -208,7 +208,7 @@ impl From<&Remembered> for Dedup {
 }
 
 impl Dedup {
-    /// The state to store when everything that it has seen is committed.
+    /// Returns the state to store in a snapshot. All appended entries must be committed.
     #[must_use]
     pub fn remembered(&self) -> Remembered {
         debug_assert!(self.undo.is_empty(), "all is committed");
@@ -220,9 +220,10 @@ impl Dedup {
         }
     }
 
-    /// Looks up a request. `again` is whether the client may have sent it before. Session 0 means "no id": always new.
+    /// Looks up a request. `is_retry` is whether the client may have sent it before. Session 0 disables deduplication,
+    /// so its requests are always new.
     #[must_use]
-    pub fn look(&self, session: u64, seq: u64, again: bool) -> Verdict {
+    pub fn look(&self, session: u64, seq: u64, is_retry: bool) -> Verdict {
         if session == 0 {
             return Verdict::New;
         }
@@ -234,7 +235,7 @@ impl Dedup {
             };
         }
         let Some(known) = self.sessions.get(&session) else {
-            let new = seq == 1 && !(again && self.forgotten > 0);
+            let new = seq == 1 && !(is_retry && self.forgotten > 0);
             return if new { Verdict::New } else { Verdict::Unknown };
         };
         if seq.saturating_add(WINDOW) <= known.highest {
@@ -247,7 +248,7 @@ impl Dedup {
         }
     }
 
-    /// An entry with that request id was appended, at an offset above all before.
+    /// Records the request ID of an entry that was appended at `at`, which must be above all earlier offsets.
     pub fn appended(&mut self, at: Offset, session: u64, seq: u64) {
         if session == 0 {
             return;
@@ -281,7 +282,7 @@ impl Dedup {
         self.sessions.remove(&session).map(|known| Box::new((session, known)))
     }
 
-    /// Entries above `to` are void.
+    /// Reverts the entries after `to`.
     pub fn truncated(&mut self, to: Offset) {
         while self.undo.back().is_some_and(|u| u.at > to) {
             let Some(undo) = self.undo.pop_back() else { break };
@@ -307,13 +308,13 @@ impl Dedup {
         self.once.truncated(to);
     }
 
-    /// Entries up to `to` are committed.
+    /// Marks the entries up to `to` as committed, and drops their undo records.
     pub fn committed(&mut self, to: Offset) {
         self.committed = self.committed.max(to);
         self.once.committed(to);
         while self.undo.front().is_some_and(|u| u.at <= to) {
             let Some(undo) = self.undo.pop_front() else { break };
-            // If the session was forgotten and has come back since, this is another one.
+            // Skip a session that was evicted and recreated since this entry.
             let Some(known) = self.sessions.get_mut(&undo.session).filter(|s| s.since <= undo.at)
             else {
                 continue;
@@ -332,14 +333,14 @@ mod tests {
 
     use super::*;
 
-    /// The definition: the state is what reading the log from its start gives.
+    /// The reference model, which recomputes the state from the entire log.
     #[derive(Default)]
     struct Naive {
         log: Vec<(u64, u64)>,
         committed: usize,
     }
 
-    /// The sessions that a log leaves, and whether one was forgotten.
+    /// The sessions that result from a log, and whether any was evicted.
     struct Sessions {
         /// Session -> (last entry, numbers).
         known: BTreeMap<u64, (usize, BTreeMap<u64, usize>)>,
@@ -457,7 +458,7 @@ mod tests {
             for (session, seq) in &asked {
                 prop_assert_eq!(replayed.look(*session, *seq, true), dedup.look(*session, *seq, true));
             }
-            // So does reading the rest of it behind a snapshot.
+            // Replaying the remainder of the log after a snapshot also gives the same state.
             let mut early = Dedup::default();
             let (before, behind) = naive.log.split_at(naive.committed);
             for (i, (session, seq)) in before.iter().enumerate() {

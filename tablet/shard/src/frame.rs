@@ -1,26 +1,25 @@
-//! How messages follow each other on a [link](super::wire): as gRPC frames them, one byte for the kind, four for the length
-//! with the highest first, and the message.
+//! Message framing on a [link](super::wire). As in gRPC, each message is preceded by a one-byte kind and a four-byte
+//! big-endian length.
 
 use bytes::{Buf as _, BufMut as _, BytesMut};
 use prost::Message;
 
-/// The bytes before each message.
 const HEAD: usize = 5;
-/// A message follows.
+/// The frame kind of an uncompressed message.
 const MESSAGE: u8 = 0;
 
-/// Why nothing more can be read.
+/// A framing error, after which the stream cannot be read further.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Error {
-    /// A message is longer than any that is sent.
+    /// The message exceeds the maximum length.
     #[error("a message has {0} bytes, more than any tablet sends")]
     TooLong(usize),
-    /// These are no messages of a tablet.
+    /// The bytes are not a valid message.
     #[error("a message cannot be read: {0}")]
     Malformed(String),
 }
 
-/// Adds a message to what is sent next.
+/// Appends a framed message to the send buffer.
 pub fn put(message: &impl Message, to: &mut BytesMut) {
     let length = message.encoded_len();
     to.reserve(HEAD + length);
@@ -30,22 +29,22 @@ pub fn put(message: &impl Message, to: &mut BytesMut) {
     debug_assert!(encoded.is_ok(), "the buffer grows as needed");
 }
 
-/// Takes the next message out of what has arrived; `None`: it is not complete yet.
+/// Removes the next message from the receive buffer. Returns `None` if it is still incomplete.
 ///
 /// # Errors
-/// It is no message of a tablet: nothing after it can be read.
-pub fn take<M: Message + Default>(from: &mut BytesMut, longest: usize) -> Result<Option<M>, Error> {
+/// Fails if the frame is malformed or longer than `max_len`. The stream is unusable afterwards.
+pub fn take<M: Message + Default>(from: &mut BytesMut, max_len: usize) -> Result<Option<M>, Error> {
     let Some((head, rest)) = from.split_first_chunk::<HEAD>() else { return Ok(None) };
     let [kind, length @ ..] = *head;
     let length = u32::from_be_bytes(length) as usize;
-    if length > longest {
+    if length > max_len {
         return Err(Error::TooLong(length));
     }
     if rest.len() < length {
         return Ok(None);
     }
     if kind != MESSAGE {
-        return Err(Error::Malformed(format!("there is no kind {kind}")));
+        return Err(Error::Malformed(format!("unknown frame kind {kind}")));
     }
     from.advance(HEAD);
     let message = M::decode(from.split_to(length).freeze());

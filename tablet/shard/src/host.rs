@@ -1,7 +1,7 @@
-//! What runs a shard: the tablet, with its log, its rows and its network, or the simulation.
+//! The environment that runs a shard: the tablet, with its log, store and network, or the simulation.
 //!
-//! A host is one critical section. It has the shard, and the [`Work`] that the section has gathered, which
-//! [`finish`](super::step::finish) carries out at its end.
+//! A host value represents one critical section. It gives access to the shard and to the [`Work`] accumulated so far,
+//! which [`finish`](super::step::finish) executes at the end of the section.
 
 use stela_replica::message::{Conn, Output, Timing, Write};
 use stela_storage::log::{AppendError, Appended, Position};
@@ -12,98 +12,98 @@ use super::batch::{Record, Work};
 use super::replica::{Replica, Unapplied};
 use super::shard::{Incoming, Shard};
 
-/// Why a tail of a log is not cut.
+/// The reason why the tail of a log cannot be truncated.
 #[derive(Debug)]
 pub enum Uncut {
-    /// It may be tried again.
+    /// The failure is transient, and the truncation may be retried.
     NotNow,
-    /// This copy must be rebuilt.
+    /// The replica is corrupt and must be rebuilt.
     Never(String),
 }
 
-/// Why those who wait for a write get no answer to it. It may have been applied, unless it was not written.
+/// The reason why a write is not acknowledged. Its outcome is unknown, except for `NotWritten`.
 #[derive(Clone, Copy, Debug)]
 pub enum Unanswered<'a> {
-    /// The log did not take it.
+    /// The log rejected the write.
     NotWritten(&'a AppendError),
-    /// The replica does not lead any more, or is suspended.
+    /// The replica is no longer the leader, or is suspended.
     NotLeading,
     /// The leader has no lease, and does not know whether it still leads.
     NoLease,
 }
 
-/// One critical section.
+/// The environment of one critical section of a shard.
 pub trait Host {
-    /// A replica.
+    /// The host's replica type.
     type Replica: Replica;
 
-    /// The shard.
+    /// Returns the shard's state.
     fn shard(&mut self) -> &mut Shard<Self::Replica>;
 
-    /// What this section has gathered.
+    /// Returns the work accumulated in this section.
     fn work(&mut self) -> &mut Work<Self::Replica>;
 
-    /// The time by the tablet's clock.
+    /// Returns the current time by the tablet's clock.
     fn now(&self) -> Millis;
 
-    /// The time limits.
+    /// Returns the protocol timeouts.
     fn timing(&self) -> Timing;
 
-    /// When the lease from the nameserver ends (R17).
+    /// Returns the expiry time of the lease from the nameserver (R17).
     fn lease_until(&self) -> Millis;
 
-    /// Appends some of the records to the log: the first ones, and at least one. Each of them gets a position.
+    /// Appends a non-empty prefix of `records` to the log, and returns their positions.
     ///
     /// # Errors
-    /// None of them is in the log.
+    /// Fails if no record was appended.
     fn append(
         &mut self,
         records: &[(PartitionKey, Record<Self::Replica>)],
     ) -> Result<Appended, AppendError>;
 
-    /// Saves the entries behind `to`, which are about to become void (R4).
+    /// Saves the entries after `to`, which are about to be truncated (R4).
     ///
     /// # Errors
-    /// They must stay.
+    /// Fails if they cannot be saved, in which case they must not be truncated.
     fn save_tail(&mut self, key: PartitionKey, to: Offset) -> Result<(), Uncut>;
 
-    /// Entries behind `to` are void, by the record at `at`.
+    /// Called when the record at `at` has truncated the entries after `to`.
     fn truncated(&mut self, key: PartitionKey, to: Offset, at: Position);
 
-    /// The records of a deleted copy are void, by a record that ends there.
+    /// Called when the record that ends at `end` has invalidated all records of a deleted replica.
     fn purged(&mut self, key: PartitionKey, end: Position);
 
-    /// Makes what is committed readable, or the beginning of it if it takes long; see
+    /// Applies committed entries. It may stop early if that takes too long; see
     /// [`Standing::apply`](super::replica::Standing::apply).
     ///
     /// # Errors
-    /// An entry cannot be applied.
+    /// Fails if an entry cannot be applied.
     fn apply(&mut self, key: PartitionKey) -> Result<(), Unapplied>;
 
     /// Acknowledges writes.
     fn acknowledge(&mut self, key: PartitionKey, done: Vec<(Offset, Vec<Waiter<Self>>)>);
 
-    /// Answers those who wait for writes that are not acknowledged here. There may be none.
+    /// Fails the callers of writes that this replica will not acknowledge. `waiters` may be empty.
     fn refuse(&mut self, key: PartitionKey, waiters: Vec<Waiter<Self>>, why: Unanswered<'_>);
 
-    /// An output of a core is about to be carried out: does what concerns only the host.
+    /// Called before a core's output is executed, for the host's own side effects.
     fn performs(&mut self, key: PartitionKey, output: &Output);
 
-    /// Something in the report of a replica has changed.
+    /// Called when the reported state of a replica has changed.
     fn changed(&mut self, key: PartitionKey);
 
-    /// A replica suspects its copy.
+    /// Called when a replica is found to be corrupt.
     fn damaged(&mut self, key: PartitionKey, why: &str);
 
-    /// Rebuilds the core of a replica from its log, in which everything is synced except what writes up to `written`
-    /// brought. Returns `false` if it must not take part any more.
+    /// Rebuilds a replica's core from its log. If `written` is not 0, it is the last write that may still be unsynced.
+    /// Returns `false` if the replica must stay suspended.
     fn restart(&mut self, key: PartitionKey, written: Write) -> bool;
 
     /// Closes a stream from a leader.
     fn close(&mut self, conn: Conn, stream: Incoming<<Self::Replica as Replica>::ToLeader>);
 }
 
-/// Someone who waits for a write.
+/// The host's type for a caller that waits for a write.
 pub type Waiter<H> = <<H as Host>::Replica as Replica>::Waiter;
-/// An entry that a leader has sent.
+/// The host's type for an entry received from a leader.
 pub type Received<H> = <<H as Host>::Replica as Replica>::Received;

@@ -1,11 +1,14 @@
-//! What a tablet does with the decisions of its replicas ([`stela_replica`]). The tablet runs it with its log, its rows, its
-//! clock and its network, and the simulation with simulated ones.
+//! Drives the replication state machines ([`stela_replica`]) of a tablet and executes their outputs. The tablet runs
+//! this code with its real log, store, clock and network, and the simulation with simulated ones.
 //!
-//! * [`shard`](mod@shard), [`replica`], [`health`], [`dedup`]: the state. [`host`]: what the tablet and the simulation provide.
-//! * [`step`](mod@step): critical sections. [`batch`]: what one writes. [`outputs`]: carrying out what the cores decide.
-//! * [`writes`]: the admission of writes. [`waiting`]: the callers that wait for them.
-//!   [`restart`]: suspending and resuming replicas.
-//! * [`streams`]: connections to other tablets. [`outbox`], [`wire`]: the messages. [`frame`]: how they are sent.
+//! * [`shard`](mod@shard), [`replica`], [`health`] and [`dedup`] hold the state. [`host`] is the interface that the
+//!   tablet and the simulation implement.
+//! * [`step`](mod@step) runs critical sections, [`batch`] writes their records, and [`outputs`] executes the outputs of
+//!   the cores.
+//! * [`writes`] admits writes, [`waiting`] tracks the callers that wait for them, and [`restart`] suspends and resumes
+//!   replicas.
+//! * [`streams`] handles connections to other tablets. [`outbox`] queues messages, [`wire`] converts them, and
+//!   [`frame`] frames them.
 
 pub mod batch;
 pub mod core;

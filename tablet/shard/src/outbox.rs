@@ -1,4 +1,4 @@
-//! Messages to other tablets, of many partitions, that wait until the stream takes them.
+//! Outboxes that coalesce the messages of many partitions until the stream to another tablet can send them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,8 +10,8 @@ use stela_types::level::Level;
 use super::core::Core;
 use super::wire::starts;
 
-/// The most epochs in the Hellos of one message: about a megabyte. A partition has up to 64, a tablet thousands of
-/// partitions, and all join when a leader comes back.
+/// Limits the `Hello`s in one message to about a megabyte. A partition has up to 64 epochs, a tablet has thousands of
+/// partitions, and all of them rejoin when a leader returns.
 const EPOCHS: usize = 65_536;
 
 /// The next message to a follower tablet.
@@ -23,11 +23,11 @@ pub struct FollowerBox {
     common_points: BTreeMap<PartitionKey, pb::CommonPoint>,
     need_snapshots: BTreeMap<PartitionKey, pb::NeedSnapshot>,
     commits: BTreeMap<PartitionKey, pb::Commit>,
-    /// Commit offsets alone do not make a message: they wait for something else to go with.
+    /// Whether commit offsets are held back until they can be piggybacked on another message.
     pub commits_wait: bool,
     /// Partitions with records to ship.
     pub dirty: BTreeSet<PartitionKey>,
-    /// The time of a request for a permit (R11); 0: none.
+    /// The timestamp of a read permit request (R11), or 0 if there is none.
     pub asked_at: u64,
 }
 
@@ -44,14 +44,14 @@ impl FollowerBox {
             && self.asked_at == 0
     }
 
-    /// Takes out the contents of one message, and the commit offsets go with it. Later ones wait as before.
+    /// Takes the contents of one message, including the commit offsets. Later commit offsets are held back as before.
     #[must_use]
     pub fn cut(&mut self) -> Self {
         let wait = std::mem::take(&mut self.commits_wait);
         std::mem::replace(self, Self { commits_wait: wait, ..Self::default() })
     }
 
-    /// Adds what concerns the partitions of another shard.
+    /// Merges the outbox of another shard into this one.
     pub fn add(&mut self, mut other: Self) {
         self.open = self.open.take().or(other.open);
         self.leads.append(&mut other.leads);
@@ -62,13 +62,13 @@ impl FollowerBox {
         self.asked_at = self.asked_at.max(other.asked_at);
     }
 
-    /// There are records to ship.
+    /// Marks a partition as having records to ship.
     pub fn dirty(&mut self, key: PartitionKey) {
         self.dirty.insert(key);
     }
 
-    /// Adds a core's message about a partition of the table that was created at `created_index`. It replaces an earlier
-    /// message of its kind, as each has the full state.
+    /// Queues a core's message for a partition of the table created at `created_index`. It replaces an earlier message
+    /// of the same kind, because each carries the full state.
     pub fn message(&mut self, key: PartitionKey, created_index: u64, message: ToFollower) {
         let (tid, pid) = (key.tid.0, key.pid.0);
         match message {
@@ -78,7 +78,7 @@ impl FollowerBox {
             ToFollower::CommonPoint { epoch, nonce, offset, unclean } => {
                 let point =
                     pb::CommonPoint { tid, pid, epoch: epoch.0, nonce, offset: offset.0, unclean };
-                // Both answer a Hello, and the last one holds.
+                // Both kinds reply to `Hello`, and the later reply wins.
                 self.need_snapshots.remove(&key);
                 self.common_points.insert(key, point);
             }
@@ -103,7 +103,7 @@ impl FollowerBox {
         }
     }
 
-    /// The message for the wire, with records and the format level of this tablet.
+    /// Builds the wire message from the outbox, the records and this tablet's format level.
     #[must_use]
     pub fn into_message(self, runs: Vec<pb::Run>, level: Level) -> pb::ToFollower {
         pb::ToFollower {
@@ -122,13 +122,13 @@ impl FollowerBox {
 /// The next message to a leader tablet.
 #[derive(Default, Debug)]
 pub struct LeaderBox {
-    /// The stream's first answer.
+    /// The first reply on the stream.
     pub open: Option<pb::Open>,
     hellos: BTreeMap<PartitionKey, pb::Hello>,
     acks: BTreeMap<PartitionKey, pb::Ack>,
     lefts: BTreeMap<PartitionKey, pb::Left>,
-    /// Grants the permit that was requested at that time (R11). It is sent with or after every `Left` that was added
-    /// before.
+    /// The request timestamp of the permit to grant, or 0 if there is none. It must not overtake any `Left` that was
+    /// queued earlier (R11).
     pub granted: u64,
 }
 
@@ -143,8 +143,8 @@ impl LeaderBox {
             && self.granted == 0
     }
 
-    /// Takes out what goes into one message. Hellos beyond the limit wait for the next one, and so does everything that
-    /// depends on them. All `Left` go at once, and so may the grant (R11).
+    /// Takes the contents of one message. `Hello`s beyond the size limit stay for the next one. Every `Left` is
+    /// included, so the grant may be too (R11).
     #[must_use]
     pub fn cut(&mut self) -> Self {
         let mut epochs = 0;
@@ -165,7 +165,7 @@ impl LeaderBox {
         match message {
             ToLeader::Hello { epoch, nonce, history, last, rebuild } => {
                 let history = starts(&history);
-                // An acknowledgement of an earlier joining must not follow the new Hello.
+                // An acknowledgement of an earlier handshake must not follow the new `Hello`.
                 self.acks.remove(&key);
                 self.hellos.insert(
                     key,
@@ -182,7 +182,7 @@ impl LeaderBox {
         }
     }
 
-    /// The message for the wire.
+    /// Builds the wire message.
     #[must_use]
     pub fn into_message(self) -> pb::ToLeader {
         pb::ToLeader {
@@ -198,14 +198,15 @@ impl LeaderBox {
 /// How far a partition has been shipped over a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Ship {
-    /// The next entry.
+    /// The next offset to ship.
     pub next: Offset,
-    /// Offset and epoch of the one before (R5).
+    /// The offset and epoch of the preceding entry (R5).
     pub prev: (Offset, Epoch),
 }
 
 impl Ship {
-    /// A run of entries from the next one on, without their bytes. `last` is the last one in it.
+    /// Returns the header of a run of entries that starts at the cursor, and advances the cursor past `last`, the run's
+    /// last entry.
     pub fn run<C: Core>(
         &mut self,
         key: PartitionKey,
@@ -244,7 +245,7 @@ mod tests {
         assert!(queue.is_empty(), "it waits");
         queue.dirty(key);
         let mut taken = queue.cut();
-        // The records may have gone already.
+        // The records may have been shipped already.
         taken.dirty.clear();
         assert!(!taken.is_empty(), "it goes alone then");
         assert_eq!(taken.into_message(Vec::new(), Level::FIRST).commits[0].commit, 5);

@@ -1,5 +1,5 @@
-//! Carries out the outputs of the cores: records are collected for the batch, the rest is done when they are in the
-//! log. So nothing that is sent or shown depends on a write that failed.
+//! Executes the outputs of the cores. Records are collected into a batch, and all other outputs are deferred until the
+//! batch is in the log. Nothing that is sent or made visible can therefore depend on a failed write.
 
 use stela_replica::message::{Output, Write};
 use stela_types::ids::{Offset, PartitionKey};
@@ -12,7 +12,7 @@ use super::replica::{Queue as _, Replica as _};
 use super::restart::{pause, quarantine};
 use super::shard::Proposal;
 
-/// Adds the records of an output to the batch, or keeps the output until the batch is written.
+/// Adds the records of an output to the batch, or defers the output until the batch is written.
 pub(crate) fn gather<H: Host>(
     host: &mut H,
     key: PartitionKey,
@@ -29,7 +29,7 @@ pub(crate) fn gather<H: Host>(
             }
         }
         Output::Truncate { write, to } => {
-            // The entries must be in the log, and saved, before they are cut (R4).
+            // The entries must be in the log, and saved, before they are truncated (R4).
             flush(host);
             if !host.shard().is_suspended(key) {
                 cut(host, key, to, write);
@@ -47,7 +47,7 @@ fn cut<H: Host>(host: &mut H, key: PartitionKey, to: Offset, write: Write) {
     }
 }
 
-/// Carries out an output when all records before it are in the log.
+/// Executes a deferred output. All earlier records must be in the log.
 pub(crate) fn perform<H: Host>(host: &mut H, key: PartitionKey, output: Output) {
     host.performs(key, &output);
     let shard = host.shard();
@@ -112,15 +112,15 @@ pub(crate) fn perform<H: Host>(host: &mut H, key: PartitionKey, output: Output) 
                 p.health.take_part();
             }
         }
-        // The host does these.
+        // The host handles these outputs.
         Output::FetchSnapshot { .. } | Output::Surrendered(_) => {}
-        // `gather` has written these.
+        // `enqueue_output` has already turned these into records.
         Output::StoreEpoch { .. } | Output::Truncate { .. } | Output::Append { .. } => {}
     }
 }
 
-/// Makes entries up to `to` readable, on leader and follower alike, and acknowledges them. What takes too long for one
-/// critical section is done in the next ones.
+/// Applies the entries up to `to`, on leaders and followers alike, and acknowledges them. Work that takes too long for
+/// one critical section continues in later ones.
 pub fn commit<H: Host>(host: &mut H, key: PartitionKey, to: Offset) {
     let Some(p) = host.shard().partitions.get_mut(&key).filter(|p| p.health.is_whole()) else {
         return;
@@ -140,7 +140,7 @@ pub fn commit<H: Host>(host: &mut H, key: PartitionKey, to: Offset) {
     acknowledge(host, key);
 }
 
-/// Acknowledges the writes that may be, and can be read.
+/// Acknowledges the writes that the core has released and that are visible to reads.
 fn acknowledge<H: Host>(host: &mut H, key: PartitionKey) {
     let replica = host.shard().partitions.get_mut(&key);
     let done = replica.map(|p| p.take_acknowledged()).unwrap_or_default();
@@ -149,7 +149,7 @@ fn acknowledge<H: Host>(host: &mut H, key: PartitionKey) {
     }
 }
 
-/// Acknowledges the writes that ask for the leader alone (R34).
+/// Acknowledges the writes with `ack=leader` that are durable on the leader (R34).
 pub(crate) fn acknowledge_early<H: Host>(host: &mut H) {
     if host.shard().early.is_empty() {
         return;
@@ -169,9 +169,9 @@ pub(crate) fn acknowledge_early<H: Host>(host: &mut H) {
     }
 }
 
-/// Answers everyone who waits for a write of a replica: it will not be acknowledged here.
-pub fn turn_away<H: Host>(host: &mut H, key: PartitionKey, why: Unanswered<'_>) {
+/// Fails all callers that wait for a write on this replica.
+pub fn turn_away<H: Host>(host: &mut H, key: PartitionKey, failure: Unanswered<'_>) {
     let Some(p) = host.shard().partitions.get_mut(&key) else { return };
     let waiters = p.waiting.take().collect();
-    host.refuse(key, waiters, why);
+    host.refuse(key, waiters, failure);
 }

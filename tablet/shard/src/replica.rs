@@ -1,4 +1,4 @@
-//! A replica on a tablet: its decisions, how far its entries can be read, and who waits for them.
+//! The state of a replica on a tablet: its core, its apply progress, and the callers that wait for its writes.
 
 use std::collections::BTreeSet;
 use std::ops::DerefMut;
@@ -14,7 +14,7 @@ use super::health::Health;
 use super::outbox::{FollowerBox, LeaderBox};
 use super::waiting::{Waiter, Waiting};
 
-/// How many committed entries may wait to be applied. Beyond that nothing else is done meanwhile.
+/// The maximum backlog of unapplied committed entries. Beyond it, applying no longer yields to other work.
 const MOST_BEHIND: u64 = 1 << 20;
 
 /// A position in a partition's history, as readers see it.
@@ -40,56 +40,56 @@ pub struct RequestId {
 
 /// An entry that a leader has sent.
 pub trait Received: Clone {
-    /// Its offset.
+    /// Returns the entry's offset.
     fn offset(&self) -> Offset;
-    /// Its epoch.
+    /// Returns the entry's epoch.
     fn epoch(&self) -> Epoch;
-    /// Its request id.
+    /// Returns the entry's request ID.
     fn request(&self) -> RequestId;
 }
 
-/// Messages that wait until a stream takes them.
+/// A handle to the outbox of a stream.
 pub trait Queue<B> {
-    /// Adds to the next message.
+    /// Modifies the outbox with `add`.
     fn fill(&mut self, add: impl FnOnce(&mut B));
 }
 
-/// What a host knows of a replica besides its [`Standing`].
+/// The host-specific part of a replica, which extends [`Standing`].
 pub trait Replica: DerefMut<Target = Standing<Self::Core, Self::Waiter>> {
-    /// Its decisions.
+    /// The replication state machine.
     type Core: Core;
-    /// Someone who waits for a write.
+    /// A caller that waits for a write.
     type Waiter: Waiter;
     /// An entry that a leader has sent.
     type Received: Received;
     /// The content of a new entry.
     type Body;
-    /// Messages to a follower.
+    /// The queue of messages to a follower.
     type ToFollower: Queue<FollowerBox>;
-    /// Messages to a leader.
+    /// The queue of messages to a leader.
     type ToLeader: Queue<LeaderBox>;
 
-    /// The last entry in the log.
+    /// Returns the offset of the last entry in the log.
     fn last(&self) -> Offset;
 
-    /// The options of its table.
+    /// Returns the table's options.
     fn options(&self) -> Options;
 
-    /// The decision that created its table.
+    /// Returns the meta log index at which the table was created.
     fn created_index(&self) -> u64;
 
-    /// An entry is in the log.
+    /// Called when an entry has been appended to the log at `at`.
     fn appended(&mut self, offset: Offset, epoch: Epoch, at: Position);
 
-    /// The log says that it acts in that epoch.
+    /// Called when the record that starts `epoch` has been appended.
     fn acts_in(&mut self, epoch: Epoch);
 
-    /// Whether its store is being filled: nothing is applied meanwhile.
+    /// Returns whether the store is loading, during which nothing is applied.
     fn is_loading(&self) -> bool {
         false
     }
 
-    /// Whether there are committed entries that can be applied and are not.
+    /// Returns whether committed entries are ready to be applied.
     fn is_behind(&self) -> bool {
         self.applied < self.committed
             && self.waits != self.applied.next()
@@ -103,52 +103,53 @@ pub trait Replica: DerefMut<Target = Standing<Self::Core, Self::Waiter>> {
 pub enum Applied {
     /// It was applied.
     Done,
-    /// It has a condition that was not met: its rows were there already, or another row is the newest.
+    /// The write's condition was not met: its rows already existed, or another row is the newest.
     Existed,
-    /// It names an index that this replica does not know yet: nothing was done.
+    /// The entry refers to an index that this replica does not know yet, so nothing was applied.
     NotYet,
-    /// A part of it was applied: it must be applied again, before any other.
+    /// The entry was partly applied, and must be continued before any other entry.
     Partly,
 }
 
 /// Why a committed entry cannot be applied.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Unapplied {
-    /// This copy is damaged. Another replica may have the entry, and what it depends on, whole.
+    /// This replica is corrupt. Another replica may have an intact copy of the entry and the data that it depends on.
     #[error("{0}")]
     Here(String),
-    /// Every replica refuses the entry: no other copy helps.
+    /// The entry is invalid on every replica, so a rebuild would not help.
     #[error("every replica refuses it: {0}")]
     Everywhere(String),
 }
 
-/// What the rules of a shard need to know of a replica.
+/// The host-independent state of a replica.
 ///
 /// **Invariants**
-/// * Everything up to `applied` is in the store and nothing beyond (R28).
+/// * The store contains exactly the entries up to `applied` (R28).
 /// * A core whose write failed is invalid: the replica is suspended until the core is rebuilt from the log.
 pub struct Standing<C, W> {
-    /// The decisions.
+    /// The replication state machine.
     pub core: C,
-    /// The last entry that can be read.
+    /// The offset of the last entry that is visible to reads.
     pub applied: Offset,
-    /// Request ids (R32).
+    /// The request IDs for deduplication (R32).
     pub dedup: Dedup,
-    /// Whether it takes part.
+    /// Whether the replica is corrupt, diverged or suspended.
     pub health: Health,
-    /// Those who wait for a write.
+    /// The callers that wait for a write.
     pub waiting: Waiting<W>,
-    /// Something has happened to it since its core was at rest: it gets every tick.
+    /// Whether the replica has had input since its core was last quiescent, and therefore gets every tick.
     pub awake: bool,
-    /// The last epoch in which its log equals the leader's, or in which it leads.
+    /// The last epoch in which the replica joined the leader or served as leader.
     joined: Epoch,
-    /// How many leaders were elected uncleanly up to that epoch (R16): a reader who has seen a later one must wait (R35).
+    /// The number of unclean elections up to that epoch (R16). A reader that has seen a later one must wait (R35).
     pub uncleans: u64,
-    /// The epoch in which it served last, and its log end when that began (R10).
+    /// The last epoch in which the replica served as leader, and the end of its log at that election (R10).
     pub served: Option<(Epoch, Offset)>,
-    /// Connections on which it has sent a Hello and no Left since: a grant on these covers this replica (R11).
+    /// The connections on which `Hello` has been sent without a later `Left`. A permit granted on them covers this
+    /// replica (R11).
     greeted: BTreeSet<Conn>,
-    /// The entry that cannot be applied until a nameserver has sent the definition of its index.
+    /// The entry that cannot be applied until a nameserver sends the definition of its index.
     waits: Offset,
     /// The last entry that should be applied.
     committed: Offset,
@@ -157,14 +158,14 @@ pub struct Standing<C, W> {
 }
 
 impl<C: Core, W: Waiter> Standing<C, W> {
-    /// A replica of which nothing can be read yet.
+    /// Creates the state of a replica with no applied entries.
     #[must_use]
-    pub fn new(core: C, damage: Option<String>) -> Self {
+    pub fn new(core: C, corruption: Option<String>) -> Self {
         Self {
             core,
             applied: Offset(0),
             dedup: Dedup::default(),
-            health: Health::new(damage),
+            health: Health::new(corruption),
             waiting: Waiting::default(),
             awake: false,
             joined: Epoch(0),
@@ -177,31 +178,32 @@ impl<C: Core, W: Waiter> Standing<C, W> {
         }
     }
 
-    /// Entries up to `to` should be readable.
+    /// Raises the offset up to which entries should be applied.
     pub fn commits(&mut self, to: Offset) {
         self.committed = self.committed.max(to);
     }
 
-    /// Makes the committed entries readable, each with `apply`, as far as this replica knows the indexes that they name. A
-    /// leader knows them: the decision by which it leads came with the table, and it admits no entry that names others.
-    /// Stops soon when it is `late`: the replica [is behind](Replica::is_behind) then. Returns the entry whose index it has
-    /// just begun to wait for.
+    /// Applies the committed entries with `apply`, until one refers to an unknown index. That cannot happen on a
+    /// leader, which received the table definition with its election and admits no such entry.
+    ///
+    /// Stops early if `out_of_time` returns `true`, which leaves the replica [behind](Replica::is_behind). Returns the
+    /// offset of an entry that has just become blocked on an unknown index.
     ///
     /// # Errors
-    /// One cannot be read: the replica cannot go on behind it.
+    /// Fails if an entry cannot be applied. The replica cannot proceed past it.
     pub fn apply(
         &mut self,
-        late: impl Fn() -> bool,
+        out_of_time: impl Fn() -> bool,
         mut apply: impl FnMut(Offset) -> Result<Applied, Unapplied>,
     ) -> Result<Option<Offset>, Unapplied> {
-        let mut waits = None;
+        let mut newly_blocked = None;
         while self.applied < self.committed {
             let next = self.applied.next();
             let applied = apply(next)?;
-            let late = late() && self.committed.0 - self.applied.0 < MOST_BEHIND;
+            let out_of_time = out_of_time() && self.committed.0 - self.applied.0 < MOST_BEHIND;
             match applied {
                 Applied::Done | Applied::Existed => {}
-                Applied::Partly if late => break,
+                Applied::Partly if out_of_time => break,
                 Applied::Partly => continue,
                 Applied::NotYet if self.core.leads() => {
                     let why = "it names an index that the table does not have";
@@ -209,27 +211,27 @@ impl<C: Core, W: Waiter> Standing<C, W> {
                 }
                 Applied::NotYet => {
                     let before = std::mem::replace(&mut self.waits, next);
-                    waits = (before != next).then_some(next);
+                    newly_blocked = (before != next).then_some(next);
                     break;
                 }
             }
             self.applied = next;
-            if late {
+            if out_of_time {
                 break;
             }
         }
         self.dedup.committed(self.applied);
-        Ok(waits)
+        Ok(newly_blocked)
     }
 
-    /// Whether a leader shows everything that earlier ones have acknowledged.
+    /// Returns whether a leader has applied everything that earlier leaders may have acknowledged.
     #[must_use]
     pub fn shows_all(&self) -> bool {
         self.served.is_none_or(|(_, start)| self.applied >= start)
     }
 
-    /// What its readers see for certain: the log after that many unclean elections, up to that entry. More may be readable
-    /// where the leader alone acknowledges (R34).
+    /// Returns the position up to which entries are both committed and visible. With `ack=leader`, later entries may be
+    /// visible too (R34).
     #[must_use]
     pub fn visible_position(&self) -> ReadPosition {
         ReadPosition {
@@ -238,24 +240,24 @@ impl<C: Core, W: Waiter> Standing<C, W> {
         }
     }
 
-    /// Writes up to `to` may be acknowledged, each as soon as it can be read.
+    /// Allows the writes up to `to` to be acknowledged as soon as they are applied.
     pub(crate) fn acknowledges(&mut self, to: Offset) {
         self.acknowledged = to;
     }
 
-    /// Takes out the writes that are to be acknowledged now, with those who wait for them.
+    /// Removes and returns the waiters whose writes can be acknowledged now.
     pub(crate) fn take_acknowledged(&mut self) -> Vec<(Offset, Vec<W>)> {
         self.waiting.take_up_to(self.acknowledged.min(self.applied))
     }
 
-    /// Entries above `to` are void.
+    /// Reverts the state of the entries after `to`.
     pub fn truncated(&mut self, to: Offset) {
         self.dedup.truncated(to);
         self.committed = self.committed.min(to);
         self.acknowledged = self.acknowledged.min(to);
     }
 
-    /// It has sent a message to its leader on a connection.
+    /// Records a message that was sent to the leader on `conn`.
     pub(crate) fn said(&mut self, conn: Conn, message: &ToLeader) {
         match message {
             ToLeader::Hello { .. } => _ = self.greeted.insert(conn),
@@ -264,25 +266,25 @@ impl<C: Core, W: Waiter> Standing<C, W> {
         }
     }
 
-    /// From now on its log equals the leader's of that epoch, or it leads.
+    /// Records that the replica has joined the leader of `epoch`, or serves as that leader.
     pub(crate) fn joins(&mut self, epoch: Epoch) {
         self.joined = epoch;
         self.count_uncleans();
     }
 
-    /// The meta group may have said how many leaders were elected uncleanly up to the epoch that it has joined.
+    /// Updates the number of unclean elections, if the view belongs to the joined epoch.
     pub(crate) fn count_uncleans(&mut self) {
         if let Some(view) = self.core.view().filter(|view| view.epoch == self.joined) {
             self.uncleans = view.uncleans;
         }
     }
 
-    /// A connection to its leader has ended.
+    /// Forgets a closed connection to the leader.
     pub(crate) fn disconnected(&mut self, conn: Conn) {
         self.greeted.remove(&conn);
     }
 
-    /// Takes out the connections on which a grant covers it.
+    /// Removes and returns the connections on which a granted permit covers this replica.
     pub(crate) fn take_greeted(&mut self) -> BTreeSet<Conn> {
         std::mem::take(&mut self.greeted)
     }

@@ -11,23 +11,22 @@ use super::host::{Host, Unanswered};
 use super::outputs::turn_away;
 use super::step::step;
 
-/// A write on which the core of a replica depends failed. Suspends it for a while, after which the disk may have room
-/// again.
+/// Suspends a replica after a write that its core depends on has failed. The delay gives a full disk time to recover.
 pub fn pause<H: Host>(host: &mut H, key: PartitionKey) {
     let pause =
         host.shard().partitions.get_mut(&key).map_or(Duration::ZERO, |p| p.health.next_pause());
     suspend(host, key, pause);
 }
 
-/// Quarantines a replica whose copy is damaged. Its core is rebuilt as one that neither serves reads nor leads (R30).
-pub fn quarantine<H: Host>(host: &mut H, key: PartitionKey, why: String) {
-    host.damaged(key, &why);
+/// Quarantines a corrupt replica. Its core is rebuilt in a state in which it neither serves reads nor leads (R30).
+pub fn quarantine<H: Host>(host: &mut H, key: PartitionKey, reason: String) {
+    host.damaged(key, &reason);
     let Some(p) = host.shard().partitions.get_mut(&key) else { return };
-    p.health.set_damage(why);
+    p.health.set_damage(reason);
     suspend(host, key, Duration::ZERO);
 }
 
-/// Suspends a replica for that long. Its core is rebuilt afterwards. What it still wanted to be done is void.
+/// Suspends a replica for `length`, after which its core is rebuilt. Its deferred outputs are discarded.
 pub fn suspend<H: Host>(host: &mut H, key: PartitionKey, length: Duration) {
     let until = host.now().plus(length);
     turn_away(host, key, Unanswered::NotLeading);
@@ -42,20 +41,20 @@ pub fn suspend<H: Host>(host: &mut H, key: PartitionKey, length: Duration) {
     host.changed(key);
 }
 
-/// Resumes replicas whose suspension has lasted long enough.
+/// Resumes the replicas whose suspension has expired.
 pub fn resume_due<H: Host>(host: &mut H) {
     let now = host.now();
     let shard = host.shard();
     let partitions = &shard.partitions;
     shard.suspended.retain(|key| partitions.get(key).is_some_and(|p| p.health.is_suspended()));
-    let due = shard.suspended.iter().filter(|key| partitions[*key].health.may_resume(now));
-    for key in due.copied().collect::<Vec<_>>() {
+    let expired = shard.suspended.iter().filter(|key| partitions[*key].health.may_resume(now));
+    for key in expired.copied().collect::<Vec<_>>() {
         resume(host, key);
     }
 }
 
-/// Rebuilds the core of a suspended replica, and tells it what the meta group has decided meanwhile. Closes the streams
-/// on which it had joined.
+/// Rebuilds the core of a suspended replica and passes it the latest view. Closes the streams on which the old core had
+/// joined.
 pub fn resume<H: Host>(host: &mut H, key: PartitionKey) {
     let shard = host.shard();
     if !shard.is_suspended(key) {
@@ -67,9 +66,9 @@ pub fn resume<H: Host>(host: &mut H, key: PartitionKey) {
     }
     let Some(p) = host.shard().partitions.get_mut(&key) else { return };
     let (view, greeted) = (p.health.resume(), p.take_greeted());
-    // On these streams a grant covers this partition although the new core has not joined there. They are closed and
-    // forgotten at once, so that a late frame is not answered (R11). Other streams stay: their leaders have only other
-    // partitions joined there, and a leader of this one repeats its message.
+    // On these streams, a permit would cover this partition although the new core has not joined there. Close and
+    // forget them immediately, so that a late frame gets no reply (R11). Other streams stay open: only other partitions
+    // have joined on them, and this partition's leader will resend `Lead`.
     for conn in greeted {
         if let Some(incoming) = host.shard().incoming.remove(&conn) {
             host.close(conn, incoming);
@@ -81,7 +80,7 @@ pub fn resume<H: Host>(host: &mut H, key: PartitionKey) {
     }
 }
 
-/// Tells a replica what the meta group decided. Returns whether it becomes leader by that.
+/// Passes a view from the meta group to its replica. Returns whether the replica has become the leader.
 pub fn decide<H: Host>(host: &mut H, view: View) -> bool {
     let key = view.key;
     let (led, before) = leads(host, key);
@@ -95,7 +94,7 @@ pub fn decide<H: Host>(host: &mut H, view: View) -> bool {
     }
     let until = host.lease_until();
     step(host, key, Input::MetaLease(until), &[]);
-    // Followers that were connected before this replica needed them.
+    // Announce the connections that were opened before this replica needed them.
     let new = |tablet| followers.contains(tablet) && !(led && before.contains(tablet));
     let conns = host.shard().outgoing.iter().filter(|(_, o)| new(&o.peer));
     let conns: Vec<_> = conns.map(|(conn, o)| (*conn, o.peer, o.incarnation)).collect();
@@ -105,7 +104,7 @@ pub fn decide<H: Host>(host: &mut H, view: View) -> bool {
     !led
 }
 
-/// Whether a replica leads, and which tablets have one of its partition.
+/// Returns whether the replica is the leader, and the tablets that host its partition.
 fn leads<H: Host>(host: &mut H, key: PartitionKey) -> (bool, Vec<TabletId>) {
     let Some(p) = host.shard().partitions.get(&key) else { return (false, Vec::new()) };
     (p.core.leads(), p.core.view().map_or(Vec::new(), |view| view.replicas.clone()))

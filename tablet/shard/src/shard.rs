@@ -1,4 +1,4 @@
-//! The state of a shard: some of a tablet's partitions, with everything that a critical section about them needs.
+//! The state of a shard: a subset of a tablet's partitions, with everything that a critical section on them needs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -19,9 +19,9 @@ use super::replica::Replica;
 /// A proposal for the meta group (R7).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Proposal {
-    /// The epoch that proposes.
+    /// The epoch of the proposing leader.
     pub epoch: Epoch,
-    /// The version that it changes.
+    /// The partition version that the proposal replaces.
     pub expected: Version,
     /// The new in-sync set.
     pub in_sync: Vec<Member>,
@@ -31,11 +31,11 @@ pub struct Proposal {
 pub struct Outgoing<Q> {
     /// The follower's tablet.
     pub peer: TabletId,
-    /// The follower's run.
+    /// The follower's incarnation.
     pub incarnation: Incarnation,
-    /// The next message.
+    /// The outbox of the stream.
     pub queue: Q,
-    /// The partitions that are shipped on it, and how far.
+    /// The partitions that are shipped on this stream, with their cursors.
     pub ships: BTreeMap<PartitionKey, Ship>,
 }
 
@@ -44,20 +44,20 @@ pub struct Outgoing<Q> {
 pub struct Incoming<Q> {
     /// The leader's tablet.
     pub peer: TabletId,
-    /// The leader's run.
+    /// The leader's incarnation.
     pub incarnation: Incarnation,
-    /// The next message.
+    /// The outbox of the stream.
     pub queue: Q,
 }
 
 /// A write of a replica that may not be on the disk yet.
 #[derive(Clone, Copy, Debug)]
 pub struct Unsynced {
-    /// Behind its batch in the log.
+    /// The log position at the end of the write's batch.
     pub end: Position,
     /// The partition.
     pub key: PartitionKey,
-    /// Its number there.
+    /// The write number within the partition.
     pub write: Write,
 }
 
@@ -65,25 +65,25 @@ pub struct Unsynced {
 pub struct Shard<R: Replica> {
     /// The replicas.
     pub partitions: BTreeMap<PartitionKey, R>,
-    /// The permits from followers (R11).
+    /// The read permits received from followers (R11).
     pub permits: Permits,
-    /// The permits to leaders (R11).
+    /// The read permits granted to leaders (R11).
     pub grants: Grants,
-    /// How long followers keep writes waiting (R7b).
+    /// The write latencies of the followers (R7b).
     pub paces: Paces,
     /// Streams to followers.
     pub outgoing: BTreeMap<Conn, Outgoing<R::ToFollower>>,
     /// Streams from leaders.
     pub incoming: BTreeMap<Conn, Incoming<R::ToLeader>>,
-    /// Proposals to send, the last of each partition.
+    /// The proposals to send, at most one per partition.
     pub proposals: BTreeMap<PartitionKey, Proposal>,
-    /// Replicas to which something has happened: they get every tick.
+    /// The replicas with recent activity, which get every tick.
     pub(crate) awake: Vec<PartitionKey>,
-    /// The last one of the part of all replicas that was looked at.
+    /// The cursor of the round-robin ticks for quiescent replicas.
     ticked: Option<PartitionKey>,
-    /// Replicas that were suspended, and may be still.
+    /// The replicas that were suspended and may still be.
     pub(crate) suspended: BTreeSet<PartitionKey>,
-    /// Partitions with waiters that ask for the leader alone (R34).
+    /// The partitions with waiters that use `ack=leader` (R34).
     pub(crate) early: BTreeSet<PartitionKey>,
     /// Replicas with committed entries that are not applied yet.
     pub behind: BTreeSet<PartitionKey>,
@@ -92,7 +92,7 @@ pub struct Shard<R: Replica> {
 }
 
 impl<R: Replica> Shard<R> {
-    /// The state of a shard of a tablet that starts.
+    /// Creates the empty shard of a tablet that starts at `now`.
     #[must_use]
     pub fn new(now: Millis) -> Self {
         Self {
@@ -112,25 +112,25 @@ impl<R: Replica> Shard<R> {
         }
     }
 
-    /// What cores need to know of the other tablets.
+    /// Returns the state about other tablets that the cores share.
     #[must_use]
     pub fn env(&self) -> Env<'_> {
         Env { permits: &self.permits, grants: &self.grants, paces: &self.paces }
     }
 
-    /// Whether a replica is here and suspended.
+    /// Returns whether the replica exists and is suspended.
     #[must_use]
     pub fn is_suspended(&self, key: PartitionKey) -> bool {
         self.partitions.get(&key).is_some_and(|p| p.health.is_suspended())
     }
 
-    /// The tablets to connect to: those with replicas of partitions that are led here, and this one.
+    /// Returns the tablets that host replicas of the partitions led here, including this tablet.
     pub fn followers_wanted(&self) -> impl Iterator<Item = TabletId> {
         let led = self.partitions.values().filter(|p| p.core.leads());
         led.filter_map(|p| p.core.view()).flat_map(|v| v.replicas.iter().copied())
     }
 
-    /// Something has happened to a replica: it gets the next tick.
+    /// Schedules a replica for the next tick.
     pub(crate) fn wake(&mut self, key: PartitionKey) {
         if let Some(p) = self.partitions.get_mut(&key)
             && !std::mem::replace(&mut p.awake, true)
@@ -139,7 +139,7 @@ impl<R: Replica> Shard<R> {
         }
     }
 
-    /// Someone waits for a write.
+    /// Registers a caller that waits for the write at `offset`.
     pub fn wait(&mut self, key: PartitionKey, offset: Offset, waiter: R::Waiter) {
         let Some(p) = self.partitions.get_mut(&key) else { return };
         if super::waiting::Waiter::level(&waiter) == stela_types::schema::Ack::Leader {
@@ -148,7 +148,7 @@ impl<R: Replica> Shard<R> {
         p.waiting.add(offset, waiter);
     }
 
-    /// The next of that many parts of all replicas.
+    /// Returns the next slice of the replicas in round-robin order, so that `parts` calls cover all of them.
     pub fn next_part(&mut self, parts: usize) -> Vec<PartitionKey> {
         let some = self.partitions.len().div_ceil(parts);
         let from = self.ticked.map_or(Bound::Unbounded, Bound::Excluded);
@@ -159,7 +159,7 @@ impl<R: Replica> Shard<R> {
         part
     }
 
-    /// Ships nothing of a partition any more.
+    /// Stops shipping a partition to all followers.
     pub fn stop_shipping(&mut self, key: PartitionKey) {
         for outgoing in self.outgoing.values_mut() {
             outgoing.ships.remove(&key);

@@ -1,4 +1,4 @@
-//! The critical sections of a shard. Each begins with inputs for the cores, and ends with [`finish`].
+//! The critical sections of a shard. Each one passes inputs to the cores and ends with [`finish`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,13 +15,13 @@ use super::host::{Host, Received};
 use super::outputs::{acknowledge_early, gather, perform};
 use super::shard::Shard;
 
-/// Gives an input to the core of one replica. `frame` has the entries that came with it.
+/// Passes an input to the core of one replica. `frame` holds the entries that arrived with it.
 pub fn step<H: Host>(host: &mut H, key: PartitionKey, input: Input, frame: &[Received<H>]) {
     let now = host.now();
     let shard = host.shard();
     let Some(p) = shard.partitions.get_mut(&key) else { return };
     if p.health.is_suspended() {
-        // Its core is rebuilt later, and its connections join again: only decisions of the meta group matter.
+        // The core will be rebuilt and its connections will rejoin, so only views need to be kept.
         if let Input::View(view) = input {
             p.health.decided(view);
         }
@@ -39,14 +39,14 @@ pub fn step<H: Host>(host: &mut H, key: PartitionKey, input: Input, frame: &[Rec
     }
     for output in outputs {
         gather(host, key, output, frame);
-        // One of its writes failed: the remaining outputs are void.
+        // A write has failed, so discard the remaining outputs.
         if host.shard().is_suspended(key) {
             break;
         }
     }
 }
 
-/// Gives an input to every replica that `wants` it.
+/// Passes an input to every replica that `wants` selects.
 pub fn step_all<H: Host>(
     host: &mut H,
     wants: impl Fn(&H::Replica) -> bool,
@@ -58,7 +58,7 @@ pub fn step_all<H: Host>(
     }
 }
 
-/// Ends a critical section: writes its records, and then does everything else that the cores want.
+/// Ends a critical section: writes its records, and then executes the deferred outputs.
 pub fn finish<H: Host>(host: &mut H) {
     loop {
         flush(host);
@@ -68,7 +68,7 @@ pub fn finish<H: Host>(host: &mut H) {
     acknowledge_early(host);
 }
 
-/// The log is synced up to `to`.
+/// Notifies the cores that the log is synced up to `to`.
 pub fn synced<H: Host>(host: &mut H, to: Position) {
     let unsynced = &mut host.shard().unsynced;
     let count = unsynced.partition_point(|u| u.end <= to);
@@ -85,9 +85,10 @@ pub fn synced<H: Host>(host: &mut H, to: Position) {
     }
 }
 
-/// Gives a tick to each replica to which something has happened. Those at rest need one only while a follower may have
-/// fallen silent. Then all of them get one in a quarter of the time for which it may be. This is called
-/// in intervals of `every`.
+/// Ticks the active replicas. This must be called at intervals of `every`.
+///
+/// Quiescent replicas only need ticks while a follower may be unresponsive. They are then ticked in slices, so that
+/// each gets a tick within a quarter of `replica_lag`.
 pub fn tick<H: Host>(host: &mut H, every: Duration) {
     let (now, timing) = (host.now(), host.timing());
     let shard = host.shard();
@@ -114,7 +115,7 @@ pub fn tick<H: Host>(host: &mut H, every: Duration) {
     }
 }
 
-/// Extends the lease of partitions (R17).
+/// Extends the lease of the partitions that `which` selects (R17).
 pub fn renew<H: Host>(host: &mut H, until: Millis, which: impl Fn(PartitionKey) -> bool) {
     let all = host.shard().partitions.iter_mut().filter(|(key, _)| which(**key));
     let waiting = all.filter_map(|(key, p)| p.core.extend_lease(until).then_some(*key));

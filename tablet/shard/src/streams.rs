@@ -1,4 +1,4 @@
-//! What follows when a stream to another tablet opens, ends, or brings a message.
+//! Handles the events of replication streams: opening, closing and incoming messages.
 
 use stela_replica::message::{Conn, Input, ToLeader};
 use stela_types::clock::Millis;
@@ -11,12 +11,12 @@ use super::shard::Outgoing;
 use super::step::{step, step_all};
 use super::wire::Heard;
 
-/// Whether the partition of a replica has another one on that tablet.
+/// Returns whether `peer` hosts a replica of the same partition.
 fn has_replica_on<R: Replica>(p: &R, peer: TabletId) -> bool {
     p.core.view().is_some_and(|v| v.replicas.contains(&peer))
 }
 
-/// A stream to a follower is open: tells every replica that is led here, and has one there.
+/// Registers a new stream to a follower, and notifies each local leader that has a replica there.
 pub fn connected<H: Host>(
     host: &mut H,
     conn: Conn,
@@ -31,7 +31,7 @@ pub fn connected<H: Host>(
     );
 }
 
-/// A stream to a follower has ended. Returns it.
+/// Removes and returns a closed stream to a follower, and notifies the replicas.
 pub fn disconnected<H: Host>(
     host: &mut H,
     conn: Conn,
@@ -45,7 +45,7 @@ pub fn disconnected<H: Host>(
     Some(outgoing)
 }
 
-/// A stream from a leader has ended.
+/// Removes a closed stream from a leader, and notifies the replicas.
 pub fn left_by_leader<H: Host>(host: &mut H, conn: Conn, peer: TabletId) {
     let shard = host.shard();
     let incoming = shard.incoming.remove(&conn);
@@ -56,46 +56,47 @@ pub fn left_by_leader<H: Host>(host: &mut H, conn: Conn, peer: TabletId) {
     step_all(host, |p| has_replica_on(p, peer), || Input::Disconnected(conn));
 }
 
-/// Handles what a leader says, each message with the entries that came with it.
+/// Handles a leader's messages, each with the entries that arrived with it.
 pub fn hear_leader<H: Host>(
     host: &mut H,
     conn: Conn,
-    heard: impl IntoIterator<Item = (Heard, Vec<Received<H>>)>,
+    messages: impl IntoIterator<Item = (Heard, Vec<Received<H>>)>,
 ) {
-    for (Heard { key, created_index, message }, entries) in heard {
+    for (Heard { key, created_index, message }, entries) in messages {
         let shard = host.shard();
-        // It may have been closed for one of its replicas.
+        // One of the replicas may have closed the stream.
         let Some(incoming) = shard.incoming.get(&conn) else { return };
         let (peer, incarnation) = (incoming.peer, incoming.incarnation);
         let held = shard.partitions.get(&key).map(Replica::created_index);
         if created_index.is_some() && held != created_index {
-            // The table ids match, but not the tables (H26). When the nameserver has sent the definition, the leader
-            // repeats its message.
+            // The message is for another table with the same ID (H26). The leader resends it, and it is accepted once
+            // the nameserver has sent the definition.
             continue;
         }
         step(host, key, Input::FromLeader { conn, peer, incarnation, message }, &entries);
     }
 }
 
-/// Handles what a follower says. `granted` is the time at which a permit was asked for that it gives; 0: it gives none.
+/// Handles a follower's messages. `granted` is the request timestamp of the permit that it grants, or 0 if there is
+/// none.
 pub fn hear_follower<H: Host>(
     host: &mut H,
     conn: Conn,
-    said: impl IntoIterator<Item = (PartitionKey, ToLeader)>,
+    messages: impl IntoIterator<Item = (PartitionKey, ToLeader)>,
     granted: u64,
 ) {
     let (now, timing) = (host.now(), host.timing());
     let Some(peer) = host.shard().outgoing.get(&conn).map(|o| o.peer) else { return };
-    for (key, message) in said {
+    for (key, message) in messages {
         if let ToLeader::Ack { offset, .. } = message {
             host.shard().paces.acked(peer, (key, offset), now, &timing);
         }
         step(host, key, Input::FromFollower { conn, message }, &[]);
     }
     if granted != 0 {
-        let asked = Millis(granted);
+        let requested_at = Millis(granted);
         let shard = host.shard();
-        shard.paces.answered(peer, now.since(asked));
-        shard.permits.granted(conn, asked);
+        shard.paces.answered(peer, now.since(requested_at));
+        shard.permits.granted(conn, requested_at);
     }
 }

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use stela_types::ids::Offset;
 use stela_types::schema::Ack;
 
-/// Someone who waits for a write.
+/// A caller that waits for a write.
 pub trait Waiter {
-    /// The replicas that must have the write.
+    /// Returns the acknowledgement level that the caller requires.
     fn level(&self) -> Ack;
 }
 
-/// Those who wait for writes of one replica, by offset.
+/// The callers that wait for the writes of one replica, by offset.
 ///
-/// **Invariant**: they wait for an entry that is in the log, or is being written in the same critical section.
+/// **Invariant**: each offset is in the log, or is being written in the current critical section.
 #[derive(Debug)]
 pub struct Waiting<W>(BTreeMap<Offset, Vec<W>>);
 
@@ -24,40 +24,40 @@ impl<W> Default for Waiting<W> {
 }
 
 impl<W: Waiter> Waiting<W> {
-    /// How many writes are waited for.
+    /// Returns the number of writes that have waiters.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether nobody waits.
+    /// Returns whether there are no waiters.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// How many wait for the write at an offset: the first caller, and repetitions.
+    /// Returns the number of waiters for `offset`: the original caller and its retries.
     #[must_use]
     pub fn count(&self, offset: Offset) -> usize {
         self.0.get(&offset).map_or(0, Vec::len)
     }
 
-    /// Someone waits for the write at an offset.
+    /// Adds a waiter for the write at `offset`.
     pub fn add(&mut self, offset: Offset, waiter: W) {
         self.0.entry(offset).or_default().push(waiter);
     }
 
-    /// Takes out those who wait for a write.
+    /// Removes and returns the waiters for `offset`.
     pub fn remove(&mut self, offset: Offset) -> Vec<W> {
         self.0.remove(&offset).unwrap_or_default()
     }
 
-    /// Takes out all.
+    /// Removes and returns all waiters.
     pub fn take(&mut self) -> impl Iterator<Item = W> + use<W> {
         std::mem::take(&mut self.0).into_values().flatten()
     }
 
-    /// Takes out the writes up to `to`, with those who wait for them.
+    /// Removes and returns the waiters for the writes up to `to`.
     #[must_use]
     pub fn take_up_to(&mut self, to: Offset) -> Vec<(Offset, Vec<W>)> {
         let mut taken = Vec::new();
@@ -67,13 +67,13 @@ impl<W: Waiter> Waiting<W> {
         taken
     }
 
-    /// Whether someone waits for the leader alone (R34).
+    /// Returns whether any waiter uses `ack=leader` (R34).
     #[must_use]
     pub fn any_early(&self) -> bool {
         self.0.values().flatten().any(|waiter| waiter.level() == Ack::Leader)
     }
 
-    /// Takes out those who wait for the leader alone, for writes up to `to` (R34).
+    /// Removes and returns the waiters with `ack=leader` for the writes up to `to` (R34).
     #[must_use]
     pub fn take_early(&mut self, to: Offset) -> Vec<(Offset, Vec<W>)> {
         let early = |waiter: &mut W| waiter.level() == Ack::Leader;

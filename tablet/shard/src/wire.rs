@@ -1,34 +1,34 @@
-//! The messages between tablets: what replicas say to each other, as it is sent and as it is received.
+//! Converts between the protobuf messages that tablets exchange and the messages of the cores.
 //!
-//! **Invariant**: a frame has what several replicas said since the last one. Whoever receives it hears the messages in the
-//! order of [`before_records`], the records, [`behind_records`], and [`from_follower`]: a replica must know its leader
-//! before it gets records, and has left a leader before it greets the next one.
+//! **Invariant**: a frame batches the messages of several replicas. A follower must process them in this order:
+//! [`before_records`], the records, [`behind_records`], so that a replica knows its leader before it gets records. A
+//! leader must use the order of [`from_follower`], so that `Left` precedes a later `Hello`.
 
 use stela_proto::replication as pb;
 use stela_replica::epochs::Epochs;
 use stela_replica::message::{ToFollower, ToLeader};
 use stela_types::ids::{Epoch, Offset, PartitionId, PartitionKey, TableId};
 
-/// The partition of a message.
+/// Builds the partition key of a message.
 #[must_use]
 pub fn key(tid: u32, pid: u32) -> PartitionKey {
     PartitionKey { tid: TableId(tid), pid: PartitionId(pid) }
 }
 
-/// Epochs as they are sent.
+/// Converts an epoch history to its wire form.
 #[must_use]
 pub fn starts(epochs: &Epochs) -> Vec<pb::EpochStart> {
     epochs.iter().map(|(epoch, first)| pb::EpochStart { epoch: epoch.0, first: first.0 }).collect()
 }
 
-/// Epochs as they were received; `None`: they are invalid.
+/// Parses an epoch history. Returns `None` if it is invalid.
 #[must_use]
 pub fn history(starts: &[pb::EpochStart]) -> Option<Epochs> {
     let mut epochs = Epochs::default();
     let mut before = (Epoch(0), Offset(0));
     for start in starts {
         let this = (Epoch(start.epoch), Offset(start.first));
-        // Epochs must ascend: an invalid history from another process stops here.
+        // Epochs and offsets must ascend. Validate them here because they come from another process.
         if this.0 <= before.0 || this.1 <= before.1 {
             return None;
         }
@@ -43,7 +43,7 @@ pub fn history(starts: &[pb::EpochStart]) -> Option<Epochs> {
 pub struct Heard {
     /// The partition.
     pub key: PartitionKey,
-    /// The creation of the table, if the message is valid for that one only.
+    /// The table's creation index, if the message is only valid for that instance of the table.
     pub created_index: Option<u64>,
     /// The message.
     pub message: ToFollower,
@@ -55,7 +55,7 @@ impl Heard {
     }
 }
 
-/// What a frame of a leader says before its records.
+/// Returns the messages of a leader's frame that must be processed before its records.
 pub fn before_records(frame: &pb::ToFollower) -> impl Iterator<Item = Heard> + '_ {
     let leads = frame.leads.iter().map(|lead| {
         let message = ToFollower::Lead { epoch: Epoch(lead.epoch) };
@@ -84,7 +84,7 @@ pub fn before_records(frame: &pb::ToFollower) -> impl Iterator<Item = Heard> + '
     leads.chain(points).chain(needs)
 }
 
-/// The message about a run of records. `entries` has the offset and the epoch of each.
+/// Builds the message for a run of records. `entries` holds the offset and epoch of each record.
 #[must_use]
 pub fn records(run: &pb::Run, entries: Vec<(Offset, Epoch)>) -> Heard {
     let message = ToFollower::Records {
@@ -96,7 +96,7 @@ pub fn records(run: &pb::Run, entries: Vec<(Offset, Epoch)>) -> Heard {
     Heard::new(run.tid, run.pid, message)
 }
 
-/// What a frame of a leader says behind its records.
+/// Returns the messages of a leader's frame that must be processed after its records.
 pub fn behind_records(frame: &pb::ToFollower) -> impl Iterator<Item = Heard> + '_ {
     frame.commits.iter().map(|commit| {
         let message =
@@ -105,29 +105,29 @@ pub fn behind_records(frame: &pb::ToFollower) -> impl Iterator<Item = Heard> + '
     })
 }
 
-/// What a follower's message says to the leaders of partitions. `None`: it is invalid.
+/// Splits a follower's frame into messages per partition. Returns `None` if it is invalid.
 #[must_use]
 pub fn from_follower(message: &pb::ToLeader) -> Option<Vec<(PartitionKey, ToLeader)>> {
-    let mut said =
+    let mut messages =
         Vec::with_capacity(message.lefts.len() + message.hellos.len() + message.acks.len());
     for left in &message.lefts {
-        said.push((key(left.tid, left.pid), ToLeader::Left { epoch: Epoch(left.epoch) }));
+        messages.push((key(left.tid, left.pid), ToLeader::Left { epoch: Epoch(left.epoch) }));
     }
     for hello in &message.hellos {
-        let say = ToLeader::Hello {
+        let parsed = ToLeader::Hello {
             epoch: Epoch(hello.epoch),
             nonce: hello.nonce,
             history: history(&hello.history)?,
             last: Offset(hello.last),
             rebuild: hello.rebuild,
         };
-        said.push((key(hello.tid, hello.pid), say));
+        messages.push((key(hello.tid, hello.pid), parsed));
     }
     for ack in &message.acks {
         let (epoch, offset) = (Epoch(ack.epoch), Offset(ack.offset));
-        said.push((key(ack.tid, ack.pid), ToLeader::Ack { epoch, nonce: ack.nonce, offset }));
+        messages.push((key(ack.tid, ack.pid), ToLeader::Ack { epoch, nonce: ack.nonce, offset }));
     }
-    Some(said)
+    Some(messages)
 }
 
 #[cfg(test)]
@@ -147,7 +147,7 @@ mod tests {
             ToFollower::Commit { epoch, commit: offset },
         ];
         let mut gathered = FollowerBox::default();
-        // What a later message of its kind replaces is not sent.
+        // A message that a later one supersedes is not sent.
         let common = Offset(2);
         let need = ToFollower::NeedSnapshot { epoch, nonce: 8, common, offset, unclean: false };
         for message in [&[need][..], &all].concat() {

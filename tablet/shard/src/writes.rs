@@ -11,26 +11,26 @@ use super::host::{self, Host};
 use super::replica::{Replica, RequestId};
 use super::waiting::Waiter as _;
 
-/// The most callers that wait for one write: the first, and repetitions.
+/// The maximum number of callers that wait for one write, counting retries.
 const REPEATED: usize = 64;
 
-/// What becomes of a write, with the one who waits for it if that one is to be answered now.
+/// The outcome of admitting a write. The waiter is returned if it must be answered immediately.
 #[derive(PartialEq, Eq, Debug)]
 pub enum Admission<W> {
-    /// It goes into the log, or waits for the first attempt, which is there.
+    /// The write is appended, or waits for its original attempt, which is in the log.
     Waits,
-    /// It gets the result of the first attempt, which is committed at that offset.
+    /// The write is a retry whose original attempt is committed at this offset.
     Done(Offset, W),
-    /// Too many wait for the first attempt.
+    /// Too many retries already wait for the original attempt.
     Busy(W),
-    /// It may have been applied before, and is not applied now.
+    /// The write may have been applied before, so it is not applied now.
     Unknown(W),
-    /// The replica refuses it.
+    /// The replica rejects the write.
     Refused(Refusal, W),
 }
 
-/// Decides about a write with that request id, of which the replica knows that much. A repetition never gets into the log
-/// again (R32), and is answered only by a leader that may acknowledge (R9, R36).
+/// Admits a write, given its request ID and deduplication status. A retry is never appended again (R32), and is only
+/// answered by a leader that may acknowledge (R9, R36).
 pub fn admit<H: Host>(
     host: &mut H,
     key: PartitionKey,
@@ -44,8 +44,9 @@ pub fn admit<H: Host>(
         return Admission::Refused(Refusal::NotLeader, waiter);
     };
     let known = match known {
-        // It can be read, as the leader alone is enough for its table, and this caller wants it on all (R34). A leader that
-        // does not serve yet refuses, since it may not know whether the condition of an earlier write was met.
+        // With `ack=leader` the original write is already visible, but this caller needs it on all replicas (R34). A
+        // leader that is not serving yet rejects the retry instead, because it may not know whether the original's
+        // condition was met.
         Verdict::Committed(offset)
             if waiter.level() == Ack::All && offset > p.core.commit() && p.core.serving() =>
         {
