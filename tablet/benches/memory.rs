@@ -1,10 +1,10 @@
-//! The memory of a row in the index of a tablet: what the allocator gave out, and what the index says.
+//! Measures the index memory per row in a tablet, both as the allocator counts it and as the index reports it.
 //!
 //! ```text
 //! cargo bench -p stela-tablet --bench memory
 //! ```
 
-#![allow(clippy::unwrap_used)] // what fails ends it
+#![allow(clippy::unwrap_used)] // any failure should abort the benchmark
 
 #[path = "engine/parts.rs"]
 #[allow(dead_code)] // the other benchmark uses the rest
@@ -24,17 +24,18 @@ fn main() {
         let dir = tempfile::tempdir().unwrap();
         let (log, _) = open(dir.path());
         let (stores, _) = fill(&log, shape);
-        // What is not of the stores goes before it is looked at: the log's threads have memory, too, at times.
+        // Close the log before measuring, so that temporary allocations of its threads are not attributed to the
+        // stores.
         log.close().unwrap();
         drop(log);
-        let said: u64 = stores.iter().map(Store::memory).sum();
+        let reported: u64 = stores.iter().map(Store::memory).sum();
         let with = ALLOCATED.current_usage();
         drop(stores);
         let without = ALLOCATED.current_usage();
         println!(
             "  {keys:>9} keys x {per_key:<3} {:6.1} B  {:6.1} B",
             (with - without) as f64 / shape.rows() as f64,
-            said as f64 / shape.rows() as f64,
+            reported as f64 / shape.rows() as f64,
         );
     }
 }

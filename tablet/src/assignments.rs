@@ -1,8 +1,8 @@
 //! Creates, updates and removes the replicas on this tablet as the meta group decided.
 //!
-//! A replica is created when the meta group names this tablet among a partition's replicas. It is removed only by an
-//! order that names the creation of its table (R20); `removal` has those for single replicas. A copy that the catalog does
-//! not know is kept and reported (R37), also when the catalog later gives its number to another table.
+//! A replica is created when the meta group lists this tablet among a partition's replicas. It is dropped only by an
+//! order that names the creation index of its table (R20); `removal` handles orders for single replicas. A replica that
+//! the catalog does not know is kept and reported (R37), even if the catalog later reuses its table ID.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -24,25 +24,26 @@ use crate::node::{CONFIRM, Kept, Node, Section, discard};
 use crate::removal;
 use crate::told::{DrainOrder, DropOrder, Told};
 
-/// The longest time for which an order can stop a leader from admitting writes.
+/// Upper limit on how long a drain order can stop a leader from admitting writes.
 const LONGEST_DRAIN: Duration = Duration::from_secs(10);
 
 /// How many partitions are changed in one critical section.
 const AT_ONCE: usize = 32;
 
-/// Carries out the nameserver's decisions in order: addresses, definitions, new replicas, views, drops.
+/// Applies the nameserver's decisions in order: addresses, table definitions, new replicas, views and drops.
 ///
 /// # Errors
-/// The disk refused to store a new replica. Nothing of `told` takes effect then, and it must be requested again.
-pub fn apply(node: &Arc<Node>, told: Told) -> std::io::Result<()> {
-    // Held until what was written takes effect: a table that is removed meanwhile would take the file with it.
+/// Fails if a new replica cannot be persisted. None of the decisions takes effect then, and they must be requested
+/// again.
+pub fn apply(node: &Arc<Node>, update: Told) -> std::io::Result<()> {
+    // Hold the lock until the written files take effect. Otherwise a concurrent table removal could delete them.
     let files = node.table_files.lock();
-    let views = set_apart(node, told.views);
-    let held = to_remember(node, &told.tables, &views);
-    let doubted = views.iter().map(|(_, view)| view).filter(|view| {
+    let views = set_apart(node, update.views);
+    let held = to_remember(node, &update.tables, &views);
+    let untrusted_keys = views.iter().map(|(_, view)| view).filter(|view| {
         view.in_sync.iter().any(|member| member.tablet == node.tablet() && member.untrusted)
     });
-    let doubted: Vec<PartitionKey> = doubted.map(|view| view.key).collect();
+    let untrusted_keys: Vec<PartitionKey> = untrusted_keys.map(|view| view.key).collect();
     for held in held.values() {
         node.files.set_table(held)?;
         node.progressed();
@@ -51,11 +52,11 @@ pub fn apply(node: &Arc<Node>, told: Told) -> std::io::Result<()> {
     let (mut activated, mut moved) = (false, !views.is_empty());
     {
         let mut addresses = node.addresses.write();
-        for (id, address) in told.addresses {
+        for (id, address) in update.addresses {
             moved |= addresses.insert(id, address.clone()).is_none_or(|known| known != address);
         }
     }
-    for table in told.tables {
+    for table in update.tables {
         redefine(node, &table);
     }
     let views = node.by_shard(views.into_iter().map(|(table, view)| (view.key, (table, view))));
@@ -68,12 +69,12 @@ pub fn apply(node: &Arc<Node>, told: Told) -> std::io::Result<()> {
             });
         }
     }
-    warn_of_missing_copies(node, &doubted);
-    for DropOrder { tid, created_index: created } in told.drops {
+    warn_of_missing_copies(node, &untrusted_keys);
+    for DropOrder { tid, created_index: created } in update.drops {
         drop_table(node, tid, created);
     }
-    told.removals.into_iter().for_each(|removal| removal::ordered(node, removal));
-    for DrainOrder { key, epoch, timeout } in told.drains {
+    update.removals.into_iter().for_each(|removal| removal::ordered(node, removal));
+    for DrainOrder { key, epoch, timeout } in update.drains {
         let deadline = Millis::now().plus(timeout.min(LONGEST_DRAIN));
         node.act(key, |section| step(section, key, Input::Drain { epoch, deadline }, &[]));
     }
@@ -87,12 +88,12 @@ pub fn apply(node: &Arc<Node>, told: Told) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Says that this directory lacks copies that the cluster counts on: it may be the wrong one.
-fn warn_of_missing_copies(node: &Node, doubted: &[PartitionKey]) {
+/// Warns if this directory lacks replicas that the cluster expects, which suggests that it is the wrong directory.
+fn warn_of_missing_copies(node: &Node, untrusted_keys: &[PartitionKey]) {
     let is_empty = |key: &&PartitionKey| {
         node.shard(**key).partitions.get(*key).is_some_and(|replica| replica.last() == Offset(0))
     };
-    let partitions = doubted.iter().filter(is_empty).count();
+    let partitions = untrusted_keys.iter().filter(is_empty).count();
     if partitions > 0 {
         tracing::warn!(
             partitions,
@@ -102,9 +103,9 @@ fn warn_of_missing_copies(node: &Node, doubted: &[PartitionKey]) {
     }
 }
 
-/// Returns the views that can be carried out. Left out are those of a partition of which this tablet has a copy from
-/// another creation of the table, or from an unknown one: the catalog was lost and assigned the number again (H26).
-/// Such a copy is kept and not served.
+/// Returns the views that can be applied. A view is skipped if the local replica belongs to a different or unknown
+/// creation of the table, which happens when the catalog was lost and the table ID was reused (H26). Such a replica is
+/// kept but not served.
 fn set_apart(node: &Node, views: Vec<(Arc<Table>, View)>) -> Vec<(Arc<Table>, View)> {
     let (ours, others) = views.into_iter().partition::<Vec<_>, _>(|(table, view)| {
         let created = |created| created == table.created_index;
@@ -119,7 +120,7 @@ fn set_apart(node: &Node, views: Vec<(Arc<Table>, View)>) -> Vec<(Arc<Table>, Vi
         }
     });
     for key in others.iter().map(|(_, view)| view.key) {
-        // The leader of the new table has nothing that could replace this copy.
+        // The leader of the new table has no data that could replace this replica.
         let why = "it is of another table that had this number before; it is kept, and not served";
         node.act(key, |section| {
             let known = section.shard.partitions.get_mut(&key);
@@ -128,15 +129,15 @@ fn set_apart(node: &Node, views: Vec<(Arc<Table>, View)>) -> Vec<(Arc<Table>, Vi
                 suspend(section, key, Duration::ZERO);
                 node.report.notify_one();
             } else {
-                tracing::warn!(%key, "not created: a copy of another table that had its number is here");
+                tracing::warn!(%key, "replica not created: data of an earlier table with the same ID exists");
             }
         });
     }
     ours
 }
 
-/// The tables to store, with their current definitions and the partitions on this tablet. They are made durable, one
-/// file for each table, before any of it takes effect, and without a lock of the node.
+/// Returns the table records that must be persisted, with their current definitions and local partitions. The caller
+/// writes one file per table, outside the shard and control locks, before any change takes effect.
 fn to_remember(
     node: &Node,
     tables: &[Arc<Table>],
@@ -168,13 +169,13 @@ fn to_remember(
     changed
 }
 
-/// Updates the definition of a table for all its replicas here.
+/// Updates the table definition of all local replicas.
 fn redefine(node: &Node, table: &Arc<Table>) {
     for at in 0..node.shard_count() {
         let here = node.shard_at(at).of_table(table.tid);
-        for some in here.chunks(AT_ONCE) {
+        for batch in here.chunks(AT_ONCE) {
             node.act_at(at, |section| {
-                some.iter().for_each(|key| define(section, *key, table));
+                batch.iter().for_each(|key| define(section, *key, table));
             });
         }
     }
@@ -186,7 +187,7 @@ fn define(section: &mut Section<'_>, key: PartitionKey, table: &Arc<Table>) {
     let known = section.shard.partitions.get_mut(&key);
     let Some(p) = known.filter(|p| same(p.store.table())) else { return };
     p.store.set_table(table.clone());
-    // What an invalid core takes for committed may not be in the log.
+    // The commit offset of an invalid core may be beyond the end of the log.
     let committed = (!p.health.is_suspended()).then(|| p.core.commit());
     step(section, key, Input::Options(table.options), &[]);
     // An entry may have waited for the definition of its index.
@@ -195,22 +196,23 @@ fn define(section: &mut Section<'_>, key: PartitionKey, table: &Arc<Table>) {
     section.shard.touch(key);
 }
 
-/// Carries out a decision about one partition. Returns whether this tablet becomes its leader.
+/// Applies the view of one partition. Returns whether this tablet becomes its leader.
 fn take(node: &Arc<Node>, section: &mut Section<'_>, (table, view): (Arc<Table>, View)) -> bool {
     let key = view.key;
     let shard = &mut *section.shard;
-    let doubted = |m: &Member| m.tablet == node.tablet() && m.untrusted;
+    let is_untrusted_self = |m: &Member| m.tablet == node.tablet() && m.untrusted;
     if view.replicas.contains(&node.tablet()) && shard.leaving.remove(&key).is_some() {
-        tracing::warn!(%key, "the copy is kept: it is a replica again");
-        // One that is still loading resumes when it is loaded.
+        tracing::warn!(%key, "removal cancelled: the replica was added back");
+        // A replica that is still loading resumes when it has loaded.
         let loaded = shard.partitions.get_mut(&key).filter(|p| p.loading().is_none());
         if let Some(p) = loaded {
             p.health.end_suspension();
         }
     }
     if let Some(p) = shard.partitions.get_mut(&key) {
-        if view.in_sync.iter().any(doubted) {
-            // The nameserver needs to know its log. If it adopts the table now, it has dropped what was reported.
+        if view.in_sync.iter().any(is_untrusted_self) {
+            // The nameserver needs this replica's log end again: if it is only now adopting the table, it has discarded
+            // earlier reports.
             p.reported.last = None;
             shard.touch(key);
         }
@@ -229,16 +231,16 @@ fn take(node: &Arc<Node>, section: &mut Section<'_>, (table, view): (Arc<Table>,
     decide(section, view)
 }
 
-/// Drops the replicas of a table (R20), if it is the creation that the drop names: a later one with the same number is
-/// another table. [`maintenance`](crate::maintenance) confirms the drop when no replica can come back after a crash.
+/// Drops the replicas of a table if its creation index matches the order, because a later table may reuse the ID (R20).
+/// [`maintenance`](crate::maintenance) confirms the drop once no replica can reappear after a crash.
 fn drop_table(node: &Node, tid: TableId, created: u64) {
     let held = node.control().tables.get(&tid).map(|held| held.table.created_index);
     match held.map(|held| held.cmp(&created)) {
         Some(Ordering::Greater) => {
-            tracing::warn!(%tid, created, "a drop of an earlier creation is refused");
+            tracing::warn!(%tid, created, "ignored a drop order for an earlier table with the same ID");
             return;
         }
-        // It was never here: what is here is of another table (H26).
+        // The dropped table was never on this tablet; the local data belongs to another table (H26).
         Some(Ordering::Less) => {
             node.control().dropped.insert(tid, CONFIRM);
             return;
@@ -250,12 +252,12 @@ fn drop_table(node: &Node, tid: TableId, created: u64) {
     }
     for at in 0..node.shard_count() {
         let here = node.shard_at(at).of_table(tid);
-        for some in here.chunks(AT_ONCE) {
+        for batch in here.chunks(AT_ONCE) {
             node.act_at(at, |section| {
-                some.iter().for_each(|key| discard(section, *key, Kept::Dropped));
+                batch.iter().for_each(|key| discard(section, *key, Kept::Dropped));
             });
         }
     }
-    // Last: the drop is confirmed when none of the copies that the shards know is left.
+    // This must come last, because the drop is confirmed as soon as the shards have no replica of the table left.
     node.control().dropping.insert(tid);
 }

@@ -1,8 +1,8 @@
-//! A queue between code under a lock and one stream. The stream takes everything in the queue as one message, or as
+//! A batching queue from code that holds a lock to one stream. The stream drains the queue as a single message, or as
 //! several if one would be too large.
 //!
-//! There is no timer: while the transport is busy, more collects; when it is idle, one message is sent at once. Code
-//! that adds data of unlimited size must charge it to the budget.
+//! There is no timer: data accumulates while the transport is busy, and is sent immediately when it is idle. Callers
+//! that add unbounded data must charge it to the memory budget.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,12 +12,12 @@ use futures::Stream;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Contents that are added piece by piece and sent as a whole.
+/// A message that is built up incrementally and sent as one batch.
 pub trait Gather: Default + Send + 'static {
     /// Whether there is nothing to send.
     fn is_empty(&self) -> bool;
 
-    /// Takes out the contents of one message: everything, unless that can be too much.
+    /// Removes and returns the next message. The default takes everything; implementations may limit the size.
     fn cut(&mut self) -> Self {
         std::mem::take(self)
     }
@@ -27,7 +27,7 @@ struct Gathered<T> {
     gathered: T,
     waker: Option<Waker>,
     closed: bool,
-    /// The receiving end is gone.
+    /// Whether the receiver has been dropped.
     gone: bool,
 }
 
@@ -74,7 +74,7 @@ impl<T: Gather> BatchQueue<T> {
         }
     }
 
-    /// Ends the stream after the present contents are taken.
+    /// Ends the stream once the pending contents have been taken.
     pub fn close(&self) {
         let waker = {
             let mut shared = self.0.state.lock();
@@ -86,7 +86,7 @@ impl<T: Gather> BatchQueue<T> {
         }
     }
 
-    /// Waits until the receiving end is gone.
+    /// Waits until the receiver is dropped.
     pub async fn abandoned(&self) {
         let gone = self.0.gone.notified();
         if !self.0.state.lock().gone {
@@ -94,7 +94,7 @@ impl<T: Gather> BatchQueue<T> {
         }
     }
 
-    /// The receiving end.
+    /// Returns the receiving end.
     #[must_use]
     pub fn stream(&self) -> Taker<T> {
         Taker(self.0.clone())
@@ -114,7 +114,7 @@ impl<T: Gather> Drop for Taker<T> {
 }
 
 impl<T: Gather> Taker<T> {
-    /// Whether there is something to take, or the queue is closed. Otherwise the task is woken when that changes.
+    /// Returns whether a message is pending or the queue is closed. If not, the task is woken when that changes.
     pub fn is_ready(&self, cx: &Context<'_>) -> bool {
         let mut shared = self.0.state.lock();
         let ready = shared.closed || !shared.gathered.is_empty();

@@ -1,4 +1,4 @@
-//! Callers that wait for a write, and the replies that they get.
+//! Clients that are waiting for a write, and the replies sent to them.
 
 use std::time::Instant;
 
@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use crate::batch_queue::{BatchQueue, Gather};
 
-/// Answers that wait for the stream of one session.
+/// Replies queued for the stream of one session.
 #[derive(Default)]
 pub struct Answers(pub pb::SessionAnswer, Option<Charge>);
 
@@ -21,12 +21,12 @@ pub struct Answers(pub pb::SessionAnswer, Option<Charge>);
 const CHARGE_STEP_BYTES: usize = 4 << 10;
 
 impl Answers {
-    /// Charges all answers from now on to this account.
+    /// Charges all future replies to `account`.
     pub fn charge_to(&mut self, account: &Account) {
         self.1 = Some(account.charge(0).in_transfer(true));
     }
 
-    /// Adds answers, and charges them.
+    /// Adds replies and charges their size to the account.
     pub fn add(&mut self, push: impl FnOnce(&mut pb::SessionAnswer)) {
         push(&mut self.0);
         if let Some(charge) = &mut self.1 {
@@ -50,15 +50,15 @@ impl Gather for Answers {
 pub enum Caller {
     /// A unary call.
     Unary(oneshot::Sender<pb::PutReply>),
-    /// A call of a session, by its id.
+    /// A call within a session, identified by its call ID.
     Session(BatchQueue<Answers>, u64),
 }
 
 impl Caller {
-    /// Answers.
+    /// Sends the reply to the caller.
     pub fn answer(self, reply: &pb::PutReply) {
         match self {
-            // A caller that is gone needs no answer.
+            // The send fails only if the caller has disconnected.
             Self::Unary(sender) => drop(sender.send(reply.clone())),
             Self::Session(queue, id) => {
                 queue.fill(|answers| answers.add(|to| to.push_put(id, reply)))
@@ -71,15 +71,15 @@ impl Caller {
 pub struct Waiter {
     /// The caller.
     pub caller: Caller,
-    /// The write has a request id, so it can be repeated.
+    /// Whether the write has a request ID, which makes it safe to retry.
     pub repeatable: bool,
-    /// The replicas that must have the write.
+    /// The acknowledgement level that the write requires.
     pub level: Ack,
-    /// When it was admitted.
+    /// When the write was admitted.
     pub since: Instant,
 }
 
-/// The reply to a write that is refused.
+/// Builds the reply to a rejected write.
 #[must_use]
 pub fn refusal_of_write(refusal: &Refusal, leader: &str, epoch: Epoch) -> pb::PutReply {
     pb::PutReply {
@@ -96,7 +96,8 @@ impl stela_shard::waiting::Waiter for Waiter {
     }
 }
 
-/// Refuses writes that may have been applied or not. One with a request id gets the refusal, and may be repeated.
+/// Fails writes whose outcome is unknown. A write with a request ID gets `refusal` and can be retried; the others get
+/// `UnknownOutcome`.
 pub fn refuse(
     waiters: impl IntoIterator<Item = Waiter>,
     refusal: &Refusal,
@@ -109,12 +110,12 @@ pub fn refuse(
     }
 }
 
-/// Refuses writes that the log did not take.
+/// Fails writes that could not be appended to the log.
 pub fn not_written(waiters: Vec<Waiter>, error: &AppendError) {
     let code = match error {
         AppendError::TooLarge { .. } => Code::TooLarge,
         e if e.is_full() => Code::DiskFull,
-        // Nothing was written and the tablet stops, so the client can safely repeat the write at another one.
+        // Nothing was written and the tablet is stopping, so the client can safely retry on another tablet.
         AppendError::Closed => Code::NotServing,
         AppendError::Malformed(_) | AppendError::Io(_) | AppendError::Fatal(_) => {
             Code::WriteDataFailed
@@ -126,7 +127,7 @@ pub fn not_written(waiters: Vec<Waiter>, error: &AppendError) {
     }
 }
 
-/// The same answer, to a write that stored nothing, as its condition was not met.
+/// Returns a copy of the reply that marks a conditional write as skipped because its condition was not met.
 #[must_use]
 pub fn existed(answer: &pb::PutReply) -> pb::PutReply {
     let mut answer = pb::PutReply { existed: true, ..answer.clone() };

@@ -1,17 +1,17 @@
-//! Files with checksums, which are used only if they are complete and undamaged.
+//! A checksummed file format. A file is used only if it is complete and intact.
 //!
 //! ```text
 //! magic, 8 bytes | version u32 | 0 u32
-//! body      what the kind of file says; at 16
+//! body      format-specific, starting at byte 16
 //! header    JSON
-//! sums      crc32c u32 of each 64 KiB of all that stands before
+//! sums      crc32c u32 of each 64 KiB of all preceding bytes
 //! foot      magic | version u32 | crc32c u32 of the foot | header at u64 | sums at u64 | crc32c u32 of the sums | 0 u32
 //! ```
 //!
-//! Little endian. **Invariants**
+//! All integers are little-endian. **Invariants**
 //! * Every byte is covered by one checksum, and the checksums themselves by another. No input makes [`check`] panic.
-//! * The disk gets it in small parts, so that the last sync is short and the log's syncs do not wait behind a gigabyte of
-//!   it.
+//! * The file is flushed in small steps, so the final sync is short and log syncs do not queue behind a gigabyte of
+//!   dirty data.
 
 use std::io;
 use std::ops::Range;
@@ -20,19 +20,19 @@ use std::path::Path;
 use stela_common::fs::{Disk, File, Why};
 use stela_common::log::Map;
 
-/// The bytes before the body.
+/// Size of the preamble before the body.
 pub const HEAD: usize = 16;
 pub(crate) const FOOT: usize = 40;
-/// The bytes of one checksum.
+/// Number of bytes covered by each checksum.
 pub const CHUNK: usize = 64 << 10;
-/// Bytes that go to the file at a time; a multiple of [`CHUNK`].
+/// Number of bytes written to the file at a time; a multiple of [`CHUNK`].
 const BUFFER: usize = 1 << 20;
 
-/// What is wrong with a file, and where.
+/// A description of the corruption in a file, including its position.
 pub struct Wrong(pub String);
 
 impl Wrong {
-    /// The text for a file that is mapped here. It says so if the disk cannot read the file.
+    /// Returns the error message for a mapped file, noting if the cause is a disk read error.
     #[must_use]
     pub fn of(self, map: &Map) -> String {
         match map.unreadable() {
@@ -52,16 +52,16 @@ pub struct Writer {
     version: u32,
     file: File,
     buffer: Vec<u8>,
-    /// Where the buffer goes.
+    /// The file offset at which the buffer will be written.
     at: u64,
     sums: Vec<u8>,
 }
 
 impl Writer {
-    /// Begins a file, which must not exist.
+    /// Creates the file, which must not exist yet.
     ///
     /// # Errors
-    /// The disk refused.
+    /// Fails if the file cannot be created.
     pub fn create(disk: &Disk, path: &Path, magic: [u8; 8], version: u32) -> io::Result<Self> {
         let mut buffer = Vec::with_capacity(BUFFER + BUFFER / 4);
         buffer.extend(magic);
@@ -82,10 +82,10 @@ impl Writer {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Appends bytes with their length in front.
+    /// Appends bytes with a length prefix.
     ///
     /// # Errors
-    /// The disk refused.
+    /// Fails on an I/O error.
     pub fn sized(&mut self, bytes: &[u8]) -> io::Result<()> {
         let len = u32::try_from(bytes.len()).map_err(io::Error::other)?;
         self.extend(&len.to_le_bytes());
@@ -93,10 +93,10 @@ impl Writer {
         self.spill()
     }
 
-    /// Writes the complete chunks in the buffer, if there are many.
+    /// Writes the complete chunks in the buffer to the file if the buffer is full.
     ///
     /// # Errors
-    /// The disk refused.
+    /// Fails on an I/O error.
     pub fn spill(&mut self) -> io::Result<()> {
         if self.buffer.len() < BUFFER {
             return Ok(());
@@ -104,7 +104,7 @@ impl Writer {
         self.put(self.buffer.len() / CHUNK * CHUNK)
     }
 
-    /// Writes that many bytes of the buffer, with their checksums.
+    /// Writes the first `len` bytes of the buffer and records their checksums.
     fn put(&mut self, len: usize) -> io::Result<()> {
         self.file.write_steadily(&self.buffer[..len], self.at)?;
         for chunk in self.buffer[..len].chunks(CHUNK) {
@@ -118,7 +118,7 @@ impl Writer {
     /// Completes the file with a header, and syncs it.
     ///
     /// # Errors
-    /// The disk refused.
+    /// Fails on an I/O error.
     pub fn finish(mut self, header: &impl serde::Serialize) -> io::Result<()> {
         let header_at = self.position();
         serde_json::to_writer(&mut self.buffer, header)?;
@@ -138,32 +138,34 @@ impl Writer {
 
 /// A verified file.
 pub struct Checked<'a> {
-    /// Its version.
+    /// The format version.
     pub version: u32,
-    /// Its header.
+    /// The JSON header.
     pub header: &'a [u8],
     /// The position of the header, at which the body ends.
     pub header_at: usize,
 }
 
-/// Verifies a whole file of a kind whose newest readable version is `newest`.
+/// Verifies an entire file. `newest` is the highest format version that the caller can read.
 ///
 /// # Errors
-/// What is wrong, and where.
+/// Returns the first corruption found.
 pub fn check(file: &[u8], magic: [u8; 8], newest: u32) -> Result<Checked<'_>, Wrong> {
-    let cut = || Wrong(format!("it ends after {} bytes", file.len()));
-    let (body, foot) = file.split_last_chunk::<FOOT>().ok_or_else(cut)?;
-    let version = u32_at(foot, 8).ok_or_else(cut)?;
+    let truncated = || Wrong(format!("it ends after {} bytes", file.len()));
+    let (body, foot) = file.split_last_chunk::<FOOT>().ok_or_else(truncated)?;
+    let version = u32_at(foot, 8).ok_or_else(truncated)?;
     if foot[..8] != magic || u32_at(foot, 12) != Some(foot_crc(foot)) {
         return wrong(format!("no foot at byte {}", body.len()));
     }
     if version > newest {
         return wrong(format!("it has format {version}, newer than {newest}"));
     }
-    let at = |at: usize| u64_at(foot, at).and_then(|at| usize::try_from(at).ok()).ok_or_else(cut);
+    let at =
+        |at: usize| u64_at(foot, at).and_then(|at| usize::try_from(at).ok()).ok_or_else(truncated);
     let (header_at, sums_at) = (at(16)?, at(24)?);
-    let (sealed, sums) =
-        body.split_at_checked(sums_at).ok_or_else(|| Wrong("its foot is not its own".into()))?;
+    let (sealed, sums) = body
+        .split_at_checked(sums_at)
+        .ok_or_else(|| Wrong("the footer does not match the file size".into()))?;
     let Some(sums_crc) =
         u32_at(foot, 32).filter(|_| sums.len() == sealed.len().div_ceil(CHUNK) * 4)
     else {
@@ -178,13 +180,14 @@ pub fn check(file: &[u8], magic: [u8; 8], newest: u32) -> Result<Checked<'_>, Wr
         }
     }
     if sealed.get(..12) != file.get(body.len()..body.len() + 12) {
-        return wrong("its head is not that of its foot");
+        return wrong("the preamble does not match the footer");
     }
     let header = sealed.get(header_at..).unwrap_or_default();
     Ok(Checked { version, header, header_at })
 }
 
-/// The header of a file whose last bytes, from the header on, are these.
+/// Extracts the header from `tail`, the bytes of a file from `header_at` to its end. Returns `None` if the footer does
+/// not match.
 #[must_use]
 pub fn header(tail: &[u8], header_at: u64) -> Option<&[u8]> {
     let foot = tail.last_chunk::<FOOT>()?;
@@ -194,17 +197,17 @@ pub fn header(tail: &[u8], header_at: u64) -> Option<&[u8]> {
     tail.get(..usize::try_from(u64_at(foot, 24)?.checked_sub(header_at)?).ok()?)
 }
 
-/// How many checksums a file has that was checked.
+/// Returns the number of checksummed chunks in a verified file.
 #[must_use]
 pub fn chunks(file: &[u8]) -> usize {
     parts(file).map_or(0, |(sealed, _)| sealed.len().div_ceil(CHUNK))
 }
 
-/// Verifies chunks of a file that was checked when it was opened, and returns their bytes. What stands behind the last
-/// chunk comes with it.
+/// Re-verifies a range of chunks of an already verified file and returns their bytes. If the range includes the last
+/// chunk, the checksums and footer are returned too.
 ///
 /// # Errors
-/// What is wrong, and where.
+/// Returns the first corrupt chunk.
 pub fn verified(file: &[u8], chunks: Range<usize>) -> Result<&[u8], Wrong> {
     let (sealed, sums) = parts(file).unwrap_or_default();
     let (from, to) = (chunks.start * CHUNK, (chunks.end * CHUNK).min(sealed.len()));
@@ -217,11 +220,11 @@ pub fn verified(file: &[u8], chunks: Range<usize>) -> Result<&[u8], Wrong> {
     Ok(if to == sealed.len() { &file[from..] } else { &file[from..to] })
 }
 
-/// Verifies chunks again, as the disk has them. `map` is the same file, which was checked when it was opened. What stands
-/// behind the last chunk is verified with it.
+/// Re-verifies a range of chunks by reading from disk instead of the page cache. `map` is the same file, verified when
+/// it was opened. If the range includes the last chunk, the checksums and footer are verified too.
 ///
 /// # Errors
-/// `InvalidData`: what is wrong, and where. Other errors say nothing about the data.
+/// Returns `InvalidData` for corruption. Other errors do not imply that the data is corrupt.
 pub fn verify_on_disk(file: &File, map: &[u8], chunks: Range<usize>) -> io::Result<()> {
     let damaged = |len: usize, at: usize| {
         let text = format!("{len} bytes at byte {at} are damaged");
@@ -229,19 +232,19 @@ pub fn verify_on_disk(file: &File, map: &[u8], chunks: Range<usize>) -> io::Resu
     };
     let (sealed, sums) = parts(map).unwrap_or_default();
     let (from, to) = (chunks.start * CHUNK, (chunks.end * CHUNK).min(sealed.len()));
-    let behind = if to == sealed.len() { &map[to..] } else { &[] };
-    let read = file.read_from_disk(from as u64..(to + behind.len()) as u64)?;
-    let (read, read_behind) = read.split_at(to - from);
+    let trailer = if to == sealed.len() { &map[to..] } else { &[] };
+    let read = file.read_from_disk(from as u64..(to + trailer.len()) as u64)?;
+    let (read, read_trailer) = read.split_at(to - from);
     for (n, chunk) in (chunks.start..).zip(read.chunks(CHUNK)) {
         let sum = sums.as_chunks().0.get(n).map(|sum| u32::from_le_bytes(*sum));
         if sum != Some(crc32c::crc32c(chunk)) {
             return damaged(chunk.len(), n * CHUNK);
         }
     }
-    if read_behind == behind { Ok(()) } else { damaged(behind.len(), to) }
+    if read_trailer == trailer { Ok(()) } else { damaged(trailer.len(), to) }
 }
 
-/// The chunks, and their checksums.
+/// Splits a file into its checksummed data and the checksums.
 fn parts(file: &[u8]) -> Option<(&[u8], &[u8])> {
     let (body, foot) = file.split_last_chunk::<FOOT>()?;
     body.split_at_checked(usize::try_from(u64_at(foot, 24)?).ok()?)
@@ -255,15 +258,15 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     bytes.get(at..)?.first_chunk().map(|b| u32::from_le_bytes(*b))
 }
 
-/// The number at a position.
+/// Reads a little-endian `u64` at byte offset `at`.
 #[must_use]
 pub fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     bytes.get(at..)?.first_chunk().map(|b| u64::from_le_bytes(*b))
 }
 
-/// The bytes between two positions, as a range.
+/// Converts two file offsets into a slice range.
 #[must_use]
 pub fn span(from: u64, to: u64) -> Range<usize> {
-    // A mapped file has a length that fits; a position that does not is beyond its end.
+    // The length of a mapped file fits into `usize`, so an offset that does not is out of bounds anyway.
     usize::try_from(from).unwrap_or(usize::MAX)..usize::try_from(to).unwrap_or(usize::MAX)
 }

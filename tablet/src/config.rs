@@ -10,67 +10,68 @@ use stela_replica::message::Timing;
 /// The settings of a tablet process.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// `ip:port` at which others reach it; also its name in the cluster.
+    /// The advertised `ip:port`, which is also the tablet's name in the cluster.
     pub endpoint: String,
-    /// `ip:port` on which it listens, if that is another address (behind a proxy, in a container).
+    /// The `ip:port` to listen on, if it differs from `endpoint` (behind a proxy, in a container).
     pub listen: Option<String>,
     /// The nameservers' endpoints.
     pub nameservers: Vec<String>,
-    /// Its directory.
+    /// The data directory.
     pub dir: PathBuf,
     /// The cluster's name.
     pub cluster: String,
-    /// How many processors its work on partitions can use at a time.
+    /// The number of shards, and thus of cores that partition work can use concurrently.
     pub threads: usize,
     /// The interval of heartbeats to the leading nameserver.
     pub heartbeat: Duration,
-    /// How often a leader asks each follower for a permit (R11).
+    /// How often a leader asks each follower to renew its read permit (R11).
     pub keep_alive: Duration,
-    /// The length of a segment of its log, bytes.
+    /// The size of a log segment, in bytes.
     pub segment_bytes: u64,
-    /// How often the tablet looks for expired rows; less often if that takes long.
+    /// The interval between scans for expired rows. It grows if a scan takes long.
     pub sweep: Duration,
     /// How entries and snapshots are written.
     pub data_format: Format,
-    /// Bytes that the indexes may take; above that, puts are refused. 0: no limit.
+    /// The index memory limit in bytes, above which puts are rejected; 0 disables it.
     pub max_memory: u64,
-    /// The time in which all data is read once to detect corruption; 0: never.
+    /// The period in which all data is read once to detect corruption; 0 disables scrubbing.
     pub scrub: Duration,
-    /// Free disk space that is reserved for what must not fail, bytes. With less, puts are refused.
+    /// Bytes of free disk space reserved for writes that must not fail. Puts are rejected when less is free.
     pub disk_reserve: u64,
-    /// The rate limit of all outgoing snapshots together, bytes per second; 0: none.
+    /// The combined rate limit of all outgoing snapshots, in bytes per second; 0 disables it.
     pub transfer_bytes_s: u64,
     /// The timing of replication.
     pub timing: Timing,
     /// When snapshots are made.
     pub snapshots: Snapshots,
-    /// The target size of the log, bytes. Partitions that need more of it are put into snapshots. A quarter is always
-    /// kept, for followers that were away for a moment.
+    /// The target size of the log, in bytes. Partitions that need older entries are snapshotted. A quarter is always
+    /// retained for followers that were briefly unreachable.
     pub log_keep: u64,
-    /// Whom it lets in.
+    /// Authentication and authorization of incoming requests.
     pub guard: Arc<Guard>,
 }
 
 /// The format in which entries and snapshots are written. Every format can be read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Format {
-    /// The format of version 0.1, for a cluster that may have to go back to it. Values have no checksum of their own,
-    /// and a deletion removes a whole key from one index.
+    /// The format of version 0.1, for a cluster that may have to roll back to it. Values have no checksum of their own,
+    /// and a deletion removes an entire key from one index.
     Plain,
-    /// The newest.
+    /// The current format, with a checksum for each value.
     Summed,
 }
 
 /// When snapshots are made.
 #[derive(Clone, Copy, Debug)]
 pub struct Snapshots {
-    /// A snapshot is due when the entries since the last one take more bytes than it does, and more than this.
+    /// A snapshot is made when the entries since the last snapshot are larger than both that snapshot and this many
+    /// bytes.
     pub grown: u64,
-    /// A snapshot is due after this many entries; 0: the number does not matter.
+    /// A snapshot is made after this many entries; 0 disables this trigger.
     pub every: u64,
-    /// In this hour of the local day, every copy that has changed gets a snapshot; 24: never.
+    /// The local hour at which every changed replica is snapshotted daily; 24 disables it.
     pub hour: u32,
-    /// How often the tablet checks whether one is due.
+    /// How often the tablet checks whether a snapshot is needed.
     pub look: Duration,
 }
 
@@ -81,7 +82,7 @@ impl Config {
         self.listen.as_deref().unwrap_or(&self.endpoint)
     }
 
-    /// The defaults, with the settings that have none.
+    /// Creates a configuration from the required settings, with defaults for the rest.
     #[must_use]
     pub fn new(endpoint: String, nameservers: Vec<String>, dir: PathBuf, cluster: String) -> Self {
         Self {

@@ -1,8 +1,8 @@
-//! Carries out what the leading nameserver sends: one message after the other, on a thread that may wait for the disk.
+//! Applies the messages of the nameserver leader in order, on a thread that may block on the disk.
 //!
-//! New tables and fences are synced before they take effect, which takes seconds on a slow disk. Heartbeats go on
-//! meanwhile, and so do leases: a partition that no waiting message names has heard all decisions about it, so the lease
-//! in a later message holds for it at once (R17).
+//! New tables and fences are synced before they take effect, which takes seconds on a slow disk. Heartbeats and lease
+//! renewals continue meanwhile: a partition that no queued message mentions is up to date, so the lease in a later
+//! message applies to it immediately (R17).
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -24,26 +24,26 @@ use crate::level::RaiseError;
 use crate::node::Node;
 use crate::told::Told;
 
-/// The most messages that wait. The nameserver sends large ones in parts of about 1 MiB.
+/// The nameserver splits large messages into parts of about 1 MiB, so this also bounds memory.
 const WAITING: usize = 32;
 
-/// Nameservers before this level do not hear of progress with a message. One that takes longer than [`SILENT`] makes the
-/// tablet count as silent there, and its leases have to end.
+/// The format level from which nameservers see a tablet's progress on a message. Below it, a tablet that spends longer
+/// than [`SILENT`] on one message is considered silent, so its leases must expire.
 const PROGRESS: Level = Level(3);
 const SILENT: Duration = Duration::from_secs(8);
 
-/// The messages of one stream that are not carried out yet.
+/// The messages of one heartbeat stream that have not been applied yet.
 #[derive(Default)]
 pub(crate) struct Decisions {
     waiting: VecDeque<(pb::HeartbeatDown, Told)>,
-    /// The partitions and tables that the present one names, its end, and when it began.
+    /// The message being applied: the tables and partitions it affects, its task, and its start time.
     under_way: Option<(Vec<Named>, UnderWay, Instant)>,
 }
 
-/// Returns the message when it is carried out.
+/// A task that applies a message and then returns it.
 type UnderWay = JoinHandle<Result<pb::HeartbeatDown, Ended>>;
 
-/// What a message is about: a table, or one partition of it.
+/// A table, or one of its partitions, that a message affects.
 type Named = (TableId, Option<PartitionKey>);
 
 fn named(told: &Told) -> Vec<Named> {
@@ -54,27 +54,27 @@ fn named(told: &Told) -> Vec<Named> {
 }
 
 impl Decisions {
-    /// Whether another message may be read.
+    /// Returns whether the queue can accept another message.
     pub(crate) fn has_room(&self) -> bool {
         self.waiting.len() < WAITING
     }
 
-    /// Adds a message, and what was read of it.
-    pub(crate) fn add(&mut self, node: &Arc<Node>, down: pb::HeartbeatDown, told: Told) {
+    /// Queues a message together with its validated content.
+    pub(crate) fn add(&mut self, node: &Arc<Node>, down: pb::HeartbeatDown, update: Told) {
         let until = lease(&down).filter(|_| !down.more && is_current(node, &down));
-        // A lease replaces the one before. So those that come while the disk works take no room.
+        // A lease supersedes the previous one, so lease-only messages do not pile up while the disk is busy.
         if self.waiting.back().is_some_and(|(before, _)| is_bare(before) && is_bare(&down)) {
             self.waiting.pop_back();
         }
-        self.waiting.push_back((down, told));
+        self.waiting.push_back((down, update));
         if let Some(until) = until {
             self.renew_others(node, until);
         }
         self.go_on(node);
     }
 
-    /// Extends the lease of the partitions that have nothing to hear. If there is no message to carry out but the last
-    /// one, that does it for all.
+    /// Extends the lease of the partitions that no pending message affects. Does nothing if no changes are pending,
+    /// because applying the last message then renews all partitions.
     fn renew_others(&self, node: &Node, until: Millis) {
         let silent = |(_, _, began): &(_, _, Instant)| began.elapsed() > SILENT;
         if node.level() < PROGRESS && self.under_way.as_ref().is_some_and(silent) {
@@ -102,10 +102,11 @@ impl Decisions {
         }
     }
 
-    /// Waits until the next message is carried out, and returns it.
+    /// Waits until the next message has been applied, and returns it.
     ///
     /// # Errors
-    /// It was not, and the stream must end: nothing after it may be carried out.
+    /// Fails if the message could not be applied. The stream must then be closed, because later messages must not be
+    /// applied.
     pub(crate) async fn next(&mut self, node: &Arc<Node>) -> Result<pb::HeartbeatDown, Ended> {
         let Some((_, under_way, _)) = &mut self.under_way else {
             return std::future::pending().await;
@@ -114,7 +115,7 @@ impl Decisions {
         self.under_way = None;
         let done = match ended {
             Ok(ended) => ended?,
-            // It panicked, which ends the process, or the tablet stops.
+            // The task panicked, which exits the process, or the tablet is stopping.
             Err(_) => return Err(Ended::Elsewhere(String::new())),
         };
         node.is_informed(self.waiting.is_empty() && !done.more, done.lease_ms);
@@ -122,20 +123,20 @@ impl Decisions {
         Ok(done)
     }
 
-    /// The stream has ended: drops what waits, and waits for what is under way.
+    /// Discards the queued messages after the stream has closed, and waits for the one being applied.
     pub(crate) async fn end(&mut self, node: &Node) {
         if !self.waiting.is_empty() || self.under_way.is_some() {
             node.is_informed(false, 0);
         }
         self.waiting.clear();
         if let Some((_, under_way, _)) = self.under_way.take() {
-            // What it did not carry out is sent again.
+            // The nameserver resends whatever was not applied.
             let _ = under_way.await;
         }
     }
 }
 
-/// Whether a message brings nothing that a later one does not bring, too.
+/// Returns whether a message carries no changes, so that any later message supersedes it.
 fn is_bare(down: &pb::HeartbeatDown) -> bool {
     let pb::HeartbeatDown {
         views, drops, tablets, drains, more, tables, nameservers, access, ..
@@ -144,32 +145,30 @@ fn is_bare(down: &pb::HeartbeatDown) -> bool {
     changes == [0; 5] && !more && nameservers.is_empty() && access.is_empty()
 }
 
-/// When the lease ends that a message grants.
+/// Returns the expiry time of the lease that a message grants, if any.
 fn lease(down: &pb::HeartbeatDown) -> Option<Millis> {
     (down.lease_sent != 0).then(|| Millis(down.lease_sent).plus(ms(down.lease_ms.into())))
 }
 
-/// Whether no later controller has given an order (R20).
+/// Returns whether the message's controller epoch is at least the highest seen so far (R20).
 fn is_current(node: &Node, down: &pb::HeartbeatDown) -> bool {
     down.controller_epoch >= node.control().fences.controller
 }
 
-/// Extends the lease of partitions.
+/// Extends the lease of the partitions selected by `which`.
 pub(crate) fn renew(node: &Node, until: Millis, which: impl Fn(PartitionKey) -> bool) {
     node.act_on_all(|section| stela_shard::step::renew(section, until, &which));
 }
 
-/// Changes the fences: they are durable before they take effect. One thread at a time does this: the one that registers
-/// or the one that carries out decisions.
+/// Updates the fences, making them durable before they take effect. Only one thread calls this at a time: either the
+/// registration or the task that applies decisions.
 pub(crate) fn set_fences(node: &Node, change: impl FnOnce(&mut Fences)) -> std::io::Result<()> {
     let mut fences = node.control().fences.clone();
     change(&mut fences);
     match node.files.set_fences(&fences) {
-        // A tablet that cannot store them carries out no decision, and so serves nothing.
+        // A tablet that cannot store its fences can apply no decision and would serve nothing.
         Err(e) if e.kind() == ErrorKind::StorageFull && node.log.make_room() => {
-            tracing::warn!(
-                "the disk is full: a prepared segment of the log is given up for the fences"
-            );
+            tracing::warn!("disk is full; released a preallocated log segment to store the fences");
             node.files.set_fences(&fences)?;
         }
         stored => stored?,
@@ -199,33 +198,34 @@ fn learn_cluster_id(node: &Node, id: &str) -> Result<(), Ended> {
     Ok(())
 }
 
-/// Carries out a nameserver's message: fences first (R20), then the changes, then the lease (R17).
-fn carry_out(node: &Arc<Node>, down: &pb::HeartbeatDown, told: Told) -> Result<(), Ended> {
+/// Applies a nameserver message: first the fences (R20), then the changes, then the lease (R17).
+fn carry_out(node: &Arc<Node>, down: &pb::HeartbeatDown, update: Told) -> Result<(), Ended> {
     node.raise_level(Level::of_message(down.level)).map_err(|e| match e {
         RaiseError::Unknown(_) => Ended::Outcast(Outcast::Refused(e.to_string())),
         RaiseError::Disk { .. } => {
-            tracing::error!(error = %e, "the nameserver's message is refused");
+            tracing::error!(error = %e, "rejected a nameserver message");
             Ended::Elsewhere(String::new())
         }
     })?;
-    let orders = !(down.tables.is_empty() && down.views.is_empty() && down.drops.is_empty());
+    let has_orders = !(down.tables.is_empty() && down.views.is_empty() && down.drops.is_empty());
     {
         let fences = node.control().fences.clone();
-        if !is_current(node, down) || (orders && down.index < fences.decision) {
+        if !is_current(node, down) || (has_orders && down.index < fences.decision) {
             tracing::warn!(
                 controller = down.controller_epoch,
                 index = down.index,
-                "a message of a nameserver that no longer leads is refused"
+                "rejected a message from a former nameserver leader"
             );
             return Err(Ended::Elsewhere(String::new()));
         }
-        if down.controller_epoch > fences.controller || (orders && down.index > fences.decision) {
+        if down.controller_epoch > fences.controller || (has_orders && down.index > fences.decision)
+        {
             set_fences(node, |fences| {
                 fences.controller = down.controller_epoch;
                 fences.decision = fences.decision.max(down.index);
             })
             .map_err(|e| {
-                tracing::error!(error = %e, "cannot store the fences: the order is not carried out");
+                tracing::error!(error = %e, "cannot store the fences; the order was not applied");
                 Ended::Elsewhere(String::new())
             })?;
         }
@@ -242,10 +242,12 @@ fn carry_out(node: &Arc<Node>, down: &pb::HeartbeatDown, told: Told) -> Result<(
                     tracing::warn!(%error, "cannot store whether connections have to be encrypted");
                 }
             }
-            Err(error) => tracing::error!(%error, "cannot read who may do what: nothing changes"),
+            Err(error) => {
+                tracing::error!(%error, "cannot read the access policy; keeping the current one")
+            }
         }
     } else if node.config.guard.access().is_none() {
-        // The first version has no users, and says nothing of them.
+        // Nameservers of the first release have no users and send no access policy.
         node.config.guard.learn(&Access::default());
     }
     node.config.guard.rules.confirm();
@@ -256,8 +258,8 @@ fn carry_out(node: &Arc<Node>, down: &pb::HeartbeatDown, told: Told) -> Result<(
     if !down.nameservers.is_empty() {
         node.known_nameservers.write().clone_from(&down.nameservers);
     }
-    assignments::apply(node, told).map_err(|e| {
-        tracing::error!(error = %e, "cannot carry out what the nameserver decided");
+    assignments::apply(node, update).map_err(|e| {
+        tracing::error!(error = %e, "cannot apply the nameserver's decisions");
         Ended::Elsewhere(String::new())
     })?;
     if down.more {

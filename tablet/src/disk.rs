@@ -1,12 +1,12 @@
-//! The files in a tablet's directory besides its log: identity, fences, tables, and log tails that were set aside.
+//! The files in a tablet's directory other than the log: identity, fences, table records and saved log tails.
 //!
 //! ```text
 //! TABLET          identity: cluster, endpoint, directory uuid, format       replaced
-//! fences          incarnations tried (R14), highest controller epoch (R20)  replaced, synced before it counts
+//! fences          incarnations tried (R14), highest controller epoch (R20)  replaced, synced before use
 //! tables/<tid>    a table and which of its partitions are here              replaced
-//! incoming/       parts of snapshots that arrive from other tablets         see `rebuild`
+//! incoming/       partial snapshots received from other tablets             see `rebuild`
 //! lost+found/     log tails: see [`lost`](crate::lost)                      deleted by operators only
-//! set-aside/      in place of it, if `lost+found` is the file system's own
+//! set-aside/      used instead if `lost+found` belongs to the file system
 //! snapshots/      see [`files`](crate::snapshot::files)
 //! log/            the segment log
 //! index.checkpoint  see [`checkpoint`](crate::store::checkpoint)
@@ -14,8 +14,8 @@
 //!
 //! Each JSON file contains a checksum of its content.
 //!
-//! After a crash each file is either the old or the new one: it is replaced as a whole (write a temporary file, fsync,
-//! rename, fsync the directory).
+//! Files are replaced atomically (write a temporary file, fsync, rename, fsync the directory), so a crash leaves either
+//! the old or the new version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -41,34 +41,35 @@ pub struct Identity {
     pub cluster: String,
     /// The tablet's endpoint.
     pub endpoint: String,
-    /// Drawn when the directory was made (R14).
+    /// A random ID, generated when the directory was created, by which nameservers recognize it (R14).
     pub dir_uuid: String,
 }
 
-/// What must never go back, also after a crash.
+/// Durable state that must never move backwards, even after a crash.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Fences {
-    /// The last incarnation known to be registered, those tried since, and this process's own (R14).
+    /// The last incarnation known to be registered, those started since, and the current one (R14).
     pub starts: Vec<Incarnation>,
-    /// The highest controller epoch that gave an order (R20).
+    /// The highest controller epoch seen in an order. Orders with a lower epoch are rejected (R20).
     pub controller: u64,
     /// The highest Raft index of an order (R20).
     pub decision: u64,
-    /// Whether the process has been stopped uncleanly since the last registered run (R14). One clean stop does not
-    /// reset it: a run that started after a power cut, could not register and was stopped cleanly proves nothing.
+    /// Whether there was an unclean shutdown since the last registered incarnation (R14). A clean shutdown does not
+    /// reset it: an incarnation that started after a power loss, failed to register and stopped cleanly proves nothing.
     pub unclean: bool,
-    /// Where the log ended at the first start since the last registered run (R14): each start adds to it. From level 3
-    /// on; 0: the last start has registered.
+    /// The end of the log at the first start after the last registered incarnation (R14). It is recorded because every
+    /// start appends to the log. Zero if the last start has registered. Written from format level 3.
     #[serde(skip_serializing_if = "Position::is_start")]
     pub log_end: Position,
-    /// Orders up to this index are of an earlier cluster, and say nothing about the present one (O20). From level 3 on.
+    /// Orders up to this index came from an earlier cluster and do not apply to the current one (O20). Written from
+    /// format level 3.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub foreign: Option<u64>,
-    /// The ID of the cluster that this directory belongs to. From level 4 on.
+    /// The ID of the cluster that this directory belongs to. Written from format level 4.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cluster_id: String,
-    /// Connections have to be encrypted. Then this tablet begins with those, and trusts no others.
+    /// Whether the cluster requires TLS. If so, the tablet uses TLS from startup and trusts no plaintext connection.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub encrypted: bool,
 }
@@ -78,7 +79,7 @@ pub struct Fences {
 pub struct Held {
     /// The table.
     pub table: Table,
-    /// Its partitions here.
+    /// The table's partitions on this tablet.
     pub pids: BTreeSet<PartitionId>,
 }
 
@@ -92,7 +93,7 @@ pub struct Files {
 }
 
 impl Files {
-    /// The files in `dir`, which exists.
+    /// Creates a handle for the existing directory `dir`.
     #[must_use]
     pub fn new(disk: Disk, dir: PathBuf) -> Self {
         Self { disk, dir, identity: Arc::default() }
@@ -116,21 +117,21 @@ impl Files {
         self.dir.join("log")
     }
 
-    /// The disk under it.
+    /// Returns the disk that holds the directory.
     #[must_use]
     pub fn disk(&self) -> &Disk {
         &self.disk
     }
 
-    /// The directory for log tails that were set aside. On a volume of its own, a tablet may not be able to write the
-    /// file system's `lost+found`.
+    /// Returns the directory for saved log tails. On a dedicated volume, the tablet may be unable to write to the file
+    /// system's own `lost+found`, and uses `set-aside` instead.
     #[must_use]
     pub fn lost_and_found(&self) -> PathBuf {
         let other = self.dir.join("set-aside");
         if fs::exists(&other) { other } else { self.dir.join(fs::LOST_AND_FOUND) }
     }
 
-    /// A file or directory that shows that the directory is in use by others. `None`: a tablet can have it.
+    /// Returns a path that shows that the directory is used by something else, or `None` if a tablet can take it over.
     ///
     /// # Errors
     /// The directory cannot be read.
@@ -139,7 +140,7 @@ impl Files {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             found => found?,
         };
-        // The last three are there if a tablet was interrupted before it had written its identity.
+        // The last three exist if a tablet was interrupted before it wrote its identity.
         let ours = ["LOCK", fs::LOST_AND_FOUND, "set-aside", "tables", "TABLET.tmp"];
         let known = |path: &PathBuf| path.file_name().is_some_and(|n| ours.iter().any(|o| n == *o));
         let table = fs::read_dir(self.dir.join("tables")).unwrap_or_default().into_iter().next();
@@ -158,7 +159,7 @@ impl Files {
         self.snapshots().join(key.to_string())
     }
 
-    /// The directory's identity; `None`: it has none yet.
+    /// Reads the directory's identity. Returns `None` if it has none yet.
     ///
     /// # Errors
     /// The file cannot be read, or is not a tablet's.
@@ -169,7 +170,7 @@ impl Files {
     /// Writes the identity of a new directory.
     ///
     /// # Errors
-    /// The disk refused.
+    /// Fails on an I/O error.
     pub fn create(&self, identity: &Identity) -> io::Result<()> {
         if fs::exists(self.dir.join(fs::LOST_AND_FOUND)) {
             fs::create_dir_all(&self.disk, self.dir.join("set-aside"))?;
@@ -182,15 +183,15 @@ impl Files {
     /// Marks the directory with a format level, before anything of that level is written.
     ///
     /// # Errors
-    /// The disk refused, or it is no tablet's directory.
+    /// Fails on an I/O error, or if the directory has no identity.
     pub fn raise(&self, level: Level) -> io::Result<()> {
         self.change_identity(|identity| identity.format = identity.format.max(level.0))
     }
 
-    /// Records where this tablet answers from now on.
+    /// Records the tablet's new endpoint.
     ///
     /// # Errors
-    /// The disk refused, or it is no tablet's directory.
+    /// Fails on an I/O error, or if the directory has no identity.
     pub fn move_to(&self, endpoint: &str) -> io::Result<()> {
         self.change_identity(|identity| endpoint.clone_into(&mut identity.endpoint))
     }
@@ -206,7 +207,7 @@ impl Files {
         self.store(&self.dir.join("TABLET"), &identity)
     }
 
-    /// The fences; the default if none were stored yet.
+    /// Reads the fences, or returns the default if none have been stored.
     ///
     /// # Errors
     /// The file cannot be read, or is not a tablet's.
@@ -217,12 +218,12 @@ impl Files {
     /// Makes the fences durable.
     ///
     /// # Errors
-    /// The disk refused: the fence does not take effect.
+    /// Fails on an I/O error, in which case the new fences must not take effect.
     pub fn set_fences(&self, fences: &Fences) -> io::Result<()> {
         self.store(&self.dir.join("fences"), fences)
     }
 
-    /// The tables that have partitions here.
+    /// Reads the records of all tables that have partitions on this tablet.
     ///
     /// # Errors
     /// The directory or a file cannot be read.
@@ -238,10 +239,10 @@ impl Files {
         Ok(tables)
     }
 
-    /// Stores durably which partitions of a table are here.
+    /// Durably stores a table's definition and its local partitions.
     ///
     /// # Errors
-    /// The disk refused.
+    /// Fails on an I/O error.
     pub fn set_table(&self, held: &Held) -> io::Result<()> {
         self.store(&self.dir.join("tables").join(held.table.tid.to_string()), held)
     }
@@ -249,7 +250,7 @@ impl Files {
     /// Removes the file of a dropped table.
     ///
     /// # Errors
-    /// The disk refused.
+    /// Fails on an I/O error.
     pub fn remove_table(&self, tid: TableId) -> io::Result<()> {
         match fs::remove(&self.disk, self.dir.join("tables").join(tid.to_string())) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -257,11 +258,11 @@ impl Files {
         }
     }
 
-    /// Saves a log tail that is about to be cut (R4). It is synced when this returns, and never overwrites another
-    /// one.
+    /// Saves a log tail that is about to be truncated (R4). The file is synced before this returns, and never
+    /// overwrites a different tail.
     ///
     /// # Errors
-    /// The disk refused: the tail must not be cut.
+    /// Fails on an I/O error, in which case the tail must not be truncated.
     pub fn save_tail(
         &self,
         key: PartitionKey,
@@ -272,7 +273,7 @@ impl Files {
     ) -> io::Result<PathBuf> {
         let dir = self.lost_and_found();
         fs::create_dir_all(&self.disk, &dir)?;
-        // An attempt that was interrupted may have saved the same.
+        // An interrupted attempt may already have saved identical content.
         let free = |name: &Name| match fs::read(dir.join(name.to_string())) {
             Ok(there) => there == raw,
             Err(e) => e.kind() == io::ErrorKind::NotFound,
@@ -286,15 +287,15 @@ impl Files {
         Ok(path)
     }
 
-    /// Deletes a log tail that was set aside.
+    /// Deletes a saved log tail.
     ///
     /// # Errors
-    /// It is not there, or the disk refuses.
+    /// Fails if the file does not exist or cannot be removed.
     pub fn remove_tail(&self, name: Name) -> io::Result<()> {
         self.disk.remove_file(&self.lost_and_found().join(name.to_string()))
     }
 
-    /// The names of the log tails that were set aside.
+    /// Lists the saved log tails, sorted by name.
     ///
     /// # Errors
     /// The directory cannot be read.
@@ -309,10 +310,10 @@ impl Files {
         Ok(names)
     }
 
-    /// Opens a log tail that was set aside.
+    /// Opens a saved log tail.
     ///
     /// # Errors
-    /// It is not there, or cannot be read.
+    /// Fails if the file does not exist or cannot be read.
     pub fn tail(&self, name: Name) -> io::Result<Tail> {
         Tail::open(&self.disk, &self.lost_and_found(), name)
     }
@@ -342,7 +343,7 @@ impl Files {
     }
 }
 
-/// The field of each file that holds the checksum of the others.
+/// The JSON field that holds the checksum of all other fields.
 const SUM: &str = "crc32c";
 
 fn sum(object: &serde_json::Value) -> serde_json::Result<String> {
@@ -356,7 +357,7 @@ enum ParseError {
     Json(#[from] serde_json::Error),
     #[error("it has no checksum")]
     MissingChecksum,
-    #[error("its checksum is not that of its content")]
+    #[error("checksum mismatch")]
     ChecksumMismatch,
 }
 
@@ -375,7 +376,8 @@ fn parse<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, ParseError> {
 mod tests {
     use super::*;
 
-    /// Found by drill `stall`: two streams brought a new level at the same moment, and one of them was closed.
+    /// Regression test from drill `stall`: two streams raised the format level concurrently, and one of them was
+    /// closed.
     #[test]
     fn two_that_change_the_identity_at_once_both_succeed() {
         let dir = tempfile::tempdir().unwrap();
@@ -408,7 +410,7 @@ mod tests {
         Fences { starts, controller: 12, decision: 345, ..Fences::default() }
     }
 
-    /// Found by drill `disk-corruption`, seed 2: a bit of the fences was flipped, and the tablet started with what they said then.
+    /// Regression test from drill `disk-corruption`, seed 2: the tablet started with fences in which a bit was flipped.
     #[test]
     fn d13_no_flipped_bit_makes_other_fences() {
         let dir = tempfile::tempdir().unwrap();

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use stela_common::{fs, log};
 use stela_types::level::Level;
 
-/// Why a tablet does not start, or has to end: the cause and the remedy in one line.
+/// An error that prevents a tablet from starting or forces it to exit. Each message gives the cause and the remedy in
+/// one line.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The address is invalid, or not one of this machine.
@@ -24,7 +25,7 @@ pub enum StartError {
     Directory {
         /// The directory.
         dir: PathBuf,
-        /// The cause, and what to do.
+        /// The cause and the remedy.
         why: String,
     },
     /// The directory cannot be written, or another process uses it.
@@ -54,10 +55,10 @@ pub enum StartError {
     /// The log cannot be opened.
     #[error("{0}")]
     Log(#[from] log::OpenError),
-    /// The nameservers refuse the tablet.
+    /// The nameservers rejected the tablet.
     #[error("{0}")]
     Outcast(#[from] Outcast),
-    /// The server ended.
+    /// The gRPC server exited.
     #[error("the server at {endpoint} ended: {why}")]
     Serve {
         /// The address.
@@ -67,22 +68,22 @@ pub enum StartError {
     },
 }
 
-/// Why a tablet cannot be part of its cluster.
+/// The reason why a tablet cannot join its cluster.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Outcast {
     /// The nameservers belong to another cluster.
     #[error("{0}")]
     WrongCluster(String),
-    /// The registration was refused permanently.
+    /// The registration was rejected permanently.
     #[error("the nameservers refuse this tablet: {0}")]
     Refused(String),
 }
 
-/// Why a stream has ended.
+/// The reason why a heartbeat stream closed.
 pub(crate) enum Ended {
-    /// Try another nameserver, or the one that is named.
+    /// Reconnect to the given nameserver, or to the next one if the endpoint is empty.
     Elsewhere(String),
-    /// It does not know this run: register, with this nameserver if it leads.
+    /// The nameserver does not know this incarnation, so the tablet must register again.
     Unknown,
     Outcast(Outcast),
 }

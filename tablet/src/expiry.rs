@@ -1,11 +1,11 @@
-//! Removes expired rows, on every replica alike.
+//! Removes expired rows identically on every replica.
 //!
-//! The leader goes through its indexes, and writes an entry for each part in which rows have expired (kind 6 in
-//! [`entry`](crate::store::entry)). Every replica removes them when it applies the entry. So neither a wrong clock nor
-//! a time to live that is changed back makes replicas differ.
+//! The leader scans its indexes and writes a log entry for each range that has expired rows (kind 6 in
+//! [`entry`](crate::store::entry)). Every replica removes the rows when it applies the entry, so neither clock skew nor
+//! a reverted TTL change makes replicas diverge.
 //!
-//! Before format level 2 is in force, other tablets may not know such entries: until then each replica removes rows by
-//! itself, as the first release does.
+//! Until format level 2 is active, other tablets may not understand these entries, so each replica removes rows
+//! independently, as in the first release.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,15 +20,15 @@ use crate::store::entry::{Part, Writer};
 use crate::store::{EXPIRY, ExpiryCursor};
 use crate::write::write_own;
 
-/// One part in this many of the time goes to looking for expired rows, at most.
+/// The pause between scans is at least this multiple of the scan time, which bounds the CPU share of expiry.
 const SHARE: u32 = 20;
 
-/// Who removes expired rows.
+/// Selects which replica decides that rows have expired.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum By {
     /// The leader, for all replicas.
     Leader,
-    /// Each replica.
+    /// Each replica decides independently.
     Itself,
 }
 
@@ -40,7 +40,7 @@ fn by(node: &Node) -> By {
     }
 }
 
-/// Looks for expired rows until the node stops.
+/// Periodically scans for expired rows until the node stops.
 pub async fn look_regularly(node: Arc<Node>) {
     let mut pause = node.config.sweep;
     loop {
@@ -62,23 +62,25 @@ pub async fn look_regularly(node: Arc<Node>) {
     }
 }
 
-/// Looks at a part of a replica. Returns where to go on.
+/// Scans one range of a replica and expires its rows. Returns the cursor to resume from, or `None` when the scan is
+/// over.
 pub(crate) fn look(
     section: &mut Section<'_>,
     key: PartitionKey,
     at: ExpiryCursor,
 ) -> Option<ExpiryCursor> {
     let Section { node, shard, work } = section;
-    let by = by(node);
+    let mode = by(node);
     let p = shard.partitions.get_mut(&key)?;
-    // What was found before may not be removed yet.
-    if by == By::Leader && !(p.core.serving() && (at != ExpiryCursor::default() || has_applied(p)))
+    // Do not start a new scan until the expiry entries of the previous scan have been applied.
+    if mode == By::Leader
+        && !(p.core.serving() && (at != ExpiryCursor::default() || has_applied(p)))
     {
         return None;
     }
     let now = node.time.now();
     let (part, next) = p.store.expired(at, now);
-    remove(by, p, key, work, part.as_slice(), now);
+    remove(mode, p, key, work, part.as_slice(), now);
     next
 }
 
@@ -86,21 +88,20 @@ fn has_applied(p: &LocalReplica) -> bool {
     p.own == Offset(0) || p.own <= p.applied
 }
 
-/// Removes the surplus of keys that have many more rows than their time to live keeps, without waiting for the next
-/// look.
+/// Trims keys that have far more rows than their TTL retains, without waiting for the next scan.
 pub fn remove_surplus(section: &mut Section<'_>) {
     let Section { node, shard, work } = section;
-    let by = by(node);
+    let mode = by(node);
     for (key, p) in &mut shard.partitions {
         let parts = p.store.crowded();
         if !parts.is_empty() {
-            remove(by, p, *key, work, &parts, node.time.now());
+            remove(mode, p, *key, work, &parts, node.time.now());
         }
     }
 }
 
 fn remove(
-    by: By,
+    mode: By,
     p: &mut LocalReplica,
     key: PartitionKey,
     work: &mut Work<LocalReplica>,
@@ -110,7 +111,7 @@ fn remove(
     if parts.is_empty() || p.health.is_suspended() {
         return;
     }
-    match by {
+    match mode {
         By::Itself => parts.iter().for_each(|part| p.store.expire(part, now)),
         By::Leader if p.core.serving() => {
             let mut writer = Writer::expiry(now);

@@ -21,10 +21,11 @@ use crate::config::Config;
 use crate::error::{Outcast, StartError};
 use crate::heartbeat;
 
-/// At a usual start, connections wait until the tablet serves them. After this time they get an answer meanwhile.
+/// During a normal start, connections simply wait until the tablet serves. After this delay, health probes are answered
+/// in the meantime.
 const ANSWERS_AFTER: Duration = Duration::from_secs(3);
 
-/// Waits until a nameserver confirms the cluster's name. Returns `false` if the tablet is stopped before.
+/// Waits until a nameserver confirms the cluster name. Returns `false` if the tablet is stopped first.
 pub(crate) async fn await_cluster(
     config: &Config,
     listener: &TcpListener,
@@ -51,8 +52,8 @@ pub(crate) async fn await_cluster(
     }
 }
 
-/// Says that the tablet lives and is not ready, so that a supervisor does not restart it again and again. Its connections
-/// end when this is dropped.
+/// Answers probes as live but not ready, so that a supervisor does not keep restarting the tablet. Dropping the future
+/// closes its connections.
 async fn answer_probes(config: &Config, listener: &TcpListener) -> io::Result<Infallible> {
     sleep(ANSWERS_AFTER).await;
     let listener = TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())?;
@@ -65,7 +66,8 @@ async fn answer_probes(config: &Config, listener: &TcpListener) -> io::Result<In
     Err(served.map_or_else(io::Error::other, |()| io::Error::other("the server has ended")))
 }
 
-/// Asks the nameservers for their cluster's name. Returns why none answers; `None`: one does.
+/// Checks the cluster name with the nameservers. Returns `None` if one confirms it, or otherwise the reason why none
+/// answered.
 pub(crate) async fn refused_by(config: &Config) -> Result<Option<String>, StartError> {
     let names =
         futures::future::join_all(config.nameservers.iter().map(|endpoint| cluster_of(endpoint)))
@@ -103,7 +105,7 @@ enum LookupError {
     NotAuthenticated(tonic::Status),
     #[error("{}", .0.message())]
     Rpc(tonic::Status),
-    #[error("it is in no cluster yet")]
+    #[error("it has not joined a cluster yet")]
     NoCluster,
 }
 

@@ -1,6 +1,6 @@
-//! Checks for fuzzing: the files of a tablet, and the bodies of entries.
+//! Fuzz targets for a tablet's files and entry bodies.
 //!
-//! The files are written with valid checksums, which nearly no random input has.
+//! The targets wrap their input in valid checksums, because random input would almost never pass verification.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ use stela_shard::replica::Applied;
 
 const KEY: PartitionKey = PartitionKey::new(5, 7);
 
-/// A directory in which the files are read, and a log.
+/// A scratch directory and log shared by the fuzz targets.
 pub struct Place {
     dir: PathBuf,
     log: Log,
@@ -66,8 +66,8 @@ impl Place {
 
     /// Opens a snapshot, loads a store from it, and copies and saves it again.
     ///
-    /// The input is: what to repair of the header, the numbers of keys and rows, the length of the header, the header,
-    /// the body.
+    /// The input consists of repair flags for the header, the key and row counts, the header length, the header and the
+    /// body.
     ///
     /// # Panics
     /// The copies are not equal.
@@ -115,7 +115,7 @@ impl Place {
     /// The input is as for [`snapshot`](Self::snapshot); its header is a list of replicas.
     ///
     /// # Panics
-    /// Something that the checkpoint says leads to a panic.
+    /// Panics if the checkpoint's content triggers a bug.
     pub fn checkpoint(&self, input: &[u8]) {
         fs::write(self.dir.join("index.checkpoint"), input).expect("files can be written");
         let _ = checkpoint::look(&Disk::real(), &self.dir);
@@ -154,16 +154,16 @@ impl Place {
         }
     }
 
-    /// Applies an entry to an empty store, and saves what is in it then.
+    /// Applies an entry to an empty store and snapshots the result.
     ///
     /// # Panics
-    /// The entry is not equal to itself when it is written again, or the store is not equal to its snapshot.
+    /// Panics if the entry does not survive re-encoding, or the store differs from its snapshot.
     pub fn entry(&self, body: &[u8]) {
         let (_, _) = (entry::admitted_at(body), entry::anonymous(body));
         let Ok(entry) = Entry::parse(body) else { return };
         let again = written(&entry, body);
         let read = Entry::parse(&again).expect("what was written is an entry");
-        // Expired rows are removed by the leader itself, in no session.
+        // Expiry entries are written by the leader and belong to no session.
         if !matches!(entry.content(), Content::Expiry(_)) {
             assert_eq!((read.session(), read.seq()), (entry.session(), entry.seq()));
         }
@@ -183,7 +183,7 @@ impl Place {
         }
 
         let mut store = Store::new(self.table.clone());
-        // Twice: what it deletes is there then, and what it adds as well.
+        // Apply the entry twice, so that the second time runs against the state left by the first.
         for _ in 0..2 {
             let at = self.append(&again);
             let (known, applied) = (store.knows(&read), store.apply(&self.log, at, &again));
@@ -204,7 +204,7 @@ impl Place {
         let _ = self.log.purge(self.log.end());
     }
 
-    /// Asks for a page of rows with a cursor of a client.
+    /// Pages through rows, starting from an arbitrary client cursor.
     pub fn cursor(&self, input: &[u8]) {
         let Some((flags, cursor)) = input.split_first() else { return };
         let mut store = Store::new(self.table.clone());
@@ -278,7 +278,7 @@ impl Place {
     /// Reads the small files beside the log, and the names of others.
     ///
     /// # Panics
-    /// One is accepted, but is another one when it is written again.
+    /// Panics if a file is accepted but does not survive a round trip.
     pub fn small(&self, input: &[u8]) {
         let files = Files::new(Disk::real(), self.dir.clone());
         for name in ["fences", "TABLET", "tables/5"] {
@@ -303,11 +303,11 @@ impl Place {
     /// Reads a file of `lost+found`.
     ///
     /// # Panics
-    /// It does not end, or counts other entries when it is read again.
+    /// Panics if reading stops early, or if a second read counts different entries.
     pub fn tail(&self, input: &[u8]) {
         let name = Name { key: KEY, epoch: Epoch(1), first: Offset(1), last: Offset(3), again: 0 };
         let mut records = Vec::new();
-        // Each entry with its length before it.
+        // Each entry is prefixed with its length.
         let (mut rest, mut offset) = (input, 0);
         while let Some((len, behind)) = rest.split_first() {
             let (body, behind) = behind.split_at(behind.len().min((*len).into()));
@@ -326,12 +326,12 @@ impl Place {
         }
     }
 
-    /// Appends an entry to the log. Returns its place.
+    /// Appends an entry to the log and returns its position.
     fn append(&self, body: &[u8]) -> Position {
         self.log.append(&[record(1, &[body])]).expect("an entry fits").positions[0]
     }
 
-    /// Saves a store as a snapshot and loads it again: that must have the same rows.
+    /// Saves a store as a snapshot, reloads it, and asserts that the rows are unchanged.
     fn saved(&self, store: &Store, format: Format, header: Header) {
         let Some(rows) = self.rows(store) else { return };
         let path = self.path("4_9.snap");
@@ -344,7 +344,7 @@ impl Place {
         assert_eq!(self.rows(&again), Some(rows), "the snapshot has the same rows");
     }
 
-    /// All rows of all indexes; `None`: some cannot be read.
+    /// Returns the rows of every index, or `None` if some cannot be read.
     fn rows(&self, store: &Store) -> Option<Vec<Rows>> {
         let mut all = Vec::new();
         for index in 0..self.table.indexes.len() {
@@ -378,14 +378,14 @@ fn record<'a>(offset: u64, body: &'a [&'a [u8]]) -> NewRecord<'a> {
     }
 }
 
-/// What to repair, two numbers, the header, and the body.
+/// Splits fuzz input into repair flags, key and row counts, header and body.
 fn parts(input: &[u8]) -> Option<(u8, [u8; 2], Value, &[u8])> {
     let ([repair, keys, rows, low, high], rest) = input.split_first_chunk()?;
     let (header, body) = rest.split_at_checked(u16::from_le_bytes([*low, *high]).into())?;
     Some((*repair, [*keys, *rows], serde_json::from_slice(header).ok()?, body))
 }
 
-/// The entry, written again.
+/// Re-encodes a parsed entry.
 fn written(entry: &Entry<'_>, body: &[u8]) -> bytes::Bytes {
     let (session, seq) = (entry.session(), entry.seq());
     let now = entry::admitted_at(body);

@@ -1,12 +1,12 @@
 //! The stream to the leading nameserver: registration (R14), the lease (R17), and the decisions of the meta group.
 //!
-//! State that does not fit into one message comes in several. The tablet is ready, and may have a lease, only after the
-//! last of them. If the stream breaks before, all of it is sent again.
+//! State that does not fit into one message is split across several. The tablet becomes ready, and can hold a lease,
+//! only after the last of them. If the stream breaks earlier, the full state is resent.
 //!
-//! A lease starts when its heartbeat was sent. It holds for a partition when the decisions about that were carried out
-//! that came with it or before (`decisions`). A nameserver that does not lead names the one that does. After a second
-//! of silence the tablet tries the next nameserver. If a nameserver does not know this run any more, because its state
-//! was restored, the tablet registers again.
+//! A lease counts from the time its heartbeat was sent. It applies to a partition once all decisions about that
+//! partition that arrived with or before it have been applied (see `decisions`). A nameserver that is not the leader
+//! redirects to the leader. After a second of silence, the tablet tries the next nameserver. If a nameserver no longer
+//! knows this incarnation, because its state was restored, the tablet registers again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -43,23 +43,23 @@ const SILENCE: Duration = Duration::from_secs(1);
 const AGAIN: Duration = Duration::from_millis(50);
 /// The shortest time between two reports outside the regular heartbeats.
 const REPORT: Duration = Duration::from_millis(10);
-/// What goes on is logged again after this.
+/// The interval at which a warning about a persistent condition is repeated.
 pub(crate) const WARNS_AGAIN: Duration = Duration::from_secs(2);
 /// If a sync takes longer than this, the disk is considered hung (R23).
 const HANGS: Duration = Duration::from_secs(2);
-/// Before this level, the fences cannot say what is of an earlier cluster.
+/// The first format level at which the fences can record orders from an earlier cluster.
 const FOREIGN: Level = Level(3);
 const MAX_MESSAGE: usize = 64 << 20;
-/// The most proposals in flight. After a start there is one for each partition that this tablet leads. Requests that a
-/// busy nameserver does not answer in time are reset, and a connection with many resets is closed, including its
-/// heartbeats.
+/// After a start, there is one proposal for each partition that this tablet leads. They are limited because requests
+/// that time out on a busy nameserver are reset, and too many resets close the connection, including its heartbeat
+/// stream.
 const PROPOSALS: usize = 128;
 
-/// The nameserver that leads, as far as this tablet knows.
+/// A client of the nameserver that this tablet believes to be the leader.
 type Leader = RegistryClient<Channel>;
 
-/// Registers, and sends heartbeats until the node stops or is refused. `ready` becomes true when the tablet is
-/// registered and has received the list of its replicas.
+/// Registers the tablet and sends heartbeats until the node stops or is rejected. `ready` becomes true once the tablet
+/// is registered and has received its list of replicas.
 ///
 /// # Errors
 /// The cluster does not accept this tablet.
@@ -68,7 +68,7 @@ pub async fn run(node: Arc<Node>, ready: watch::Sender<bool>) -> Result<(), Outc
     let proposer = tokio::spawn(propose(node.clone(), leader.subscribe()));
     let mut registered = false;
     let mut hint = String::new();
-    let mut turn = 0;
+    let mut nameserver_index = 0;
     let mut warned = Millis::default();
     let mut decisions = Decisions::default();
     let outcome = loop {
@@ -77,8 +77,8 @@ pub async fn run(node: Arc<Node>, ready: watch::Sender<bool>) -> Result<(), Outc
         }
         let endpoint = if hint.is_empty() {
             let nameservers = node.nameservers();
-            turn = (turn + 1) % nameservers.len();
-            nameservers[turn].clone()
+            nameserver_index = (nameserver_index + 1) % nameservers.len();
+            nameservers[nameserver_index].clone()
         } else {
             std::mem::take(&mut hint)
         };
@@ -94,7 +94,7 @@ pub async fn run(node: Arc<Node>, ready: watch::Sender<bool>) -> Result<(), Outc
             Ended::Unknown => {
                 tracing::warn!(
                     nameserver = endpoint,
-                    "the nameserver does not know this run of the tablet: registers again"
+                    "the nameserver does not know this incarnation of the tablet; registering again"
                 );
                 registered = false;
                 hint = endpoint;
@@ -110,7 +110,7 @@ pub async fn run(node: Arc<Node>, ready: watch::Sender<bool>) -> Result<(), Outc
         tokio::time::sleep(AGAIN).await;
     };
     proposer.abort();
-    // It may be changing files of the directory, which is closed next.
+    // Wait for the running decision, which may be writing to the directory that is closed next.
     decisions.end(&node).await;
     outcome
 }
@@ -130,7 +130,7 @@ async fn connect(endpoint: &str) -> Option<RegistryClient<Channel>> {
     )
 }
 
-/// Talks to one nameserver, as long as it leads.
+/// Registers with one nameserver if necessary, and exchanges heartbeats for as long as it is the leader.
 async fn attend(
     node: &Arc<Node>,
     endpoint: &str,
@@ -152,8 +152,8 @@ async fn attend(
     }
 }
 
-/// Registers this run (R14). The list of starts is synced before it is sent; afterwards it is shortened and synced
-/// before anything is served.
+/// Registers this incarnation (R14). The list of incarnations is synced before it is sent. Afterwards it is reduced to
+/// the current one and synced again before anything is served.
 async fn register(node: &Arc<Node>, client: &mut RegistryClient<Channel>) -> Result<(), Ended> {
     let disk = |e: std::io::Error| {
         Ended::Outcast(Outcast::Refused(format!("cannot write the directory's fences: {e}")))
@@ -180,7 +180,7 @@ async fn register(node: &Arc<Node>, client: &mut RegistryClient<Channel>) -> Res
             clean: !fences.unclean,
             inventory: report::inventory(node),
             level: Level::KNOWN.0,
-            // A run that registers again has everything up to there.
+            // An incarnation that registers again has lost nothing, so it reports the synced end of its log.
             log_end: if fences.log_end.is_start() { node.log.synced() } else { fences.log_end }.0,
             known_index: if Some(decided) > fences.foreign { decided } else { 0 },
             cluster_id: fences.cluster_id.clone(),
@@ -195,14 +195,14 @@ async fn register(node: &Arc<Node>, client: &mut RegistryClient<Channel>) -> Res
         Err(r) if r.code == Code::WrongCluster => {
             return Err(Ended::Outcast(Outcast::WrongCluster(r.text)));
         }
-        // A stale registration means that another run has replaced this one, which must not come back (R14).
+        // A stale registration means that a newer incarnation has replaced this one, which must not rejoin (R14).
         Err(r) if matches!(r.code, Code::InvalidParameter | Code::StaleEpoch) => {
             return Err(Ended::Outcast(Outcast::Refused(r.text)));
         }
         Err(_) => return Err(Ended::Elsewhere(reply.leader)),
     }
-    // The group has recorded this run at that index: it never decided what the tablet knows of later ones. The term is
-    // heard again.
+    // The Raft group recorded this registration at `reply.index`. If the tablet knows a later index, that decision came
+    // from an earlier cluster. The term is learned again from the next message.
     let is_foreign = reply.index != 0 && reply.index < decided && node.level() >= FOREIGN;
     node.control().known_term = 0;
     set_fences(node, |fences| {
@@ -218,8 +218,8 @@ async fn register(node: &Arc<Node>, client: &mut RegistryClient<Channel>) -> Res
     if known == TabletId(0) {
         node.adopt(tablet);
     } else if known != tablet {
-        // Its replicas have acted under the other id: only a new run can take another one.
-        let text = format!("its id was {known} and is {tablet} now: start it again");
+        // The replicas have acted under the old ID, so only a new incarnation can adopt a different one.
+        let text = format!("the tablet ID changed from {known} to {tablet}: restart the tablet");
         return Err(Ended::Outcast(Outcast::Refused(text)));
     }
     tracing::info!(tablet = reply.tablet, incarnation = node.incarnation.0, "registered");
@@ -241,13 +241,13 @@ async fn beat(
             .await
             .map_err(|_| Ended::Elsewhere(String::new()))??
             .into_inner();
-    // Runs beside the loop, so that heartbeats keep their intervals.
+    // A separate task sends the heartbeats, so that this loop cannot delay them.
     let mut beats = tokio::task::JoinSet::new();
     beats.spawn(say_regularly(node.clone(), up.clone()));
     let mut timer = tokio::time::interval(node.config.heartbeat);
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut heard = tokio::time::Instant::now();
-    let mut out_of_turn = tokio::time::Instant::now();
+    let mut last_received = tokio::time::Instant::now();
+    let mut next_report_at = tokio::time::Instant::now();
     let mut definitions = Definitions::default();
     let mut first = Some(Row::default());
     loop {
@@ -255,26 +255,26 @@ async fn beat(
             () = node.stop.cancelled() => return Ok(()),
             _ = timer.tick() => {
                 if !decisions.has_room() {
-                    // Nothing is read, so nothing can be heard.
-                    heard = tokio::time::Instant::now();
-                } else if heard.elapsed() > SILENCE {
+                    // The stream is not being read while the queue is full, so this does not count as silence.
+                    last_received = tokio::time::Instant::now();
+                } else if last_received.elapsed() > SILENCE {
                     return Ok(());
                 }
             }
-            () = due(node, out_of_turn) => {
+            () = due(node, next_report_at) => {
                 say(node, &up);
-                out_of_turn = tokio::time::Instant::now() + REPORT;
+                next_report_at = tokio::time::Instant::now() + REPORT;
             }
             answer = answers.next(), if decisions.has_room() => {
                 let Some(down) = answer else { return Ok(()) };
                 let down = down.inspect_err(complain)?;
                 check(&down)?;
-                let told = definitions.read(&down).map_err(|e| {
+                let update = definitions.read(&down).map_err(|e| {
                     tracing::error!(error = %e, "the nameserver's message is invalid");
                     Ended::Elsewhere(String::new())
                 })?;
-                decisions.add(node, down, told);
-                heard = tokio::time::Instant::now();
+                decisions.add(node, down, update);
+                last_received = tokio::time::Instant::now();
             }
             done = decisions.next(node) => {
                 let down = done?;
@@ -300,12 +300,12 @@ async fn say_regularly(node: Arc<Node>, up: mpsc::Sender<pb::HeartbeatUp>) {
     }
 }
 
-/// The first messages of a stream, up to the one that completes the state.
+/// Statistics of the first messages of a stream, which carry the full state.
 #[derive(Default)]
 struct Row {
     partitions: usize,
     messages: usize,
-    /// The largest of them, in bytes.
+    /// The size of the largest message, in bytes.
     largest: usize,
 }
 
@@ -317,7 +317,7 @@ impl Row {
     }
 }
 
-/// Reports a message that is too large: it will be so the next time, too.
+/// Logs an error if a message exceeded the size limit, because reconnecting will not fix that.
 fn complain(status: &tonic::Status) {
     if status.code() == tonic::Code::OutOfRange {
         tracing::error!(
@@ -334,31 +334,31 @@ async fn due(node: &Node, not_before: tokio::time::Instant) {
     node.report.notified().await;
 }
 
-/// Sends a heartbeat. If the channel is full the nameserver does not read: the timeout ends the stream, and nothing
-/// counts as reported.
+/// Sends a heartbeat unless the channel is full. A full channel means that the nameserver is not reading: nothing is
+/// marked as reported, and the timeout closes the stream.
 fn say(node: &Node, up: &mpsc::Sender<pb::HeartbeatUp>) {
-    if let Ok(room) = up.try_reserve() {
-        room.send(message(node));
+    if let Ok(permit) = up.try_reserve() {
+        permit.send(message(node));
     }
 }
 
-/// Whether a message continues the stream.
+/// Checks the status of a nameserver message.
 ///
 /// # Errors
-/// The nameserver does not lead, does not know this run, or is of another cluster.
+/// Fails if the nameserver is not the leader, does not know this incarnation, or belongs to another cluster.
 fn check(down: &pb::HeartbeatDown) -> Result<(), Ended> {
     let Some(status) = &down.status else { return Ok(()) };
     match Code::from_number(status.code) {
         Some(Code::Ok) => Ok(()),
         Some(Code::WrongCluster) => Err(Ended::Outcast(Outcast::WrongCluster(status.msg.clone()))),
-        // It knows another run, or none.
+        // The nameserver knows a different incarnation, or none.
         Some(Code::StaleEpoch) => Err(Ended::Unknown),
         _ => Err(Ended::Elsewhere(down.hint.clone())),
     }
 }
 
 fn message(node: &Node) -> pb::HeartbeatUp {
-    // Read before the reports: these show the effect of every decision up to there.
+    // Read the index before the reports, so that they reflect every decision up to it.
     let known_index = node.control().known_index;
     let reports = report::changed(node);
     let (now, mut slow) = (Millis::now(), BTreeSet::new());
@@ -397,23 +397,25 @@ fn message(node: &Node) -> pb::HeartbeatUp {
     }
 }
 
-/// Whether the disk hangs. A tablet that cannot make its log durable asks for no lease, so that others take over (R23).
+/// Checks whether the disk is hung, and logs changes. A tablet that cannot sync its log requests no lease, so that
+/// other replicas take over (R23).
 fn hangs(node: &Node) -> bool {
     let since = node.log.syncing_since();
     let hangs = since.is_some_and(|since| Millis::now().since(since) > HANGS);
     if node.hangs.swap(hangs, Ordering::Relaxed) != hangs {
         if hangs {
             tracing::error!(
-                "the disk has not finished a sync for {HANGS:?}: asks for no lease; look at the disk"
+                "the disk has not finished a sync for {HANGS:?}: not requesting a lease; check the disk"
             );
         } else {
-            tracing::info!("the disk syncs again");
+            tracing::info!("log syncs have resumed");
         }
     }
     hangs
 }
 
-/// Sends the cores' proposals (R7). Without a definite answer the core gets no input, and repeats the proposal.
+/// Sends the cores' in-sync set proposals to the nameserver (R7). Without a definite answer, a core gets no input and
+/// retries its proposal.
 async fn propose(node: Arc<Node>, mut leader: watch::Receiver<Option<Leader>>) {
     let mut sent = tokio::task::JoinSet::new();
     loop {
@@ -467,7 +469,7 @@ async fn send_proposal(node: Arc<Node>, mut leader: Leader, key: PartitionKey, p
     });
 }
 
-/// Draws a number for this run that no other run has (R14).
+/// Generates a random, nonzero ID that distinguishes this process from all other incarnations (R14).
 #[must_use]
 pub fn draw_incarnation() -> Incarnation {
     Incarnation(rand::random::<u64>().max(1))

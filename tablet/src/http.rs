@@ -1,10 +1,10 @@
 //! The HTTP calls that OpenMLDB's operations tool posts to a tablet, and a health check for supervisors.
 //!
-//! `POST /TabletServer/LoadTable` takes `{"table_meta": {"name": .., "tid": .., "pid": ..}}`. Times to live, segments
-//! and the like are those of the table; the values in the request are ignored. `GET /health` answers as long as the
-//! process serves, and `GET /metrics` with figures for monitoring systems.
+//! `POST /TabletServer/LoadTable` takes `{"table_meta": {"name": .., "tid": .., "pid": ..}}`. TTLs, segment counts and
+//! similar values in the request are ignored in favour of the table's own. `GET /health` succeeds while the process is
+//! serving, and `GET /metrics` returns metrics for monitoring systems.
 //!
-//! Invariant: it does the same as the gRPC call (R22: it opens a copy that is here, creates none, and assigns no role).
+//! `LoadTable` behaves like the gRPC call: it opens an existing replica, but never creates one or assigns a role (R22).
 
 use axum::extract::{Request, State};
 use axum::http::HeaderMap;
@@ -20,7 +20,7 @@ use stela_types::wire;
 
 use crate::service::Service;
 
-/// The routes.
+/// Builds the tablet's HTTP router.
 pub fn router(service: Service) -> ApiRouter {
     ApiRouter::default()
         .route(Route::ToolLoadTable, load_table)
@@ -31,7 +31,7 @@ pub fn router(service: Service) -> ApiRouter {
         .with_state(service)
 }
 
-/// The replica that a request names.
+/// The JSON body of a `LoadTable` request.
 #[derive(Deserialize)]
 struct Asked {
     table_meta: Meta,
@@ -51,11 +51,11 @@ impl From<Asked> for pb::LoadTableRequest {
 }
 
 async fn load_table(State(service): State<Service>, request: Request) -> Response {
-    let asked: Asked = match http::read(request).await {
-        Ok(asked) => asked,
+    let body: Asked = match http::read(request).await {
+        Ok(body) => body,
         Err(why) => return rejected(why),
     };
-    answer(outcome(match service.load_table(tonic::Request::new(asked.into())).await {
+    answer(outcome(match service.load_table(tonic::Request::new(body.into())).await {
         Ok(reply) => wire::outcome(reply.into_inner().status.as_ref()),
         Err(status) => Err(http::of(&status)),
     }))
@@ -81,7 +81,7 @@ async fn metrics(State(service): State<Service>, headers: HeaderMap) -> Response
     text.answer()
 }
 
-/// For load balancers and supervisors: whether it can serve.
+/// Answers the readiness probe of load balancers and supervisors.
 async fn is_ready(State(service): State<Service>) -> Response {
     let known = service.identity(tonic::Request::new(pb::IdentityRequest {})).await;
     let registered = known.is_ok_and(|known| known.into_inner().tablet != 0);

@@ -1,7 +1,8 @@
-//! Inspects a tablet's directory while no tablet uses it: lists every file and verifies every checksum, as the disk has
-//! them and not the page cache.
+//! Inspects the directory of a stopped tablet: lists every file and verifies every checksum, reading from disk instead
+//! of the page cache.
 //!
-//! **Invariant**: nothing is changed. A directory in use is refused, since files that are being written look damaged.
+//! **Invariant**: nothing is modified. A directory that is in use is rejected, because files that are being written
+//! look corrupt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,15 +21,15 @@ use crate::store::checkpoint;
 /// A file or directory that was found.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Item {
-    /// Its kind: `identity`, `fences`, `table`, `checkpoint`, `snapshot`, `log`, `segment`, `tail`, `part`.
+    /// The kind of item: `identity`, `fences`, `table`, `checkpoint`, `snapshot`, `log`, `segment`, `tail` or `part`.
     pub kind: &'static str,
-    /// Its file, or directory.
+    /// The path of the file or directory.
     pub path: PathBuf,
-    /// Its length in bytes; for a segment, the bytes in use.
+    /// The size in bytes; for a segment, the bytes in use.
     pub bytes: u64,
     /// A description of its content.
     pub detail: String,
-    /// What is wrong with it, and where.
+    /// A description of the corruption, if any was found.
     pub damage: Option<String>,
 }
 
@@ -39,7 +40,7 @@ struct Inspector {
     items: Vec<Item>,
     /// Where the log begins, if it could be read.
     log_start: Position,
-    /// The first entry that the log has of each partition.
+    /// The offset of each partition's first entry in the log.
     begins: BTreeMap<PartitionKey, Offset>,
     /// The partitions that have records in the log.
     known: BTreeSet<PartitionKey>,
@@ -48,7 +49,7 @@ struct Inspector {
 /// Inspects the directory of a tablet. The order of the items is always the same.
 ///
 /// # Errors
-/// It is not a tablet's directory, is in use, or cannot be read.
+/// Fails if `dir` is not a tablet's directory, is in use, or cannot be read.
 pub fn inspect(dir: &Path) -> io::Result<Vec<Item>> {
     inspect_on(Disk::real(), dir)
 }
@@ -63,7 +64,7 @@ pub fn inspect_on(disk: Disk, dir: &Path) -> io::Result<Vec<Item>> {
         io::Error::new(io::ErrorKind::NotFound, text)
     };
     if !dir.is_dir() {
-        return Err(none("is no directory"));
+        return Err(none("is not a directory"));
     }
     if !fs::exists(dir.join("TABLET")) && !fs::exists(dir.join("log")) {
         return Err(none("has no tablet in it"));
@@ -87,7 +88,7 @@ pub fn inspect_on(disk: Disk, dir: &Path) -> io::Result<Vec<Item>> {
     Ok(inspector.items)
 }
 
-/// Makes the system read all files in a directory from the disk. If that fails, they are read from the page cache.
+/// Evicts all files under `dir` from the page cache, so that they are read from disk. Failures are only logged.
 fn drop_from_cache(disk: &Disk, dir: &Path) {
     for path in fs::read_dir(dir).unwrap_or_default() {
         if path.is_dir() {
@@ -125,8 +126,8 @@ impl Inspector {
             format!("{} runs known, orders up to {}, {stop}", f.starts.len(), f.decision)
         });
         self.add("fences", self.dir.join("fences"), fences);
-        if let Some((path, said)) = checkpoint::look(&self.disk, &self.dir) {
-            self.add("checkpoint", path, said);
+        if let Some((path, description)) = checkpoint::look(&self.disk, &self.dir) {
+            self.add("checkpoint", path, description);
         }
         let tables = self.dir.join("tables");
         match self.files.tables() {
@@ -203,7 +204,7 @@ impl Inspector {
                 self.add("log", self.files.log_dir(), Err(io::Error::other(text)));
             }
         }
-        // Without a snapshot it needs the whole log.
+        // A partition without a snapshot needs its entire log.
         for key in std::mem::take(&mut self.known) {
             let text = match self.begins.get(&key) {
                 Some(Offset(1)) => continue,

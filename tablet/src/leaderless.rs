@@ -1,12 +1,13 @@
-//! Extends the lease while nobody can lead the nameservers (R17b).
+//! Extends the tablet's lease while the nameservers have no quorum (R17b).
 //!
-//! Without a lease, a leader without followers neither writes nor reads, since another replica may have been elected. While
-//! fewer than a majority of the nameservers can be there, nobody is elected, so it may go on.
+//! Without a lease, a leader that has no followers can neither write nor read, because another replica may have been
+//! elected. While the nameservers have no quorum, no replica can be elected, so the leader may safely continue.
 //!
 //! **Invariants**
-//! * Only a lease that has not ended is extended. Whoever was suspected before the nameservers went away has none.
-//! * The new end counts from before the nameservers were asked, and is at most half a lease away. If a majority forms right
-//!   after that, its leader declares nobody offline for a whole lease.
+//! * Only an unexpired lease is extended. A tablet that was suspected before the nameservers lost their quorum has no
+//!   lease.
+//! * The extension counts from before the nameservers were probed, and lasts at most half a lease. If a quorum forms
+//!   right afterwards, its leader waits a full lease before it declares any tablet offline.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -22,14 +23,14 @@ use tokio::time::{sleep, timeout};
 use crate::decisions;
 use crate::node::Node;
 
-/// What a nameserver says of itself.
+/// The relevant part of a nameserver's `/health` response.
 #[derive(Deserialize)]
 struct Health {
-    /// Versions before 0.3 do not say it.
+    /// Whether the nameserver is part of a quorum. Versions before 0.3 omit this field.
     majority: Option<bool>,
 }
 
-/// Looks regularly, until the node stops.
+/// Periodically checks whether the lease needs to be and can be extended, until the node stops.
 pub(crate) async fn run(node: Arc<Node>) {
     loop {
         let lease = node.lease_length();
@@ -54,21 +55,22 @@ pub(crate) async fn run(node: Arc<Node>) {
     }
 }
 
-/// Whether those that may be there are fewer than a majority.
-async fn nobody_leads(nameservers: &[String], patience: Duration) -> bool {
-    let asked = nameservers
-        .iter()
-        .map(async |endpoint| timeout(patience, has_no_majority(endpoint)).await.unwrap_or(false));
-    let without = join_all(asked).await.into_iter().filter(|without| *without).count();
+/// Returns whether the nameservers certainly have no quorum.
+async fn nobody_leads(nameservers: &[String], probe_timeout: Duration) -> bool {
+    let probes = nameservers.iter().map(async |endpoint| {
+        timeout(probe_timeout, has_no_majority(endpoint)).await.unwrap_or(false)
+    });
+    let without = join_all(probes).await.into_iter().filter(|without| *without).count();
     is_no_majority(nameservers.len(), without)
 }
 
-/// Whether `without` of `all` nameservers are so many that the others are no majority.
+/// Returns whether a majority is impossible when `without` of `all` nameservers are known not to be part of one.
 fn is_no_majority(all: usize, without: usize) -> bool {
     (all - without) * 2 <= all && all > 0
 }
 
-/// Whether a nameserver is down, or knows that it has no majority. One that does not answer may be part of one.
+/// Returns whether a nameserver is down or reports that it has no quorum. A nameserver that does not answer may still
+/// be part of one.
 async fn has_no_majority(endpoint: &str) -> bool {
     match TcpStream::connect(endpoint).await {
         Err(e) => e.kind() == ErrorKind::ConnectionRefused,
@@ -103,9 +105,9 @@ mod tests {
     async fn a_server_that_does_not_answer_may_be_part_of_a_majority() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let silent = listener.local_addr().unwrap().to_string();
-        let patience = Duration::from_millis(100);
-        assert!(!nobody_leads(std::slice::from_ref(&silent), patience).await);
+        let probe_timeout = Duration::from_millis(100);
+        assert!(!nobody_leads(std::slice::from_ref(&silent), probe_timeout).await);
         drop(listener);
-        assert!(nobody_leads(&[silent], patience).await, "the port is closed");
+        assert!(nobody_leads(&[silent], probe_timeout).await, "the port is closed");
     }
 }

@@ -1,8 +1,8 @@
-//! The format level of this tablet: the one that it has learned to be in force in the cluster.
+//! The tablet's format level: the highest level that it knows to be active in the cluster.
 //!
 //! **Invariants**
-//! * The directory is marked with a level before anything of that level is written there. So an older version refuses
-//!   the directory instead of misreading it.
+//! * The directory is marked with a level before any data of that level is written, so an older version rejects the
+//!   directory instead of misreading it.
 //! * The tablet learns the level from the leading nameserver, or from a tablet that has learned it before. It adopts
 //!   the level before it handles anything else in that message.
 
@@ -13,7 +13,7 @@ use stela_types::level::Level;
 
 use crate::disk::Files;
 
-/// Why a level is not adopted.
+/// The reason why a format level could not be adopted.
 #[derive(Debug, thiserror::Error)]
 pub enum RaiseError {
     /// This version does not know the level.
@@ -27,7 +27,7 @@ pub enum RaiseError {
     Disk {
         /// The level.
         level: Level,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
@@ -40,7 +40,7 @@ impl Marked {
     /// Reads the level from the directory.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// Fails if the identity file cannot be read.
     pub fn of(files: &Files) -> io::Result<Self> {
         let format = files.identity()?.map_or(Level::FIRST.0, |identity| identity.format);
         Ok(Self(AtomicU32::new(format)))
@@ -52,10 +52,10 @@ impl Marked {
         Level(self.0.load(Ordering::Acquire))
     }
 
-    /// Marks the directory with a level that is in force in the cluster, if that is higher.
+    /// Marks the directory with the cluster's active level, if that is higher than the current one.
     ///
     /// # Errors
-    /// This version does not know the level, or the disk refused.
+    /// Fails if this version does not know the level, or on an I/O error.
     pub fn raise(&self, files: &Files, level: Level) -> Result<(), RaiseError> {
         if level <= self.level() {
             return Ok(());

@@ -1,24 +1,24 @@
 //! The tablet server: it stores partitions, serves their reads and writes, and replicates them.
 //!
-//! The decisions that must be right are made in [`stela_replica`] (replication of one partition) and by the meta group, and
-//! [`stela_shard`] carries them out. This crate does the input and output around them: the log, the indexes, the streams and
-//! the clock.
+//! The correctness-critical decisions are made by [`stela_replica`] (replication of one partition) and by the meta
+//! group, and [`stela_shard`] executes them. This crate provides the I/O around them: the log, the indexes, the streams
+//! and the clock.
 //!
-//! * **State**: [`node`] is everything that a tablet holds, in shards with a lock each; no lock is held across an
-//!   `await`. [`replica`] is one replica with its store.
-//! * **Writes**: [`mod@write`] has the tasks that handle all writes that have arrived. [`callers`] wait for their
-//!   replies.
-//! * **Storage**: [`store`] has the indexes, and the checkpoint of them after a clean stop. [`snapshot`] is the live
-//!   rows of a partition in one file. [`lost`] is log tails that were set aside, [`disk`] the other files of the
-//!   directory.
-//! * **Other tablets**: [`replicate`] has the streams between them.
-//!   [`rebuild`] moves snapshots to replicas that the leader's log cannot bring up to date, [`transfer`] tracks these
-//!   transfers.
-//! * **Nameserver**: [`heartbeat`] is the stream to the leading one. [`told`] validates its messages, `decisions`
-//!   carries them out in order, [`assignments`] what they say of replicas, `removal` deletes single copies, [`report`] describes the replicas to it.
-//! * **Service**: [`service`] is gRPC, [`http`] JSON on the same port. `metrics`: its figures.
-//!   [`maintenance`] has the periodic tasks, [`reaper`] frees memory in the background, [`expiry`] removes expired
-//!   rows, [`time`] is the clock by which they expire.
+//! * **State**: [`node`] holds all state of a tablet, in shards with one lock each; no lock is held across an `await`.
+//!   [`replica`] is one replica with its store.
+//! * **Writes**: [`mod@write`] has the tasks that process queued writes in batches. [`callers`] tracks the clients that
+//!   wait for a reply.
+//! * **Storage**: [`store`] has the indexes and their checkpoint, which is written at a clean shutdown. [`snapshot`]
+//!   stores the live rows of a partition in one file. [`lost`] reads saved log tails, and [`disk`] manages the other
+//!   files in the data directory.
+//! * **Other tablets**: [`replicate`] has the replication streams. [`rebuild`] sends snapshots to replicas that cannot
+//!   catch up from the leader's log, and [`transfer`] tracks these transfers.
+//! * **Nameserver**: [`heartbeat`] is the stream to the nameserver leader. [`told`] validates its messages, `decisions`
+//!   applies them in order, [`assignments`] creates and updates replicas, `removal` deletes single replicas, and
+//!   [`report`] reports replica state.
+//! * **Service**: [`service`] is the gRPC API, [`http`] the JSON API on the same port, and `metrics` the monitoring
+//!   endpoint. [`maintenance`] runs periodic tasks, [`reaper`] frees memory in the background, [`expiry`] removes
+//!   expired rows, and [`time`] is the cluster clock used for expiry.
 
 pub mod assignments;
 mod backup;

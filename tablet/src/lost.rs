@@ -1,15 +1,15 @@
-//! `lost+found`: entries that were set aside for operators. Stela neither deletes nor restores a file there by
-//! itself. They are log tails that were cut because another leader had continued without them (R4), and entries of
-//! damaged copies.
+//! Reads the entries saved for operators in `lost+found`. These are log tails that were truncated because a new leader
+//! continued without them (R4), and entries of corrupt replicas. Stela never deletes or restores these files
+//! automatically.
 //!
 //! ```text
 //! <tid>_<pid>_<epoch>_<first>-<last>[.<n>]     raw records in the order of the log, the first and last of these
 //! offsets
 //! ```
 //!
-//! **Invariants**: a [`Name`] cannot name a file outside the directory. A file is read in pieces, so its length does
-//! not matter. No input makes a function here panic. Reading blocks on the disk, so it must not run on a thread that
-//! serves requests.
+//! **Invariants**: a [`Name`] cannot refer to a file outside the directory. Files are read in chunks, so their size
+//! does not matter. No input causes a panic. Reading blocks on the disk, so it must not run on a thread that serves
+//! requests.
 
 use std::fmt;
 use std::io;
@@ -21,9 +21,8 @@ use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use crate::store::entry::{Content, Entry, Which};
 
-/// The bytes that are read at once.
 const PIECE: usize = 1 << 20;
-/// An upper limit of the length of a record, bytes: requests are limited to less (`limits::REQUEST`).
+/// An upper bound on the size of a record. Requests are limited to less than this.
 const LONGEST: usize = 32 << 20;
 
 /// The name of a file in `lost+found`.
@@ -31,13 +30,13 @@ const LONGEST: usize = 32 << 20;
 pub struct Name {
     /// The partition.
     pub key: PartitionKey,
-    /// The epoch of the replica when it cut the tail, or that of the last entry.
+    /// The replica's epoch when it truncated the tail, or the epoch of the last entry.
     pub epoch: Epoch,
     /// The first entry's offset.
     pub first: Offset,
     /// The last entry's offset.
     pub last: Offset,
-    /// How many files of this name there were before.
+    /// A suffix that distinguishes files whose names are otherwise equal; 0 for the first.
     pub again: u32,
 }
 
@@ -49,7 +48,8 @@ impl fmt::Display for Name {
 }
 
 impl Name {
-    /// Parses a name; `None`: the file is not Stela's. A parsed name consists of digits and their separators only.
+    /// Parses a file name. Returns `None` if Stela did not create the file. A valid name contains only digits and
+    /// separators.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (rest, again) = match text.split_once('.') {
@@ -63,27 +63,27 @@ impl Name {
         let (first, last) = parts.next()?.split_once('-')?;
         let (first, last) = (Offset(first.parse().ok()?), Offset(last.parse().ok()?));
         let name = Self { key, epoch, first, last, again };
-        // Only one spelling is valid: no signs, no leading zeros, nothing behind.
+        // Accept only the canonical spelling: no signs, leading zeros or trailing text.
         (name.to_string() == text).then_some(name)
     }
 }
 
-/// How reading a part of a file ended.
+/// The outcome of reading a chunk of a file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Ended {
-    /// There is more, from this position on.
+    /// More entries follow at this byte offset.
     More(u64),
     /// The file was read to its end.
     Whole,
-    /// The rest cannot be read: why.
+    /// The rest of the file cannot be read, for the given reason.
     Damaged(String),
 }
 
-/// Why a record is not shown.
+/// The reason why a record cannot be returned.
 enum Fault {
-    /// It is damaged, or continues beyond what was read.
+    /// The record is corrupt, or extends beyond the chunk that was read.
     Unread(String),
-    /// It is undamaged, but does not belong there.
+    /// The record is intact, but is not a valid entry of this partition.
     Foreign(String),
 }
 
@@ -101,32 +101,32 @@ impl Tail {
     /// Opens the file with that name in `dir`.
     ///
     /// # Errors
-    /// It is not there, or cannot be read.
+    /// Fails if the file does not exist or cannot be read.
     pub fn open(disk: &Disk, dir: &Path, name: Name) -> io::Result<Self> {
         let file = disk.open(&dir.join(name.to_string()))?;
         let len = file.len()?;
         Ok(Self { name, file, len })
     }
 
-    /// Its length in bytes.
+    /// Returns the file size in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.len
     }
 
-    /// When it was set aside, ms since 1970; 0: not known.
+    /// Returns when the file was saved, in Unix milliseconds, or 0 if unknown.
     #[must_use]
     pub fn saved(&self) -> u64 {
         self.file.modified_ms().unwrap_or(0)
     }
 
-    /// Calls `show` for the entries from position `at` on, about a MiB of them.
-    pub fn read(&self, at: u64, mut show: impl FnMut(LostEntry<'_>)) -> Ended {
+    /// Calls `visit` for about 1 MiB of entries, starting at byte offset `at`.
+    pub fn read(&self, at: u64, mut visit: impl FnMut(LostEntry<'_>)) -> Ended {
         let mut last = None;
-        let mut found = self.piece(at, PIECE, &mut last, &mut show);
+        let mut found = self.piece(at, PIECE, &mut last, &mut visit);
         if let Ok((0, Some(Fault::Unread(_)))) = found {
-            // The first record is longer, or cannot be read.
-            found = self.piece(at, LONGEST, &mut last, &mut show);
+            // The first record is either larger than a chunk or corrupt.
+            found = self.piece(at, LONGEST, &mut last, &mut visit);
         }
         let (done, fault) = match found {
             Ok(found) => found,
@@ -134,7 +134,7 @@ impl Tail {
         };
         let end = at + done as u64;
         match fault {
-            // It may only be cut off by the end of the piece.
+            // The record may merely cross the end of the chunk.
             Some(Fault::Unread(_)) if done > 0 => Ended::More(end),
             Some(Fault::Unread(why) | Fault::Foreign(why)) => {
                 Ended::Damaged(format!("at byte {end}: {why}"))
@@ -147,17 +147,17 @@ impl Tail {
         }
     }
 
-    /// The bytes of the complete records in a piece up to the first that cannot be used, and what is wrong with that
-    /// one.
+    /// Visits the records of one chunk up to the first unusable one. Returns the bytes consumed and that record's
+    /// fault, if any.
     fn piece(
         &self,
         at: u64,
-        most: usize,
+        max_bytes: usize,
         last: &mut Option<Offset>,
-        show: &mut impl FnMut(LostEntry<'_>),
+        visit: &mut impl FnMut(LostEntry<'_>),
     ) -> io::Result<(usize, Option<Fault>)> {
         let left = self.len.saturating_sub(at);
-        let mut bytes = vec![0; usize::try_from(left).unwrap_or(usize::MAX).min(most)];
+        let mut bytes = vec![0; usize::try_from(left).unwrap_or(usize::MAX).min(max_bytes)];
         self.file.read_at(&mut bytes, at)?;
         let mut done = 0;
         for record in log::parse(&bytes) {
@@ -170,7 +170,7 @@ impl Tail {
                 return Ok((done, Some(Fault::Foreign(why))));
             }
             match Entry::parse(record.body) {
-                Ok(entry) => show((record.offset, record.epoch, entry)),
+                Ok(entry) => visit((record.offset, record.epoch, entry)),
                 Err(e) => return Ok((done, Some(Fault::Foreign(e.to_string())))),
             }
             *last = Some(record.offset);
@@ -207,12 +207,12 @@ impl Tail {
     }
 }
 
-/// The content of a file, counted.
+/// Totals of the content of a saved tail.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Count {
-    /// Entries.
+    /// The number of entries.
     pub entries: u64,
-    /// Rows in them.
+    /// The number of rows in these entries.
     pub rows: u64,
     /// Keys whose rows the entries delete.
     pub deletes: u64,
@@ -351,7 +351,7 @@ mod tests {
         let (found, _, ended) = rotten(3);
         assert!(found.is_empty() && matches!(ended, Ended::Damaged(_)), "{ended:?}");
 
-        // Cut at the end of a record, and within one.
+        // Truncate at a record boundary, and within a record.
         let (found, _, ended) = save(&raw[..3 * one]).read();
         assert_eq!(offsets(found), [11, 12, 13]);
         assert_eq!(ended, Ended::Damaged("it ends before entry 14".into()));
@@ -365,7 +365,7 @@ mod tests {
             let (found, _, ended) = save(&foreign).read();
             assert!(found.is_empty() && matches!(ended, Ended::Damaged(_)), "{ended:?}");
         }
-        // The entries of a damaged copy may have gaps, and may have been replaced by others.
+        // The entries of a corrupt replica may have gaps, and may have been overwritten by later ones.
         let moved = [&raw[..2 * one], &raw[..one], &raw[3 * one..]].concat();
         assert_eq!(save(&moved).read().2, Ended::Whole);
     }

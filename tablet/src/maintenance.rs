@@ -1,5 +1,5 @@
-//! Periodic tasks: resuming suspended replicas, reports, confirming drops, removing expired rows, snapshots, and the
-//! length of the log.
+//! Periodic tasks: resuming suspended replicas, sending reports, confirming drops, removing expired rows, making
+//! snapshots and trimming the log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,20 +20,20 @@ use crate::write;
 
 /// How often waiting cores receive a tick.
 const TICK: Duration = Duration::from_millis(25);
-/// All replicas are looked at this often.
+/// How often all replicas are checked.
 const LOOK: Duration = Duration::from_millis(200);
-/// The time for which the load is measured.
+/// The window over which CPU load is measured.
 const LOAD: Duration = Duration::from_secs(10);
-/// The time until a purge that the disk refused is repeated.
+/// The delay before a purge that failed with a disk error is retried.
 const PURGE_AGAIN: Duration = Duration::from_secs(1);
-/// The shortest time between two automatic snapshots of a copy: what failed is likely to fail again.
+/// The delay before an automatic snapshot that made no progress is retried, since it is likely to fail again.
 const SNAPSHOT_AGAIN: Duration = Duration::from_secs(60);
 
 /// Ticks until the node stops.
 pub async fn tick(node: Arc<Node>) {
     let mut timer = tokio::time::interval(TICK);
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let (mut purged, mut looked) = (Millis::default(), Millis::default());
+    let (mut purged, mut last_check) = (Millis::default(), Millis::default());
     let (mut confirming, mut slow): (Option<JoinHandle<()>>, _) = (None, BTreeMap::new());
     let (mut used, mut measured) = (process_time(), Millis::now());
     loop {
@@ -42,30 +42,31 @@ pub async fn tick(node: Arc<Node>) {
             due = timer.tick() => node.delays.lock().add(due.elapsed()),
         }
         let now = Millis::now();
-        let again = now.since(purged) > PURGE_AGAIN;
-        if again {
+        let retry_purges = now.since(purged) > PURGE_AGAIN;
+        if retry_purges {
             purged = now;
         }
         if now.since(measured) >= LOAD {
-            let (time, of) = (process_time(), now.since(measured) * node.config.threads as u32);
-            let load = 100.0 * time.saturating_sub(used).as_secs_f64() / of.as_secs_f64();
-            // 0 says that there is no figure.
+            let (time, capacity) =
+                (process_time(), now.since(measured) * node.config.threads as u32);
+            let load = 100.0 * time.saturating_sub(used).as_secs_f64() / capacity.as_secs_f64();
+            // Add 1, because 0 means that the load has not been measured.
             node.load.store(load.min(100.0) as u32 + 1, Ordering::Relaxed);
             (used, measured) = (time, now);
         }
-        let look = now.since(looked) >= LOOK;
-        if look {
-            looked = now;
+        let check_replicas = now.since(last_check) >= LOOK;
+        if check_replicas {
+            last_check = now;
         }
         let mut slow_now = BTreeMap::new();
         node.act_on_all(|section| {
             slow_now.extend(section.shard.paces.slow(now, &node.config.timing));
             step::tick(section, TICK);
-            if look {
+            if check_replicas {
                 resume_due(section);
                 expiry::remove_surplus(section);
             }
-            if again {
+            if retry_purges {
                 purge_again(section);
                 write::empty_deleted(section);
             }
@@ -83,7 +84,7 @@ pub async fn tick(node: Arc<Node>) {
     }
 }
 
-/// Says which followers have begun to keep writes waiting, each with the time, or do so no longer.
+/// Logs the followers that have started or stopped delaying writes.
 fn tell_slow(
     node: &Node,
     known: &mut BTreeMap<TabletId, Duration>,
@@ -102,22 +103,19 @@ fn tell_slow(
         );
     }
     for tablet in known.keys().filter(|tablet| !now.contains_key(tablet)) {
-        tracing::info!(
-            follower = endpoint(tablet),
-            "writes do not wait for this follower any more"
-        );
+        tracing::info!(follower = endpoint(tablet), "the follower no longer delays writes");
     }
     *known = now;
 }
 
-/// Confirms drops whose purges are synced: nothing of these tables and replicas can come back after a crash. Their
-/// files are removed first, on a thread that may wait for the disk.
+/// Confirms the drops whose purges are synced, so that the tables and replicas cannot reappear after a crash. Their
+/// files are removed first, so this must run on a thread that may block.
 fn confirm(node: &Node) {
     let (tables, replicas) = node.purged();
     if tables.is_empty() && replicas.is_empty() {
         return;
     }
-    // A snapshot is being made or replaced: the next tick comes soon.
+    // If a snapshot is being made or replaced, retry on the next tick.
     let Ok(_snapshots) = node.snapshots.try_lock() else { return };
     let dropped = |key: &PartitionKey| {
         tables.contains(&key.tid) || replicas.iter().any(|(removed, _)| removed == key)
@@ -128,7 +126,7 @@ fn confirm(node: &Node) {
         gone.try_for_each(|key| node.remove_snapshots(key))
     });
     if let Err(error) = removed {
-        tracing::error!(%error, "cannot remove the snapshots of dropped replicas; tries again");
+        tracing::error!(%error, "cannot remove the snapshots of dropped replicas; will retry");
         return;
     }
     for tid in tables {
@@ -142,7 +140,7 @@ fn confirm(node: &Node) {
 fn confirm_table(node: &Node, tid: TableId) {
     let _files = node.table_files.lock();
     if let Err(error) = node.files.remove_table(tid) {
-        tracing::error!(%tid, %error, "cannot remove a dropped table; tries again");
+        tracing::error!(%tid, %error, "cannot remove a dropped table; will retry");
         return;
     }
     for mut shard in node.shards() {
@@ -155,7 +153,7 @@ fn confirm_table(node: &Node, tid: TableId) {
     node.report.notify_one();
 }
 
-/// Confirms the removal of some replicas of one table, each with the index of its removal.
+/// Confirms the removal of replicas of one table. Each key is paired with the index of its removal order.
 fn confirm_replicas(node: &Node, replicas: &[(PartitionKey, u64)]) {
     let Some(tid) = replicas.first().map(|(key, _)| key.tid) else { return };
     let _files = node.table_files.lock();
@@ -168,7 +166,7 @@ fn confirm_replicas(node: &Node, replicas: &[(PartitionKey, u64)]) {
         None => node.files.remove_table(tid),
     };
     if let Err(error) = stored {
-        tracing::error!(%tid, %error, "cannot remove dropped replicas; tries again");
+        tracing::error!(%tid, %error, "cannot remove dropped replicas; will retry");
         return;
     }
     for (key, _) in replicas {
@@ -188,15 +186,15 @@ fn confirm_replicas(node: &Node, replicas: &[(PartitionKey, u64)]) {
     node.report.notify_one();
 }
 
-/// Sends pending changes of reports. They go with the next heartbeat, or at once if nothing has changed for a tick: the
-/// figures of a busy tablet are outdated when they arrive, but the last ones should arrive soon.
+/// Triggers an immediate report if changes are pending and nothing has changed for a tick. Otherwise they go with the
+/// next heartbeat: a busy tablet's statistics are stale on arrival anyway, but the final values should arrive promptly.
 fn report(node: &Arc<Node>) {
-    let (mut quiet, mut waits) = (true, false);
+    let (mut quiet, mut has_unreported) = (true, false);
     for mut shard in node.shards() {
         quiet &= !std::mem::take(&mut shard.changed);
-        waits |= !shard.unreported.is_empty();
+        has_unreported |= !shard.unreported.is_empty();
     }
-    if quiet && waits {
+    if quiet && has_unreported {
         node.report.notify_one();
     }
 }
@@ -204,7 +202,7 @@ fn report(node: &Arc<Node>) {
 /// A task that runs once a day, in a certain hour.
 struct Daily {
     hour: u32,
-    /// The day on which it ran last.
+    /// The day of the last run.
     done: Option<chrono::NaiveDate>,
 }
 
@@ -214,7 +212,7 @@ impl Daily {
     }
 }
 
-/// Makes the snapshots that are due and deletes the part of the log that is not needed, until the node stops.
+/// Periodically makes the snapshots that are needed and deletes obsolete log segments, until the node stops.
 pub async fn keep_short(node: Arc<Node>) {
     let mut tried: BTreeMap<PartitionKey, (Offset, Millis)> = BTreeMap::new();
     let mut daily = Daily { hour: node.config.snapshots.hour, done: None };

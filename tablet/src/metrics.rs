@@ -1,4 +1,4 @@
-//! The figures of a tablet for monitoring systems.
+//! The tablet's metrics for monitoring systems.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -11,7 +11,7 @@ use stela_common::metrics::{Histogram, Labels, Text};
 use crate::node::Node;
 use crate::read_latency::NAMES;
 
-/// What is added up over all replicas.
+/// Values aggregated over all replicas.
 #[derive(Default)]
 struct Sums {
     replicas: BTreeMap<&'static str, u64>,
@@ -75,7 +75,7 @@ impl Sums {
 }
 
 impl Node {
-    /// Writes them.
+    /// Appends the tablet's metrics to `text`.
     pub fn metrics(&self, text: &mut Text) {
         text.server("tablet", &self.config.guard);
         let sums = Sums::of(self);
@@ -161,13 +161,13 @@ impl Node {
             text.gauge(&format!("stela_tablet_{name}"), help, value);
         }
         let delays = self.delays.lock().clone();
-        for (name, help, of) in [
+        for (name, help, histogram) in [
             ("sync", "How long syncs of the log took.", self.log.sync_times()),
             ("lock_wait", "Waits for the lock of a shard that another thread held.", sums.waits),
             ("lock_hold", "How long the lock of a shard was held.", sums.holds),
             ("task_delay", "How late the periodic tasks of the tablet ran.", delays),
         ] {
-            text.histogram(&format!("stela_tablet_{name}_seconds"), help, &of);
+            text.histogram(&format!("stela_tablet_{name}_seconds"), help, &histogram);
         }
     }
 }

@@ -10,7 +10,7 @@ use stela_common::log::Position;
 #[derive(Default)]
 pub struct Pins(Arc<Mutex<BTreeMap<u64, Position>>>);
 
-/// Keeps the log from a position on until it is dropped.
+/// A guard that retains the log from a position until it is dropped.
 pub struct Pin {
     pins: Arc<Mutex<BTreeMap<u64, Position>>>,
     id: u64,
@@ -23,7 +23,7 @@ impl Drop for Pin {
 }
 
 impl Pins {
-    /// Keeps the log from a position on until the returned pin is dropped.
+    /// Retains the log from `from` until the returned pin is dropped.
     #[must_use]
     pub fn pin(&self, from: Position) -> Pin {
         let mut pins = self.0.lock();
@@ -32,7 +32,7 @@ impl Pins {
         Pin { pins: self.0.clone(), id }
     }
 
-    /// Locks the pins: none is added or removed meanwhile.
+    /// Locks the pins, so that none can be added or removed.
     pub fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Position>> {
         self.0.lock()
     }

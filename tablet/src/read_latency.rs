@@ -5,7 +5,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use stela_common::metrics::Histogram;
 
-/// A kind of reads.
+/// The kind of a read request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadKind {
     Get,
@@ -16,23 +16,22 @@ pub enum ReadKind {
     Aggregate,
 }
 
-/// How many kinds there are.
 pub(crate) const KINDS: usize = 6;
 
 pub(crate) const NAMES: [&str; KINDS] =
     ["get", "scan", "count", "traverse", "changes", "aggregate"];
 
-/// How long reads took. Each kind has a lock of its own, as reads are short.
+/// Read latency histograms. Each kind has its own lock, because reads are short and contention would matter.
 #[derive(Default)]
 pub struct Reads(pub(crate) [Mutex<Histogram>; KINDS]);
 
 impl Reads {
-    /// Adds reads that took as long each.
+    /// Records `times` reads that each lasted `took`.
     pub(crate) fn add(&self, kind: ReadKind, took: Duration, times: u32) {
         self.0[kind as usize].lock().add_many(took, times);
     }
 
-    /// Adds reads of several kinds, by their numbers, which took as long each.
+    /// Records `counts[kind]` reads of each kind that each lasted `took`.
     pub(crate) fn add_all(&self, counts: [u32; KINDS], took: Duration) {
         for (kind, count) in self.0.iter().zip(counts).filter(|(_, count)| *count > 0) {
             kind.lock().add_many(took, count);

@@ -1,11 +1,11 @@
-//! Frees large structures on a thread of its own: that takes a while, and must not be done under the lock of a shard.
+//! Frees large structures on a dedicated thread, because dropping them is too slow to do under a shard lock.
 
 use std::sync::OnceLock;
 use std::sync::mpsc::{Sender, channel};
 
 type Garbage = Box<dyn Send>;
 
-/// `None`: the thread could not be started.
+/// The channel to the reaper thread, or `None` if the thread could not be started.
 static REAPER: OnceLock<Option<Sender<Garbage>>> = OnceLock::new();
 
 fn start() -> Option<Sender<Garbage>> {
@@ -14,7 +14,7 @@ fn start() -> Option<Sender<Garbage>> {
     thread.spawn(move || garbage.into_iter().for_each(drop)).ok().map(|_| sender)
 }
 
-/// Frees a value, soon and elsewhere.
+/// Drops `value` on the background thread.
 pub fn free(value: impl Send + 'static) {
     if let Some(reaper) = REAPER.get_or_init(start) {
         // If the thread has ended, the value is freed here.

@@ -1,5 +1,6 @@
-//! What released tablets stored is read, and written, alike (`docs/compatibility.md`). Records around the entries:
-//! `stela_common::log`; the index checkpoint: [`checkpoint`](crate::store::checkpoint).
+//! Checks that the files and entries of released tablets are still read and written identically
+//! (`docs/compatibility.md`). Log records are covered in the log's own tests, and the index checkpoint in
+//! [`checkpoint`](crate::store::checkpoint).
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -36,7 +37,7 @@ const FILE: &str = "tablet.txt";
 const NOW: u64 = 1_700_000_000_000;
 const TTL: Ttl = Ttl { kind: TtlKind::AbsOrLat, abs: 60, lat: 3 };
 
-/// What an entry says.
+/// The decoded content of an entry.
 #[derive(Clone, PartialEq, Debug)]
 enum Body {
     Put { summed: bool, now: u64, rows: Vec<Row> },
@@ -48,9 +49,9 @@ enum Body {
     Expiry { parts: Vec<entry::Part> },
 }
 
-/// Its dimensions and its value.
+/// A row's dimensions and value.
 type Row = (Vec<(usize, u64, Vec<u8>)>, Vec<u8>);
-/// Which rows of which index go.
+/// An index, and the rows to delete from it.
 type Part = (usize, Which<'static>);
 
 fn write(body: &Body) -> Vec<u8> {
@@ -92,9 +93,9 @@ fn write(body: &Body) -> Vec<u8> {
 }
 
 fn read(bytes: &[u8]) -> Result<Body, Malformed> {
-    // Keys are borrowed of it for as long as the test runs.
+    // Leak the bytes, because the result borrows keys from them.
     let entry = Entry::parse(Vec::leak(bytes.to_vec()))?;
-    // The cluster removes expired rows by itself, without a request.
+    // Expiry entries belong to no request.
     let id =
         if matches!(entry.content(), Content::Expiry(_)) { (0, 0) } else { (u64::MAX - 1, 300) };
     assert_eq!((entry.session(), entry.seq()), id);
@@ -208,7 +209,8 @@ fn entries() {
     alike(FILE, "Entry", samples, write, read);
 }
 
-/// The entries that requests become while a level is in force: every process that knows the level reads them.
+/// Returns the entries that requests produce while `level` is active. Every process that knows the level must be able
+/// to read them.
 fn requests_at(level: u32) -> Vec<(String, Vec<u8>)> {
     let without_schema = Store::new(Arc::new(table(1)));
     let column = Column { name: "card".into(), kind: ColumnType::Varchar, not_null: false };
@@ -255,7 +257,7 @@ fn the_entries_of_requests() {
     alike::<_, Infallible>(FILE, "Request", samples, Clone::clone, |entry| Ok(entry.to_vec()));
 }
 
-/// What a file holds after `write`, and what `read` finds when it holds that.
+/// Compares the file that `write` produces, and the value that `read` parses, with the released recording.
 fn file<T: PartialEq + std::fmt::Debug>(
     path: &str,
     sample: impl Fn(u32) -> T,
@@ -353,7 +355,7 @@ fn the_files_beside_the_log() {
     alike(FILE, "lost+found", names, |name| name.to_string().into_bytes(), parse);
 }
 
-/// What a partition remembers of its requests at offset 9.
+/// Returns the deduplication state of a partition at offset 9.
 pub(crate) fn requests(level: u32) -> Remembered {
     let mut dedup = Dedup::default();
     if level >= 2 {

@@ -1,10 +1,11 @@
-//! Deletes single copies: replicas that the meta group has removed from their partitions.
+//! Deletes replicas that the meta group has removed from their partitions.
 //!
-//! A copy may have acknowledged rows that nobody else has: its tablet led until another replica was elected uncleanly
-//! (R16). So the copy takes no part from the order on, and stays until the leader has said which entries it has. What it
-//! does not have is saved in `lost+found`, and only then the copy is deleted and the deletion confirmed (R44).
+//! A removed replica may hold acknowledged rows that exist nowhere else, if it was the leader before an unclean
+//! election (R16). It is therefore suspended when the order arrives, and kept until the current leader reports which
+//! entries it has. Entries that the leader lacks are saved in `lost+found`. Only then is the replica deleted and the
+//! deletion confirmed (R44).
 //!
-//! While nobody serves as the leader, nothing is deleted: this may be the only whole copy.
+//! Nothing is deleted while no leader is serving, because this may be the only intact replica.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,13 +26,12 @@ use crate::node::{Elsewhere, Kept, Node, discard};
 use crate::told::Removal;
 
 const CONNECT: Duration = Duration::from_millis(500);
-/// The time for an answer of the leader.
+/// The timeout for the leader's reply.
 const ANSWER: Duration = Duration::from_secs(2);
-/// The time until a copy that cannot be deleted yet is tried again.
+/// The delay before a blocked deletion is retried.
 const AGAIN: Duration = Duration::from_millis(500);
-/// How many copies are worked on at a time.
 const AT_ONCE: usize = 8;
-/// The reason why a copy is not deleted yet is logged again after this.
+/// How often the reason for a blocked deletion is logged.
 const SAYS: Duration = Duration::from_secs(60);
 
 /// The reason why a removed replica cannot be deleted yet.
@@ -51,9 +51,9 @@ enum RemovalError {
     Task(#[from] tokio::task::JoinError),
 }
 
-/// An order to delete a copy. The partition gets no new replica here before this is confirmed, so the one that is here
-/// is meant. An order that is older than the last one received was refused before, by the fences. It is repeated when
-/// another replica leads.
+/// Handles an order to delete a replica. The order always refers to the local replica, because the partition gets no
+/// new one here before the deletion is confirmed, and the fences reject stale orders. The order is resent when the
+/// leader changes.
 pub fn ordered(node: &Node, removal: Removal) {
     let key = removal.key;
     {
@@ -65,7 +65,7 @@ pub fn ordered(node: &Node, removal: Removal) {
         }
         control.removed.remove(&key);
     }
-    let leaves = node.act(key, |section| {
+    let is_deferred = node.act(key, |section| {
         match section.shard.last(key) {
             None => return false,
             Some(Offset(0)) => {
@@ -79,20 +79,20 @@ pub fn ordered(node: &Node, removal: Removal) {
         }
         true
     });
-    if leaves {
+    if is_deferred {
         node.leaving.notify_one();
     } else {
         node.control().removing.insert(key, removal.index);
     }
 }
 
-/// Deletes copies as ordered, until the node stops.
+/// Carries out pending replica deletions until the node stops.
 pub async fn run(node: Arc<Node>) {
-    let mut said: BTreeMap<PartitionKey, Millis> = BTreeMap::new();
+    let mut last_warned: BTreeMap<PartitionKey, Millis> = BTreeMap::new();
     loop {
         let leaving: Vec<Removal> =
             node.shards().flat_map(|s| s.leaving.values().copied().collect::<Vec<_>>()).collect();
-        said.retain(|key, _| leaving.iter().any(|removal| removal.key == *key));
+        last_warned.retain(|key, _| leaving.iter().any(|removal| removal.key == *key));
         let idle = leaving.is_empty();
         let tried = futures::stream::iter(leaving)
             .map(|removal| {
@@ -107,9 +107,9 @@ pub async fn run(node: Arc<Node>) {
         };
         for (key, why) in tried.into_iter().filter_map(|(key, done)| Some((key, done.err()?))) {
             let now = Millis::now();
-            if said.get(&key).is_none_or(|at| now.since(*at) > SAYS) {
-                said.insert(key, now);
-                tracing::warn!(%key, why = why.to_string(), "a copy that is not a replica any more is not deleted yet; tries again");
+            if last_warned.get(&key).is_none_or(|at| now.since(*at) > SAYS) {
+                last_warned.insert(key, now);
+                tracing::warn!(%key, why = why.to_string(), "cannot delete a removed replica yet; will retry");
             }
         }
         tokio::select! {
@@ -120,17 +120,17 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-/// Deletes one copy if its leader answers, after everything that the leader does not have is saved.
+/// Asks the leader which entries it has, saves the rest, and deletes the replica.
 async fn settle(node: &Arc<Node>, removal: Removal) -> Result<(), RemovalError> {
     let key = removal.key;
-    let there = elsewhere(node, removal).await?;
-    let _one = node.snapshots.lock().await;
+    let leader_log = elsewhere(node, removal).await?;
+    let _snapshot_lock = node.snapshots.lock().await;
     let saving = node.clone();
-    let saved = tokio::task::spawn_blocking(move || saving.set_aside(key, &there)).await;
+    let saved = tokio::task::spawn_blocking(move || saving.set_aside(key, &leader_log)).await;
     let saved = saved??;
     let gone = node.act(key, |section| {
         let shard = &section.shard;
-        // It may be a replica again, or another leader may have been named.
+        // The replica may have been added back, or the order may name a different leader by now.
         let leaves = shard.leaving.get(&key) == Some(&removal) && shard.last(key) == Some(saved);
         if leaves {
             discard(section, key, Kept::Upto(saved));
@@ -143,27 +143,27 @@ async fn settle(node: &Arc<Node>, removal: Removal) -> Result<(), RemovalError> 
     Ok(())
 }
 
-/// The entries that need not be saved, as the leader has them.
+/// Fetches a summary of the leader's log, whose entries need not be saved.
 async fn elsewhere(node: &Node, removal: Removal) -> Result<Elsewhere, RemovalError> {
     let key = removal.key;
     let (last, joined) = {
         let shard = node.shard(key);
         let Some(p) = shard.partitions.get(&key) else {
-            // Which table the copy is of is not known, so the leader cannot be asked.
+            // The table of an orphan is unknown, so the leader cannot be asked.
             return Ok(Elsewhere::default());
         };
         let present = removal.leader.is_some() && p.core.epoch() == removal.epoch;
         (p.last(), p.core.has_joined() && present)
     };
-    let asked: Vec<String> = {
+    let candidates: Vec<String> = {
         let addresses = node.addresses.read();
         let others = addresses.iter().filter(|(id, _)| **id != node.tablet());
         let leader = |id| removal.leader.is_none_or(|leader| leader == id);
         others.filter(|(id, _)| leader(**id)).map(|(_, a)| a.endpoint.clone()).collect()
     };
     let mut why = RemovalError::NoLeader;
-    let mut old = false;
-    for endpoint in asked {
+    let mut leader_is_old_version = false;
+    for endpoint in candidates {
         match ask(node, &endpoint, removal, last).await {
             Ok(reply) if reply.epoch < removal.epoch.0 => {
                 why = RemovalError::StaleLeader { endpoint };
@@ -173,15 +173,16 @@ async fn elsewhere(node: &Node, removal: Removal) -> Result<Elsewhere, RemovalEr
                 return Ok(Elsewhere { epochs, last: Offset(reply.last), ..Elsewhere::default() });
             }
             Err(status) => {
-                old |= status.code() == Code::Unimplemented;
+                leader_is_old_version |= status.code() == Code::Unimplemented;
                 why = RemovalError::Rpc { endpoint, status };
             }
         }
     }
-    if !old {
+    if !leader_is_old_version {
         return Err(why);
     }
-    // A leader of an earlier version cannot say it. It has the whole log of a follower that joined it.
+    // A leader of an earlier version does not support the comparison, but it has the entire log of any follower that
+    // joined it.
     let common = if joined { last } else { Offset(0) };
     Ok(Elsewhere { common, ..Elsewhere::default() })
 }
@@ -192,9 +193,9 @@ async fn ask(
     removal: Removal,
     last: Offset,
 ) -> Result<pb::CompareReply, Status> {
-    let away = |e: tonic::transport::Error| Status::unavailable(e.to_string());
-    let address = Endpoint::from_shared(format!("http://{endpoint}")).map_err(away)?;
-    let channel = secure::connect(&address.connect_timeout(CONNECT)).await.map_err(away)?;
+    let unavailable = |e: tonic::transport::Error| Status::unavailable(e.to_string());
+    let address = Endpoint::from_shared(format!("http://{endpoint}")).map_err(unavailable)?;
+    let channel = secure::connect(&address.connect_timeout(CONNECT)).await.map_err(unavailable)?;
     let mut request = tonic::Request::new(pb::CompareRequest {
         cluster: node.config.cluster.clone(),
         tid: removal.key.tid.0,
@@ -209,10 +210,10 @@ async fn ask(
         .into_inner())
 }
 
-/// Says which entries the leader of a partition has.
+/// Handles a `Compare` request by reporting which entries this leader has.
 ///
 /// # Errors
-/// This tablet does not serve as its leader, or does not know yet that all members of its in-sync set have them.
+/// Fails if this tablet is not the serving leader, or if the entries in question are not committed yet.
 pub fn compare(node: &Node, request: &pb::CompareRequest) -> Result<pb::CompareReply, Status> {
     let refuse = |why: String| Err(Status::failed_precondition(why));
     if request.cluster != node.config.cluster {
@@ -225,7 +226,7 @@ pub fn compare(node: &Node, request: &pb::CompareRequest) -> Result<pb::CompareR
         return refuse(format!("partition {key} is not here"));
     };
     if !p.health.is_whole() {
-        return refuse(format!("its copy of partition {key}, which leads, is damaged"));
+        return refuse(format!("the leader's replica of partition {key} is damaged"));
     }
     if !p.core.serving() || p.health.is_suspended() {
         return refuse(format!("it does not serve as the leader of partition {key}"));
@@ -233,7 +234,7 @@ pub fn compare(node: &Node, request: &pb::CompareRequest) -> Result<pb::CompareR
     let commit = p.core.commit();
     if commit < p.last().min(Offset(request.last)) {
         return Err(Status::unavailable(format!(
-            "the last writes of partition {key} are under way"
+            "the last writes of partition {key} are not committed yet"
         )));
     }
     let history = starts(&p.entries.epochs);

@@ -5,16 +5,16 @@ use stela_types::ids::{Offset, PartitionKey};
 
 use crate::node::{Node, Shard};
 
-/// The most reports in one heartbeat, of some 60 bytes each; the others go with the next ones.
+/// The maximum number of reports, of about 60 bytes each, in one heartbeat. The rest go with later heartbeats.
 const REPORTS: usize = 16_384;
 
-/// The replicas on disk, for registration.
+/// Lists the replicas on disk, for registration.
 #[must_use]
 pub fn inventory(node: &Node) -> Vec<pb::Inventory> {
     node.shards().flat_map(|shard| shard.inventory()).collect()
 }
 
-/// The reports that have changed, at most as many as one heartbeat can carry.
+/// Takes the reports that have changed, up to the limit of one heartbeat.
 #[must_use]
 pub fn changed(node: &Node) -> Vec<pb::ReplicaReport> {
     let mut reports = Vec::new();
@@ -49,7 +49,7 @@ impl Shard {
             .collect()
     }
 
-    /// Forgets what was reported: a new nameserver has no reports yet.
+    /// Marks all replicas as unreported, because a new nameserver has no reports yet.
     pub fn forget_reports(&mut self) {
         let keys: Vec<PartitionKey> = self.partitions.keys().copied().collect();
         for key in keys {
@@ -60,23 +60,23 @@ impl Shard {
         }
     }
 
-    /// At most that many reports that have changed.
-    fn reports(&mut self, most: usize) -> Vec<pb::ReplicaReport> {
+    /// Takes up to `limit` changed reports.
+    fn reports(&mut self, limit: usize) -> Vec<pb::ReplicaReport> {
         let mut reports = Vec::new();
-        let later = self.unreported.split_off(self.unreported.len().min(most));
+        let later = self.unreported.split_off(self.unreported.len().min(limit));
         for key in std::mem::replace(&mut self.unreported, later) {
             let Some(p) = self.partitions.get_mut(&key) else { continue };
             p.reported.changed = false;
             let last = p.last();
-            // While its log refuses writes it can store no epoch (R2). It is reported as if it were damaged, or it
-            // would be elected again and again.
+            // While its log rejects writes, a replica cannot store a new epoch (R2). It is reported as quarantined,
+            // because it would otherwise be elected again and again.
             let quarantined = p.health.quarantine().is_some() || p.health.is_suspended();
             let serving = p.core.serving() && !p.health.is_suspended();
             let start = p
                 .served
                 .filter(|(epoch, _)| serving && *epoch == p.core.epoch())
                 .map(|(_, start)| start.0);
-            // Where the leader's word is enough more is readable than is committed (R34).
+            // With `ack=leader`, more may be applied than is committed (R34).
             let committed = p.applied.min(p.core.commit()).max(p.store.base());
             let commit = if p.health.is_whole() { committed } else { Offset(0) };
             let report = pb::ReplicaReport {

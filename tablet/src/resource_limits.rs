@@ -1,15 +1,15 @@
-//! Limits of memory and disk.
+//! Enforces the memory and disk limits.
 //!
 //! `max_memory_mb` limits the indexes, by default to half of the memory that the process may use. Values are pages of
 //! mapped files, which the kernel reclaims when it needs memory.
 //!
 //! **Invariants**
-//! * While the indexes are above the limit, puts are refused ([`Code::MemoryFull`]). Reads, deletions and the removal of
-//!   expired rows go on, so the tablet recovers by itself.
-//! * While less disk space than `disk_reserve_mb` is free, puts are refused, too ([`Code::DiskFull`]). The rest is for
-//!   snapshots, which shorten the log, and for what must not fail.
-//! * While the files are larger than the memory that is left for them, a read may wait for the disk. Such reads run on
-//!   threads of their own, so that no other request waits behind them.
+//! * While the indexes exceed the limit, puts are rejected ([`Code::MemoryFull`]). Reads, deletions and expiry
+//!   continue, so the tablet can recover automatically.
+//! * While less than `disk_reserve_mb` is free, puts are rejected too ([`Code::DiskFull`]). The reserve is for
+//!   snapshots, which shorten the log, and for writes that must not fail.
+//! * While the data files exceed the memory left for the page cache, a read may block on the disk. Such reads run on
+//!   separate threads, so that they delay no other request.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,17 +21,16 @@ use stela_types::code::{Code, Refusal};
 
 use crate::node::Node;
 
-/// The interval of the checks.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// Bytes that the indexes may take if `max_memory_mb` is not given: half of what the process may use. The other half is
-/// for a snapshot in the making, which needs the index of its partition a second time, and for the page cache.
+/// Returns the default index memory limit in bytes: half of what the process may use. The other half is for the page
+/// cache and for a running snapshot, which needs a second copy of its partition's index.
 #[must_use]
 pub fn default_max_memory() -> u64 {
     available() / 2
 }
 
-/// Bytes that this process may use: the memory of the machine, or the smallest limit of its control groups.
+/// Returns the bytes that this process may use: the machine's memory, or its smallest cgroup limit.
 fn available() -> u64 {
     let read = |path: &Path| fs::read_to_string(path).ok();
     let total = read(Path::new("/proc/meminfo")).and_then(|info| total(&info));
@@ -40,22 +39,22 @@ fn available() -> u64 {
     limits.chain(total).min().unwrap_or(u64::MAX)
 }
 
-/// `MemTotal` of `/proc/meminfo`, in bytes.
+/// Parses `MemTotal` from `/proc/meminfo`, in bytes.
 fn total(info: &str) -> Option<u64> {
     let line = info.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib << 10)
 }
 
-/// The files that may limit the memory of a process with this `/proc/self/cgroup`: those of its groups and of all groups
-/// above. In a container, some do not exist, and the top one has the limit of the container.
+/// Returns the files that may hold a memory limit, given the content of `/proc/self/cgroup`: those of the process's
+/// cgroups and all their ancestors. In a container, some do not exist, and the root has the container's limit.
 fn limit_files(own: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for line in own.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else { continue };
         let (tops, file): (&[&str], _) = match controllers {
-            // Version 2, alone or beside version 1.
+            // This is cgroup v2, mounted alone or alongside v1.
             "" => (&["/sys/fs/cgroup", "/sys/fs/cgroup/unified"], "memory.max"),
             _ if controllers.split(',').any(|one| one == "memory") => {
                 (&["/sys/fs/cgroup/memory"], "memory.limit_in_bytes")
@@ -70,7 +69,7 @@ fn limit_files(own: &str) -> Vec<PathBuf> {
     files
 }
 
-/// The limit in such a file. `None`: there is none.
+/// Parses a cgroup limit file. Returns `None` if there is no limit.
 fn limit(text: &str) -> Option<u64> {
     text.trim().parse().ok()
 }
@@ -89,12 +88,17 @@ pub async fn watch(node: Arc<Node>) {
                 free,
                 reserve,
                 short,
-                "disk_reserve_mb: puts are refused, or taken again"
+                "free disk space crossed disk_reserve_mb; puts are rejected while short=true"
             );
         }
         let full = indexes > most;
         if node.full.swap(full, Ordering::Relaxed) != full {
-            tracing::warn!(indexes, most, full, "max_memory_mb: puts are refused, or taken again");
+            tracing::warn!(
+                indexes,
+                most,
+                full,
+                "index memory crossed max_memory_mb; puts are rejected while full=true"
+            );
         }
         let tight = is_tight(&node, indexes, free);
         node.tight.store(tight, Ordering::Relaxed);
@@ -106,7 +110,7 @@ pub async fn watch(node: Arc<Node>) {
     }
 }
 
-/// The most memory that the indexes may take.
+/// Returns the index memory limit in bytes.
 fn most(node: &Node) -> u64 {
     match node.config.max_memory {
         0 => u64::MAX,
@@ -114,7 +118,7 @@ fn most(node: &Node) -> u64 {
     }
 }
 
-/// The bytes of all indexes, and of the files behind them.
+/// Returns the total size of all indexes, and of their data files.
 fn used(node: &Node) -> (u64, u64) {
     let (mut indexes, mut files) = (0, 0);
     for shard in node.shards() {
@@ -126,16 +130,16 @@ fn used(node: &Node) -> (u64, u64) {
     (indexes, files)
 }
 
-/// Whether a tablet with that much memory in use and disk space free lacks one of them soon.
+/// Returns whether the given index memory or free disk space is close to its limit.
 fn is_tight(node: &Node, indexes: u64, free: u64) -> bool {
     let (reserve, most) = (node.config.disk_reserve, most(node));
     free < reserve.saturating_add(reserve / 4) || indexes > most - most / 10
 }
 
-/// Refuses what would leave too little memory or disk space to others.
+/// Checks that the tablet can take `memory` and `disk` more bytes without getting close to its limits.
 ///
 /// # Errors
-/// There is no room for so many bytes.
+/// Returns `DiskFull` if either resource is insufficient.
 pub fn room(node: &Node, memory: u64, disk: u64) -> Result<(), Refusal> {
     let free = fs::free_bytes(node.files.log_dir()).unwrap_or_default().available;
     let fits = memory < available() / 2 && disk < free;

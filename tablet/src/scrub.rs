@@ -1,14 +1,14 @@
-//! The scrub: reads all data periodically, so that corruption is found while there are other copies.
+//! The scrubber periodically reads all data, so that corruption is found while intact replicas still exist.
 //!
-//! It reads the log, and then one copy after the other: the chunks of its snapshot and its entries, a MiB at a time, with
-//! pauses that spread a pass over the configured time. Then it reads the other files.
+//! A pass reads the log, then each replica's snapshot and entries, and finally the other files. It reads 1 MiB at a
+//! time, with pauses that spread the pass over the configured period.
 //!
 //! **Invariants**
-//! * The log and the snapshots are read from the disk, since the page cache may still have what the disk has lost. The
-//!   entries of a copy are then read as everybody sees them.
-//! * A copy is quarantined only if the damage is in the copy as it is now: snapshots are replaced, and log entries
-//!   deleted, while they are read.
-//! * Damaged data is neither changed nor removed, so that it can be examined.
+//! * The log and the snapshots are read from disk, because the page cache may still hold data that the disk has lost. A
+//!   replica's entries are then read through the normal read path.
+//! * A replica is quarantined only if the corruption affects its current state, since snapshots are replaced and log
+//!   entries deleted during a pass.
+//! * Corrupt data is neither modified nor removed, so that it can be examined.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -35,11 +35,11 @@ struct Pass {
     damaged: u64,
 }
 
-/// Reads all data again and again, each pass in the configured time, until the node stops.
+/// Runs one scrub pass per configured period, until the node stops.
 pub async fn scrub(node: Arc<Node>) {
     let time = node.config.scrub;
     loop {
-        let begun = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         let sizes = |shard: Locked<'_>| -> Vec<u64> {
             shard.partitions.values().map(|p| p.store.disk()).collect()
         };
@@ -64,15 +64,16 @@ pub async fn scrub(node: Arc<Node>) {
             tracing::error!(%error, "a file cannot be read any more");
         }
         tracing::info!(bytes = pass.bytes, damaged = pass.damaged, "the scrub has read all data");
-        if pause_until(&node, begun + time).await.is_break() {
+        if pause_until(&node, started + time).await.is_break() {
             return;
         }
     }
 }
 
-/// The pause after each step, so that copies of these sizes are read in that time. Each takes at least two steps.
-fn pause(time: Duration, copies: impl Iterator<Item = u64>) -> Duration {
-    let steps: u64 = copies.map(|bytes| bytes / STEP as u64 + 2).sum();
+/// Returns the pause between steps that spreads replicas of the given sizes over `time`. Each replica takes at least
+/// two steps.
+fn pause(time: Duration, sizes: impl Iterator<Item = u64>) -> Duration {
+    let steps: u64 = sizes.map(|bytes| bytes / STEP as u64 + 2).sum();
     time / u32::try_from(steps.max(1)).unwrap_or(u32::MAX)
 }
 
@@ -83,7 +84,7 @@ async fn pause_until(node: &Node, until: tokio::time::Instant) -> ControlFlow<()
     }
 }
 
-/// Runs one step on a thread that may wait for a disk; then the pause.
+/// Runs one step on a blocking thread, and then pauses.
 async fn step<R: Send + 'static>(
     node: &Node,
     pause: Duration,
@@ -97,7 +98,7 @@ async fn step<R: Send + 'static>(
     }
 }
 
-/// Verifies the log as the disk has it.
+/// Verifies the log by reading it from disk.
 async fn of_log(node: &Arc<Node>, pause: Duration, pass: &mut Pass) -> ControlFlow<()> {
     let (mut next, end) = (node.log.start(), node.log.synced());
     while next < end {
@@ -114,7 +115,7 @@ async fn of_log(node: &Arc<Node>, pause: Duration, pass: &mut Pass) -> ControlFl
         for (at, key) in read.lost {
             pass.damaged += 1;
             let why = format!("the disk has lost the record at {at} of the log");
-            // Records before the place from which its copy is loaded are not read any more.
+            // Records before the replica's replay position are never read again.
             damaged(node, key, why, |p| p.needs().is_some_and(|from| from <= at));
         }
     }
@@ -161,7 +162,7 @@ async fn of_copy(
             Err(None) => break,
             Err(Some((at, why))) => {
                 pass.damaged += 1;
-                // Entries that are in a newer snapshot by now are not read any more.
+                // Entries that a newer snapshot covers by now are never read again.
                 damaged(node, key, why, |p| p.rebuilt == rebuilt && at > p.store.base());
                 break;
             }
@@ -170,8 +171,8 @@ async fn of_copy(
     ControlFlow::Continue(())
 }
 
-/// Verifies entries from an offset on. Returns the last one and their bytes; `None`: the copy, or these entries, are
-/// gone.
+/// Verifies one step of entries starting at `from`. Returns the last offset and the bytes read, or `Err(None)` if the
+/// replica or these entries are gone.
 fn entries(
     node: &Node,
     key: PartitionKey,
@@ -203,10 +204,15 @@ fn entries(
     Ok((last, bytes))
 }
 
-/// Quarantines the copy, if it is still the one that was read.
-fn damaged(node: &Node, key: PartitionKey, why: String, still: impl Fn(&LocalReplica) -> bool) {
+/// Quarantines the replica if `is_affected` confirms that the corruption concerns its current state.
+fn damaged(
+    node: &Node,
+    key: PartitionKey,
+    why: String,
+    is_affected: impl Fn(&LocalReplica) -> bool,
+) {
     node.act(key, |section| {
-        let here = |p: &&LocalReplica| p.health.is_whole() && still(p);
+        let here = |p: &&LocalReplica| p.health.is_whole() && is_affected(p);
         if section.shard.partitions.get(&key).filter(here).is_some() {
             quarantine(section, key, format!("found by the scrub: {why}"));
         }
@@ -217,7 +223,8 @@ fn damaged(node: &Node, key: PartitionKey, why: String, still: impl Fn(&LocalRep
 mod tests {
     use super::*;
 
-    /// The pause once depended on the bytes alone: with a thousand small copies a pass took a thousand times too long.
+    /// Regression test: the pause depended only on the bytes, so a pass over a thousand small replicas took a thousand
+    /// times too long.
     #[test]
     fn many_small_copies_are_read_in_the_time_of_a_pass() {
         let week = Duration::from_secs(7 * 24 * 3600);

@@ -1,7 +1,7 @@
 //! Starts and stops a tablet.
 //!
-//! The port, the directory, its identity and the nameservers' cluster are checked first. Nothing on disk is changed
-//! until all of them are right.
+//! The port, the directory, its identity and the nameservers' cluster name are checked first. Nothing on disk is
+//! changed until all checks pass.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -63,12 +63,12 @@ pub fn run<'a>(
     run_on(Disk::real(), config, stop, ready)
 }
 
-/// A tablet that runs. It is a type without parameters, so that the whole tablet is compiled in this crate, and not again
-/// in each one that starts it.
+/// The future of a running tablet. It is boxed so that the tablet is compiled once in this crate, rather than in every
+/// crate that starts one.
 pub type Running<'a> = BoxFuture<'a, Result<(), StartError>>;
 type Ready<'a> = Box<dyn FnOnce(SocketAddr) + Send + 'a>;
 
-/// Runs a tablet on a disk that may record and fail, for tests.
+/// Runs a tablet on the given disk, which tests use to record operations and inject faults.
 ///
 /// # Errors
 /// [`StartError`].
@@ -91,12 +91,12 @@ async fn run_all(
     stop: CancellationToken,
     ready: Ready<'_>,
 ) -> Result<(), StartError> {
-    let refused = |source| StartError::Listen { endpoint: config.listen().to_owned(), source };
+    let listen_error = |source| StartError::Listen { endpoint: config.listen().to_owned(), source };
     let listener = tokio::select! {
         () = stop.cancelled() => return Ok(()),
-        listener = listen::bind(config.listen()) => listener.map_err(refused)?,
+        listener = listen::bind(config.listen()) => listener.map_err(listen_error)?,
     };
-    let address = listener.local_addr().map_err(refused)?;
+    let address = listener.local_addr().map_err(listen_error)?;
 
     let directory = |why: String| StartError::Directory { dir: config.dir.clone(), why };
     let files = Files::new(disk.clone(), config.dir.clone());
@@ -114,8 +114,7 @@ async fn run_all(
     let names = names.chain([config.endpoint.clone(), config.listen().to_owned()]);
     config.guard.browsers.are_told(&names.collect::<Vec<_>>());
     let lock = || fs::lock_dir(&config.dir);
-    // A directory that has been locked before is locked now; a new one only after a nameserver of the cluster has
-    // answered.
+    // Lock an existing directory now. A new one is locked only after a nameserver of the cluster has answered.
     let early = if fs::exists(config.dir.join("LOCK")) { Some(lock()?) } else { None };
     if identity.is_some() {
         refused_by(&config).await?;
@@ -148,7 +147,7 @@ async fn run_all(
     }
 
     let endpoint = config.endpoint.clone();
-    // Also stops a snapshot that is being made.
+    // Cancelling on return also aborts a running snapshot.
     let _stopped = stop.clone().drop_guard();
     let (node, pending) = open(config, disk, files, stop.clone())?;
     let loading = tokio::task::spawn_blocking({
@@ -157,7 +156,7 @@ async fn run_all(
     });
     let outcome = serve(&node, listener, address, ready).await;
     stop.cancel();
-    // Loading has stopped or ended. A panic there has ended the process.
+    // Wait for loading to stop. A panic in that task has already exited the process.
     let _ = loading.await;
     let closing = tokio::task::spawn_blocking(move || close(&node));
     let _ = closing.await;
@@ -173,12 +172,12 @@ pub(crate) fn close(node: &Node) {
         tracing::error!(error = %e, "the log was not closed cleanly");
         return;
     }
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     match node.write_checkpoint() {
         Ok(Some(rows)) => {
             tracing::info!(
                 rows,
-                ms = begun.elapsed().as_millis(),
+                ms = started.elapsed().as_millis(),
                 "the indexes are stored for the next start"
             );
         }
@@ -189,9 +188,9 @@ pub(crate) fn close(node: &Node) {
     }
 }
 
-/// The format level from which on a tablet may have another address than before.
+/// The first format level at which a tablet may change its address.
 const MOVES: Level = Level(2);
-/// The format level from which on a tablet remembers where its log ended (R14).
+/// The first format level at which a tablet records where its log ended (R14).
 const LOG_END: Level = Level(3);
 
 fn check_identity(config: &Config, identity: Option<&Identity>) -> Result<(), StartError> {
@@ -222,8 +221,8 @@ pub(crate) fn open(
         |e: io::Error| StartError::Directory { dir: config.dir.clone(), why: e.to_string() };
     let options = log::Options { segment_bytes: config.segment_bytes, ..Default::default() };
     let (log, recovery) = Log::open(disk, &files.log_dir(), options, |e| {
-        // What a failed sync leaves in the page cache may differ from the disk: nothing may be acknowledged any more.
-        tracing::error!(error = %e, "a sync of the log failed: the tablet ends");
+        // After a failed sync, the page cache may differ from the disk, so nothing may be acknowledged any more.
+        tracing::error!(error = %e, "a sync of the log failed; the tablet exits");
         std::process::exit(74);
     })?;
     for damage in &recovery.damage {
@@ -264,10 +263,10 @@ pub(crate) fn open(
     }
     let orphans = loaded.into_iter().filter(|(_, l)| !l.purged);
     for (key, orphan) in orphans {
-        tracing::warn!(%key, "a copy of an unknown partition is kept and not served");
+        tracing::warn!(%key, "found a replica of an unknown partition; it is kept and not served");
         node.shard(key).orphans.insert(key, orphan);
     }
-    // Copies that are whole do not need the other snapshots that a crash has left.
+    // Intact replicas do not need the extra snapshots that a crash left behind.
     node.keys().into_iter().for_each(|key| node.retire(key));
     Ok((node, pending))
 }
@@ -308,7 +307,7 @@ async fn serve(
     let (links, opened) = mpsc::unbounded_channel();
     stela_common::http::attach(&mut routes, calls, guard.clone());
     let server = Server::builder()
-        // Operators' tools post JSON to this port. The first bytes of a connection tell its protocol.
+        // Operator tools post JSON to this port. The first bytes of a connection identify its protocol.
         .accept_http1(true)
         .initial_stream_window_size(4 << 20)
         .initial_connection_window_size(8 << 20)
@@ -341,13 +340,13 @@ async fn serve(
         tasks.spawn(scrub::scrub(node.clone()));
     }
     let mut server = std::pin::pin!(server);
-    // Heartbeats do not wait for work on data.
+    // Heartbeats get their own thread, so that data work cannot delay them.
     let heartbeat = on_own_thread("heartbeat", heartbeat::run(node.clone(), registered));
     let mut heartbeat = std::pin::pin!(heartbeat.fuse());
     let mut ready = Some(ready);
     let ended = loop {
         tokio::select! {
-            // Does not wait for streams that clients keep open: acknowledged writes are in the log.
+            // Do not wait for clients to close their streams; acknowledged writes are already in the log.
             () = node.stop.cancelled() => break Ok(()),
             ended = &mut server => break ended.map_err(|e| Ended::Serve(e.to_string())),
             ended = &mut heartbeat => match ended {
@@ -363,14 +362,14 @@ async fn serve(
                 if node.stop.is_cancelled() {
                     break Ok(());
                 }
-                // None of them ends by itself. Without one of them the tablet must not continue.
+                // These tasks never exit on their own, and the tablet must not run without any of them.
                 break Err(Ended::Serve(format!("a task of the tablet ended: {ended:?}")));
             }
         }
     };
     node.stop.cancel();
     if !heartbeat.is_terminated() {
-        // It may be changing files of the directory, which is closed next.
+        // Wait for the heartbeat task, which may be writing to the directory that is closed next.
         let _ = heartbeat.await;
     }
     ended
@@ -379,7 +378,7 @@ async fn serve(
 /// Runs a future on a thread with a runtime of its own.
 ///
 /// # Errors
-/// The thread or its runtime could not be started, or it has ended by a panic.
+/// Fails if the thread or its runtime cannot be started, or if the future panics.
 async fn on_own_thread<T: Send + 'static>(
     name: &str,
     future: impl Future<Output = T> + Send + 'static,
@@ -387,14 +386,15 @@ async fn on_own_thread<T: Send + 'static>(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (sender, ended) = oneshot::channel();
     std::thread::Builder::new().name(name.into()).spawn(move || {
-        // The receiver is gone if the tablet ends with an error.
+        // The receiver is gone if the tablet has exited with an error.
         let _ = sender.send(runtime.block_on(future));
         runtime.shutdown_background();
     })?;
     ended.await.map_err(io::Error::other)
 }
 
-/// Tells the cores of a shard about finished syncs. This is not done on the sync thread, which would wait for its lock.
+/// Notifies the cores of a shard about completed syncs. The sync thread does not do this itself, because it would block
+/// on the shard lock.
 pub(crate) async fn tell_synced(node: Arc<Node>, at: usize) {
     let mut end = node.log.watch_synced();
     loop {

@@ -1,28 +1,28 @@
-//! The time of the cluster, by which rows expire.
+//! The cluster time, which determines when rows expire.
 //!
-//! The leading nameserver sends it with every heartbeat, and the steady clock counts on from there. So a wrong wall clock
-//! of this machine hides and removes no rows.
+//! The nameserver leader sends it with every heartbeat, and the monotonic clock advances it in between. An incorrect
+//! local wall clock therefore neither hides nor removes rows.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use stela_common::clock::{Millis, wall_ms};
 
-/// The time of the cluster, as far as this tablet knows it.
+/// This tablet's estimate of the cluster time.
 #[derive(Debug, Default)]
 pub struct ClusterTime(
-    /// How far it is ahead of the steady clock, in ms; 0: unknown.
+    /// The offset from the monotonic clock in milliseconds, or 0 if unknown.
     AtomicI64,
 );
 
 impl ClusterTime {
-    /// The nameserver sent it, in ms since 1970.
+    /// Adopts a time received from the nameserver, in Unix milliseconds. 0 is ignored.
     pub fn learn(&self, time: u64) {
         if time != 0 {
             self.0.store(time.wrapping_sub(Millis::now().0).cast_signed(), Ordering::Relaxed);
         }
     }
 
-    /// The current time, in ms since 1970; that of this machine until a nameserver has sent another.
+    /// Returns the cluster time in Unix milliseconds, or the local wall clock until a nameserver has sent one.
     #[must_use]
     pub fn now(&self) -> u64 {
         match self.0.load(Ordering::Relaxed) {

@@ -1,8 +1,8 @@
-//! The nameserver's messages, validated before anything of them is carried out.
+//! Validates and decodes nameserver messages before any part of them is applied.
 //!
 //! **Invariants**
-//! * A partition comes with the definition of its table. Nameservers of the first version send it with each partition,
-//!   newer ones once on a stream.
+//! * Every partition view comes with its table definition. Nameservers of the first version send it with each
+//!   partition, and newer ones once per stream.
 //! * The partitions of a table share one definition in memory.
 
 use std::collections::BTreeMap;
@@ -40,13 +40,13 @@ pub struct DrainOrder {
 /// The validated content of a message.
 #[derive(Default)]
 pub struct Told {
-    /// Definitions of tables, which apply to all their replicas here.
+    /// Table definitions, which apply to all local replicas of each table.
     pub tables: Vec<Arc<Table>>,
     /// Partitions with their tables.
     pub views: Vec<(Arc<Table>, View)>,
     /// Dropped tables.
     pub drops: Vec<DropOrder>,
-    /// Single replicas to remove from here.
+    /// Single replicas to remove from this tablet.
     pub removals: Vec<Removal>,
     /// The addresses of tablets.
     pub addresses: Vec<(TabletId, Address)>,
@@ -54,36 +54,36 @@ pub struct Told {
     pub drains: Vec<DrainOrder>,
 }
 
-/// An order to delete the copy of one partition, which is no replica any more (R20).
+/// An order to delete the local replica of one partition, after its removal from the replica set (R20).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Removal {
     /// The partition.
     pub key: PartitionKey,
-    /// The Raft index of the creation of its table.
+    /// The Raft index at which the table was created.
     pub created: u64,
     /// The Raft index of the removal.
     pub index: u64,
-    /// The leader of the partition; `None`: a nameserver of an earlier version does not say it.
+    /// The partition's leader, or `None` if an older nameserver omitted it.
     pub leader: Option<TabletId>,
-    /// The epoch in which it leads.
+    /// The leader's epoch.
     pub epoch: Epoch,
 }
 
-/// The definitions of tables that were received on one stream.
+/// The table definitions received on one stream.
 #[derive(Default)]
 pub struct Definitions(BTreeMap<TableId, Arc<Table>>);
 
 impl Definitions {
-    /// Validates a message.
+    /// Validates and decodes a message, caching its table definitions.
     ///
     /// # Errors
-    /// A field is missing or out of range, or the definition of a table came neither with its partition nor before.
+    /// Fails if a field is missing or out of range, or if a partition's table definition has not been received.
     pub fn read(&mut self, down: &pb::HeartbeatDown) -> Result<Told, Malformed> {
-        let mut told = Told::default();
+        let mut update = Told::default();
         for table in &down.tables {
             let table = Arc::new(Table::try_from(table)?);
             self.0.insert(table.tid, table.clone());
-            told.tables.push(table);
+            update.tables.push(table);
         }
         let mut last = None;
         for view in &down.views {
@@ -94,16 +94,17 @@ impl Definitions {
                 None => self.0.get(&partition.key.tid).cloned(),
             };
             let table = table.filter(|t| t.tid == partition.key.tid);
-            told.views.push((table.ok_or(Malformed("view.table"))?, partition));
+            update.views.push((table.ok_or(Malformed("view.table"))?, partition));
         }
         for d in &down.drops {
             match d.pid {
                 None => {
                     self.0.remove(&TableId(d.tid));
-                    told.drops
+                    update
+                        .drops
                         .push(DropOrder { tid: TableId(d.tid), created_index: d.created_index });
                 }
-                Some(pid) => told.removals.push(Removal {
+                Some(pid) => update.removals.push(Removal {
                     key: PartitionKey::new(d.tid, pid),
                     created: d.created_index,
                     index: d.removal,
@@ -112,22 +113,22 @@ impl Definitions {
                 }),
             }
         }
-        told.addresses.extend(down.tablets.iter().map(|t| {
+        update.addresses.extend(down.tablets.iter().map(|t| {
             (
                 TabletId(t.id),
                 Address { endpoint: t.endpoint.clone(), incarnation: Incarnation(t.incarnation) },
             )
         }));
-        told.drains.extend(down.drains.iter().map(|d| DrainOrder {
+        update.drains.extend(down.drains.iter().map(|d| DrainOrder {
             key: PartitionKey::new(d.tid, d.pid),
             epoch: Epoch(d.epoch),
             timeout: Duration::from_millis(u64::from(d.deadline_ms)),
         }));
-        Ok(told)
+        Ok(update)
     }
 }
 
-/// The definition that comes with a partition; mostly it is that of the partition before.
+/// Decodes the definition sent with a partition, reusing the previous one if it is equal.
 fn repeated<'a>(
     last: &mut Option<(&'a common::Table, Arc<Table>)>,
     table: &'a common::Table,

@@ -1,5 +1,6 @@
-//! Threads for reads that examine many rows. They have a lower priority than those that serve puts and gets, and
-//! can pause while the tablet is written to: a write wakes several threads in turn, and each may have to wait for a processor.
+//! Worker threads for reads that examine many rows. They run at a lower priority than the threads that serve puts and
+//! gets, and can pause while the tablet takes writes, because a write wakes several threads in sequence and each may
+//! have to wait for a core.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -9,23 +10,23 @@ use stela_common::log::Position;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// How much lower their priority is. On a busy machine they still get a tenth of a processor.
+/// The workers' niceness. On a busy machine they still get a tenth of a core.
 const NICER_BY: i32 = 10;
 
-/// For how long after a write more are expected.
+/// How long after a write further writes are expected.
 const WRITES_EXPECTED: Duration = Duration::from_millis(50);
-/// Beside writes, work is followed by a pause that is so many times as long, up to a limit.
+/// While there are writes, work is followed by a pause this many times as long, up to a limit.
 const PAUSE_FACTOR: u32 = 8;
 const LONGEST_PAUSE: Duration = Duration::from_millis(5);
 
-/// One turn for each processor.
+/// One permit per core.
 static TURNS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from)));
 
-/// Only its pool of threads is used. They begin when they are needed, and end when they are idle.
+/// A runtime used only for its blocking pool, whose threads start on demand and exit when idle.
 static POOL: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     let lower = || {
-        // Only Linux has a priority for each thread. Without one, the read is answered all the same.
+        // Only Linux has per-thread priorities. Elsewhere the read runs at normal priority.
         if cfg!(target_os = "linux") {
             let _ = rustix::process::nice(NICER_BY);
         }
@@ -33,44 +34,44 @@ static POOL: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     Builder::new_current_thread().thread_name("questions").on_thread_start(lower).build().ok()
 });
 
-/// The right to use one of the threads. Rows are found only with it, so that waiting reads hold none.
+/// A permit to use a worker thread. Rows are located only after acquiring it, so that queued reads hold no rows.
 pub(crate) struct Turn {
     _permit: Option<SemaphorePermit<'static>>,
 }
 
 impl Turn {
-    /// Waits for a turn. They are given in the order in which they were asked for.
+    /// Waits for a permit. Permits are granted in FIFO order.
     pub(crate) async fn next() -> Self {
         Self { _permit: TURNS.acquire().await.ok() }
     }
 
-    /// Runs `work`. The turn lasts until that has ended, also if nobody waits for it any more.
+    /// Runs `work` on a worker. The permit is held until it finishes, even if the caller stops waiting.
     pub(crate) fn run<T: Send + 'static>(
         self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> tokio::task::JoinHandle<T> {
         let pool = POOL.as_ref().map_or_else(Handle::current, |pool| pool.handle().clone());
         pool.spawn_blocking(move || {
-            let _turn = self;
+            let _permit = self;
             work()
         })
     }
 }
 
-/// Does work on a worker, and leaves the processor to writes afterwards.
+/// Runs `work`, then sleeps to leave the core to writes.
 pub(crate) fn with_pause<T>(work: impl FnOnce() -> T) -> T {
-    let begun = Instant::now();
+    let started = Instant::now();
     let done = work();
-    std::thread::sleep((begun.elapsed() * PAUSE_FACTOR).min(LONGEST_PAUSE));
+    std::thread::sleep((started.elapsed() * PAUSE_FACTOR).min(LONGEST_PAUSE));
     done
 }
 
-/// Tells by the growth of the log whether the tablet is being written to, at no cost for the writes.
+/// Detects ongoing writes from the growth of the log, at no cost to the write path.
 #[derive(Default)]
 pub(crate) struct RecentWrites(Mutex<Option<(Position, Instant)>>);
 
 impl RecentWrites {
-    /// Whether more writes are expected, if the log ends there now.
+    /// Returns whether more writes are expected, given the current end of the log.
     pub(crate) fn are_expected(&self, end: Position, now: Instant) -> bool {
         let mut seen = self.0.lock();
         seen.take_if(|(known, _)| *known != end);

@@ -1,8 +1,8 @@
-//! The write path: all writes that have arrived are checked, written to the log and sent to the followers as one batch.
+//! The write path: all queued writes are validated, appended to the log and sent to the followers as one batch.
 //!
-//! One task for each shard empties its part of the inbox after every session and stream was polled once (a
-//! `yield_now`). So batches form by themselves on a busy tablet, and an idle one answers at once. A write is checked
-//! completely before anything changes.
+//! One task per shard drains its part of the inbox after every session and stream has been polled once (a `yield_now`).
+//! Batches therefore form naturally on a busy tablet, while an idle one replies immediately. A write is fully validated
+//! before anything changes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -31,21 +31,21 @@ use crate::replica::LocalReplica;
 use crate::store::entry::{Content, Entry, Expected, hash};
 use crate::store::{CONDITION, ONCE};
 
-/// The most writes that wait to be admitted, and the most writes of one partition that wait to be acknowledged.
+/// The limit on a shard's writes waiting for admission, and on a partition's writes waiting for acknowledgement.
 pub(crate) const WAITING: usize = 65_536;
-/// The most bytes of writes that wait to be admitted.
+/// The limit on the total size of writes waiting for admission.
 pub(crate) const WAITING_BYTES: usize = 64 << 20;
-/// The bytes of one batch: less than a segment takes.
+/// The size of one batch, which is smaller than a log segment.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// The level from which a deletion can have an id of its own.
+/// The first format level at which a deletion can carry a standalone request ID.
 const DELETE_ONCE: Level = Level(4);
 
-/// A write as it arrived.
+/// A write request from a client.
 pub enum Request {
-    /// Rows.
+    /// An insertion of rows.
     Put(pb::PutRequest),
-    /// Rows that are stored if this is the newest row of their first key.
+    /// An insertion that takes effect only if the newest row of its first key is the expected one.
     PutIfNewest(pb::PutRequest, Expected),
     /// The deletion of a key.
     Delete(pb::DeleteRequest),
@@ -72,7 +72,7 @@ impl From<pb::PutIfNewestRequest> for Request {
 }
 
 impl Request {
-    /// The rows that it stores.
+    /// Returns the put request, or `None` for a deletion.
     fn put(&self) -> Option<&pb::PutRequest> {
         match self {
             Self::Put(put) | Self::PutIfNewest(put, _) => Some(put),
@@ -99,7 +99,7 @@ impl Request {
         }
     }
 
-    /// Refuses keys of other partitions.
+    /// Rejects keys that belong to other partitions.
     fn check_keys(&self, table: &Table) -> Result<(), Refusal> {
         let pid = self.target().pid;
         let check = |key: &[u8]| route::check(key, pid, table.partition_num);
@@ -122,7 +122,7 @@ impl Request {
         }
     }
 
-    /// Whether the client may have sent it before.
+    /// Returns whether the client may have sent this request before.
     fn again(&self) -> bool {
         match self {
             Self::Put(r) | Self::PutIfNewest(r, _) => r.again,
@@ -130,7 +130,7 @@ impl Request {
         }
     }
 
-    /// The replicas that must have it, if it says so.
+    /// Returns the acknowledgement level that the request asks for, or `None` for the table's default.
     fn asked(&self) -> Option<Ack> {
         let asked = match self {
             Self::Put(r) | Self::PutIfNewest(r, _) => r.ack(),
@@ -154,29 +154,29 @@ impl Request {
     }
 }
 
-/// The writes to one shard that have arrived.
+/// The queued writes of one shard.
 #[derive(Default)]
 struct Waiting {
     requests: Mutex<Vec<(Request, Caller)>>,
     arrived: Notify,
 }
 
-/// The writes that have arrived.
+/// The queue of writes that are waiting for admission.
 pub struct Inbox {
     shards: Vec<Waiting>,
-    /// The bytes of all of them.
+    /// The total size of the queued writes.
     bytes: AtomicUsize,
 }
 
 impl Inbox {
-    /// The inbox of a tablet with that many shards.
+    /// Creates an inbox with one queue per shard.
     #[must_use]
     pub fn new(shards: usize) -> Self {
         let shards = (0..shards).map(|_| Waiting::default()).collect();
         Self { shards, bytes: AtomicUsize::new(0) }
     }
 
-    /// Adds a write, or refuses it if too many wait.
+    /// Queues a write, or rejects it with `Busy` if the inbox is full.
     pub fn offer(&self, request: Request, caller: Caller) {
         let (bytes, waiting) =
             (request.bytes(), &self.shards[shard_of(request.key(), self.shards.len())]);
@@ -191,7 +191,7 @@ impl Inbox {
         waiting.arrived.notify_one();
     }
 
-    /// Counts the bytes of a write, if there is room for it.
+    /// Reserves `bytes` of the inbox's capacity. Returns `false` if they do not fit.
     fn has_room(&self, bytes: usize) -> bool {
         let with = |waiting: usize| Some(waiting + bytes).filter(|all| *all <= WAITING_BYTES);
         self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with).is_ok()
@@ -212,7 +212,7 @@ pub async fn drain(node: Arc<Node>, inbox: Arc<Inbox>, at: usize) {
             () = node.stop.cancelled() => return,
             () = inbox.shards[at].arrived.notified() => {}
         }
-        // Other tasks add their writes before this batch is taken.
+        // Let other tasks queue their writes before this batch is taken.
         tokio::task::yield_now().await;
         let mut requests = inbox.take(at).into_iter().peekable();
         while requests.peek().is_some() {
@@ -233,10 +233,11 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
     let (node, shard) = (section.node, &mut *section.shard);
     let since = shard.begun;
     let (target, key) = (request.target(), request.key());
-    // Only a caller at the wrong tablet or in a wrong epoch learns the leader's address.
-    let here = |p: &LocalReplica| p.core.leads() && [0, p.core.epoch().0].contains(&target.epoch);
+    // The leader hint is only needed if the caller has the wrong tablet or epoch.
+    let is_target_leader =
+        |p: &LocalReplica| p.core.leads() && [0, p.core.epoch().0].contains(&target.epoch);
     let hint = match shard.partitions.get(&key) {
-        Some(p) if here(p) => String::new(),
+        Some(p) if is_target_leader(p) => String::new(),
         _ => node.leader_hint(shard, key),
     };
     let id = request.id();
@@ -265,7 +266,7 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
     }
     let (known, version) = (request.version(), p.store.table().version());
     if known > version && known != u32::MAX {
-        // This tablet will learn of the added index, too.
+        // The client knows a newer table version, which this tablet will receive soon.
         return refuse(caller, &Code::NotServing.into(), epoch);
     }
     if let Request::Put(r) = &request
@@ -279,7 +280,7 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
         return refuse(caller, &level_too_low(node.level()), epoch);
     }
     if matches!(&request, Request::Delete(delete) if delete.once) && node.level() < DELETE_ONCE {
-        // The client has heard of the level first.
+        // The client learned of the new format level before this tablet did.
         return refuse(caller, &Code::NotServing.into(), epoch);
     }
     let format = node.config.data_format;
@@ -323,7 +324,7 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
         }
         Admission::Done(offset, waiter) => {
             let Some(p) = section.shard.partitions.get(&key) else { return };
-            // If it is not remembered whether a condition was met, the row itself may show that it was.
+            // If the outcome of the condition has been forgotten, the stored row may still prove that it was met.
             let ignored = p.refused.look(offset).or_else(|| {
                 let sure = !matches!(request, Request::PutIfNewest(..));
                 (sure || has_stored(node, p, key, offset)).then_some(false)
@@ -338,7 +339,7 @@ fn admit(section: &mut Section<'_>, request: Request, caller: Caller) {
     }
 }
 
-/// Whether the first row of the entry at an offset was stored by that entry, and is still there.
+/// Returns whether the entry at `offset` stored its first row, and that row still exists.
 fn has_stored(node: &Node, p: &LocalReplica, key: PartitionKey, offset: Offset) -> bool {
     let at = p.entries.place(&node.log, key, offset).ok();
     let Some(record) = at.and_then(|at| node.log.read(at).ok()) else { return false };
@@ -363,11 +364,11 @@ fn is_filled_by(table: &Table, row: &pb::Row) -> bool {
     row.dimensions.iter().all(|d| Some(d.index as usize) == filling)
 }
 
-/// Removes the rows of deleted indexes in the partitions that are led here. This is an entry in the log: deletions
-/// before it depend on these rows, on every replica and whenever the log is read again.
+/// Removes the rows of dropped indexes in the partitions that this tablet leads. The removal is a log entry, because
+/// earlier deletions depend on these rows, on every replica and on every replay.
 pub fn empty_deleted(section: &mut Section<'_>) {
     let Section { node, shard, work } = section;
-    // Earlier versions cannot read such an entry: the rows stay.
+    // Earlier versions cannot read such an entry, so the rows are kept.
     if node.config.data_format == Format::Plain {
         return;
     }
@@ -380,7 +381,7 @@ pub fn empty_deleted(section: &mut Section<'_>) {
     }
 }
 
-/// Writes an entry that no client asked for, as the leader of a partition.
+/// Writes an entry that the leader generates itself, without a client request.
 pub fn write_own(
     p: &mut LocalReplica,
     key: PartitionKey,
@@ -401,7 +402,7 @@ fn leads_elsewhere(code: Code) -> bool {
     matches!(code, Code::TableIsFollower | Code::StaleEpoch)
 }
 
-/// The code that a caller gets when a core refuses.
+/// Maps a core's rejection to the status code for the client.
 #[must_use]
 pub fn code_of(refusal: message::Refusal) -> Code {
     match refusal {

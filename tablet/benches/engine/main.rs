@@ -1,13 +1,13 @@
-//! The storage engine of one tablet, without network and replication: the costs of a put, a read and a scan, what a
-//! second thread brings, and the time until it is ready after a start.
+//! Benchmarks the storage engine of one tablet, without network or replication. It measures the cost of puts, gets and
+//! scans, the speedup from a second thread, and the recovery time after a restart.
 //!
 //! ```text
 //! cargo bench -p stela-tablet --bench engine [-- RECORDS]
 //! ```
 //!
-//! `RECORDS` (default 1 million) rows of 100 bytes go into 8 partitions of one log.
+//! The benchmark writes `RECORDS` rows (default 1 million) of 100 bytes to 8 partitions that share one log.
 
-#![allow(clippy::unwrap_used)] // what fails ends it
+#![allow(clippy::unwrap_used)] // any failure should abort the benchmark
 
 mod parts;
 mod threads;
@@ -36,11 +36,12 @@ fn ns(total: Duration, count: u64) -> f64 {
     total.as_nanos() as f64 / count as f64
 }
 
-/// Numbers without order, the same in every run.
+/// Maps `n` to a pseudo-random number that is the same in every run.
 fn scattered(n: u64) -> u64 {
     n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20
 }
 
+/// Measures point reads and 100-row scans of random keys.
 fn reads(log: &Log, stores: &[Store], shape: Shape) {
     let count = 1_000_000.min(shape.rows());
     let key = |n: u64| format!("key-{:012}", scattered(n) % shape.keys);
@@ -49,21 +50,21 @@ fn reads(log: &Log, stores: &[Store], shape: Shape) {
         &stores[pid.0 as usize]
     };
     let keys: Vec<String> = (0..count).map(key).collect();
-    let begun = Instant::now();
+    let start = Instant::now();
     for key in &keys {
         let found = store(key).find(log, 0, key.as_bytes(), &Get::at(0), 0).unwrap();
         std::hint::black_box(found.read().unwrap());
     }
-    let get = begun.elapsed();
+    let get = start.elapsed();
     let scans = count / 20;
-    let begun = Instant::now();
+    let start = Instant::now();
     let mut rows = 0;
     for key in &keys[..usize::try_from(scans).unwrap()] {
         let range = Range { limit: 100, bytes: 1 << 20, ..Range::default() };
         let found = store(key).find_range(log, 0, key.as_bytes(), range, 0).unwrap();
         rows += found.read().unwrap().rows.len();
     }
-    let scan = begun.elapsed();
+    let scan = start.elapsed();
     println!(
         "get latest {:.0} ns; scan 100 {:.1} us, {:.0} ns per row",
         ns(get, count),
@@ -73,8 +74,8 @@ fn reads(log: &Log, stores: &[Store], shape: Shape) {
 }
 
 fn save(log: &Log, store: &Store, pid: u32, dir: &Path, offset: Offset) {
-    let place = dir.join(format!("{pid}.snap"));
-    let mut writer = Writer::create(&Disk::real(), &place, Format::Summed).unwrap();
+    let path = dir.join(format!("{pid}.snap"));
+    let mut writer = Writer::create(&Disk::real(), &path, Format::Summed).unwrap();
     store.save(log, &mut writer, &|| true).unwrap();
     let mut dedup = Dedup::default();
     dedup.committed(offset);
@@ -93,7 +94,7 @@ fn save(log: &Log, store: &Store, pid: u32, dir: &Path, offset: Offset) {
     writer.finish(header).unwrap();
 }
 
-/// On all cores.
+/// Applies `work` to the items on all cores. The results are in no particular order.
 fn parallel<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let queue = std::sync::Mutex::new(items);
@@ -103,12 +104,12 @@ fn parallel<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -> Ve
         let threads: Vec<_> = (0..cores)
             .map(|_| {
                 scope.spawn(move || {
-                    let mut done = Vec::new();
+                    let mut results = Vec::new();
                     loop {
                         let item = queue.lock().unwrap().pop();
                         match item {
-                            Some(item) => done.push(work(item)),
-                            None => return done,
+                            Some(item) => results.push(work(item)),
+                            None => return results,
                         }
                     }
                 })
@@ -118,32 +119,34 @@ fn parallel<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -> Ve
     })
 }
 
+/// Measures recovery time, first from snapshots and then from the log alone.
 fn restart(log: Log, dir: &Path, stores: Vec<Store>, rows: u64) {
-    let saved = dir.join("snapshots");
-    stela_common::fs::create_dir_all(&Disk::real(), &saved).unwrap();
-    let begun = Instant::now();
+    let snapshot_dir = dir.join("snapshots");
+    stela_common::fs::create_dir_all(&Disk::real(), &snapshot_dir).unwrap();
+    let start = Instant::now();
     parallel((0u32..).zip(&stores).collect(), |(pid, store)| {
-        save(&log, store, pid, &saved, Offset(store.records()));
+        save(&log, store, pid, &snapshot_dir, Offset(store.records()));
     });
-    println!("snapshots written in {:.2?}", begun.elapsed());
+    println!("snapshots written in {:.2?}", start.elapsed());
     drop(stores);
     log.close().unwrap();
 
-    let begun = Instant::now();
+    let start = Instant::now();
     let found: u64 = parallel((0..PARTITIONS).collect(), |pid| {
-        let snapshot = Snapshot::open(&Disk::real(), &saved.join(format!("{pid}.snap"))).unwrap();
+        let snapshot =
+            Snapshot::open(&Disk::real(), &snapshot_dir.join(format!("{pid}.snap"))).unwrap();
         Store::load(table(), Arc::new(snapshot)).unwrap().records()
     })
     .iter()
     .sum();
-    println!("ready from snapshots after {:.2?}", begun.elapsed());
+    println!("ready from snapshots after {:.2?}", start.elapsed());
     assert_eq!(found, rows);
 
-    let begun = Instant::now();
+    let start = Instant::now();
     let (log, recovery) = open(&dir.join("log"));
-    let opened = begun.elapsed();
+    let opened = start.elapsed();
     let loaded = replay(&log, &recovery, &BTreeMap::<PartitionKey, FoundSnapshots>::new());
-    let walked = begun.elapsed();
+    let walked = start.elapsed();
     let mut pending: Vec<Pending> = loaded
         .into_iter()
         .map(|(key, mut loaded)| {
@@ -152,16 +155,16 @@ fn restart(log: Log, dir: &Path, stores: Vec<Store>, rows: u64) {
         })
         .collect();
     let half = pending.split_off(PARTITIONS as usize / 2);
-    let ready = parallel(vec![pending, half], |some| {
-        let mut made = Vec::new();
-        loading::make(some, &log, || true, |_, _, ready| made.push(ready));
-        made
+    let ready = parallel(vec![pending, half], |batch| {
+        let mut built = Vec::new();
+        loading::make(batch, &log, || true, |_, _, ready| built.push(ready));
+        built
     });
-    let took = begun.elapsed();
+    let elapsed = start.elapsed();
     let found: u64 = ready.iter().flatten().map(|ready| ready.store.records()).sum();
     println!(
         "ready from the log alone after {:.2?} (opened {opened:.2?}, walked {:.2?})",
-        took,
+        elapsed,
         walked - opened
     );
     assert_eq!(found, rows);
@@ -178,7 +181,7 @@ fn main() {
     );
     let dir = tempfile::tempdir().unwrap();
     let (log, _) = open(&dir.path().join("log"));
-    let begun = Instant::now();
+    let start = Instant::now();
     let (stores, costs) = fill(&log, shape);
     let rows = shape.rows();
     println!(
@@ -188,7 +191,7 @@ fn main() {
         ns(costs.dedup, rows),
         ns(costs.append, rows),
         ns(costs.apply, rows),
-        begun.elapsed(),
+        start.elapsed(),
     );
     reads(&log, &stores, shape);
     threads::compare(shape);

@@ -1,4 +1,4 @@
-//! Puts rows into partitions of one log, as a busy tablet does.
+//! The shared workload: writes rows to partitions that share one log, as a busy tablet does.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,9 +19,9 @@ use stela_types::schema::{Column, ColumnType, Index, Table};
 
 pub(crate) const PARTITIONS: u32 = 8;
 pub(crate) const VALUE: usize = 100;
-/// How long a sync may wait, as in a table with `sync=interval`.
+/// The maximum delay of a sync, as in a table with `sync=interval`.
 const SYNC: Duration = Duration::from_millis(10);
-/// Records of one append, as a busy tablet has them.
+/// The number of records per append that is typical of a busy tablet.
 pub(crate) const BATCH: usize = 64;
 
 pub(crate) fn key_of(pid: u32) -> PartitionKey {
@@ -45,7 +45,7 @@ pub(crate) fn table() -> Arc<Table> {
     })
 }
 
-/// Keys, rows of each, and the row `n` in the order of time.
+/// The size of the data set: the number of keys and of rows per key.
 #[derive(Clone, Copy)]
 pub(crate) struct Shape {
     pub(crate) keys: u64,
@@ -57,6 +57,7 @@ impl Shape {
         self.keys * self.per_key
     }
 
+    /// Returns the `n`th row in timestamp order.
     pub(crate) fn row(self, table: &Table, n: u64) -> pb::Row {
         let (key, ts) = (format!("key-{:012}", n % self.keys), 1 + n / self.keys);
         let text = "v".repeat(VALUE - 40);
@@ -74,7 +75,7 @@ pub(crate) fn open(dir: &Path) -> (Log, Recovery) {
     Log::open(Disk::real(), dir, options, |e| panic!("{e}")).unwrap()
 }
 
-/// What the parts of a put took, in all.
+/// The total time spent in each phase of a put.
 #[derive(Default)]
 pub(crate) struct Costs {
     pub(crate) check: Duration,
@@ -83,11 +84,11 @@ pub(crate) struct Costs {
     pub(crate) apply: Duration,
 }
 
-/// Some of the partitions.
+/// The state of the table's partitions, indexed by partition id.
 pub(crate) struct Parts {
     pub(crate) stores: Vec<Store>,
     pub(crate) dedups: Vec<Dedup>,
-    /// The last offset of each.
+    /// The last offset of each partition.
     pub(crate) offsets: Vec<u64>,
 }
 
@@ -101,7 +102,7 @@ impl Parts {
         }
     }
 
-    /// The request for the next row of a partition.
+    /// Builds the next put request for the partition that owns `row`. Returns the partition id and the request.
     pub(crate) fn request(&mut self, row: pb::Row) -> (usize, pb::PutRequest) {
         let pid = partition_of(&row.dimensions[0].key, PARTITIONS).0;
         let seq = self.offsets[pid as usize] + 1;
@@ -111,29 +112,29 @@ impl Parts {
         (pid as usize, pb::PutRequest { target, session: 9, seq, rows, ..Default::default() })
     }
 
-    /// Handles some puts as one batch. Returns where they are in the log.
+    /// Processes `requests` as one batch and returns their positions in the log.
     pub(crate) fn put(
         &mut self,
         log: &Log,
         requests: &[(usize, pb::PutRequest)],
         costs: &mut Costs,
     ) -> Vec<Position> {
-        let begun = Instant::now();
+        let start = Instant::now();
         let bodies: Vec<Bytes> = requests
             .iter()
             .map(|(pid, request)| {
                 self.stores[*pid].put(request, None, Format::Summed, 0, Level::FIRST).unwrap()
             })
             .collect();
-        costs.check += begun.elapsed();
-        let begun = Instant::now();
+        costs.check += start.elapsed();
+        let start = Instant::now();
         for (pid, request) in requests {
             std::hint::black_box(self.dedups[*pid].look(9, request.seq, false));
             self.dedups[*pid].appended(Offset(request.seq), 9, request.seq);
             self.dedups[*pid].committed(Offset(request.seq));
         }
-        costs.dedup += begun.elapsed();
-        let begun = Instant::now();
+        costs.dedup += start.elapsed();
+        let start = Instant::now();
         let records: Vec<[&[u8]; 1]> = bodies.iter().map(|body| [&body[..]]).collect();
         let records: Vec<Piece<'_>> = requests
             .iter()
@@ -150,25 +151,25 @@ impl Parts {
             })
             .collect();
         let positions: Vec<Position> = log.append_within(&records, SYNC).unwrap().positions;
-        costs.append += begun.elapsed();
-        let begun = Instant::now();
+        costs.append += start.elapsed();
+        let start = Instant::now();
         for (((pid, _), body), at) in requests.iter().zip(&bodies).zip(&positions) {
             self.stores[*pid].apply(log, *at, body).unwrap();
         }
-        costs.apply += begun.elapsed();
+        costs.apply += start.elapsed();
         positions
     }
 }
 
-/// Puts all rows of a shape into the partitions of a log.
+/// Writes all rows of `shape` to new partitions in `log`.
 pub(crate) fn fill(log: &Log, shape: Shape) -> (Vec<Store>, Costs) {
-    let (table, mut parts, mut costs) = (table(), Parts::new(), Costs::default());
+    let (table, mut partitions, mut costs) = (table(), Parts::new(), Costs::default());
     let mut n = 0;
     while n < shape.rows() {
         let to = shape.rows().min(n + BATCH as u64);
-        let requests: Vec<_> = (n..to).map(|n| parts.request(shape.row(&table, n))).collect();
-        parts.put(log, &requests, &mut costs);
+        let requests: Vec<_> = (n..to).map(|n| partitions.request(shape.row(&table, n))).collect();
+        partitions.put(log, &requests, &mut costs);
         n = to;
     }
-    (parts.stores, costs)
+    (partitions.stores, costs)
 }

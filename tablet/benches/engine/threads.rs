@@ -1,6 +1,6 @@
-//! The same work on one thread and on two, each with partitions of its own in a shared log, as the shards of a tablet
-//! have them. Beside it two threads that share nothing: what the machine itself gives, since two processors share caches,
-//! memory and disk.
+//! Compares the same workload on one thread and on two. Each thread has its own partitions in a shared log, like the
+//! shards of a tablet. Two threads with separate logs show the speedup that the hardware allows, since two cores still
+//! share caches, memory and disk.
 
 use std::path::Path;
 use std::sync::Barrier;
@@ -14,9 +14,9 @@ use stela_types::route::partition_of;
 use super::parts::{BATCH, Costs, PARTITIONS, Parts, Shape, open, table};
 use super::scattered;
 
-/// The most rows; the requests of all are made before.
+/// The maximum number of rows. It is capped because all requests are built before the measurement starts.
 const ROWS: u64 = 1_000_000;
-/// How often each comparison is made. The best run counts, since the machine may have other work.
+/// The number of runs per configuration. The best run counts, since the machine may be busy with other work.
 const RUNS: usize = 3;
 
 /// The rates of one run, in operations per second.
@@ -24,25 +24,25 @@ const RUNS: usize = 3;
 struct Rates {
     put: f64,
     get: f64,
-    /// The share of the time of puts in which a thread is the only one that can append.
+    /// The fraction of put time during which a thread holds the log's append lock.
     alone: f64,
 }
 
 impl Rates {
     fn best(self, other: Self) -> Self {
-        let alone = if other.put > self.put { other.alone } else { self.alone };
-        Self { put: self.put.max(other.put), get: self.get.max(other.get), alone }
+        let share = if other.put > self.put { other.alone } else { self.alone };
+        Self { put: self.put.max(other.put), get: self.get.max(other.get), alone: share }
     }
 }
 
-/// What the threads have in common.
+/// The state that the threads share.
 #[derive(Clone, Copy, PartialEq)]
 enum Common {
     Log,
     Nothing,
 }
 
-/// What one thread has to do.
+/// The workload of one thread.
 struct Work {
     log: Log,
     parts: Parts,
@@ -50,11 +50,11 @@ struct Work {
     keys: Vec<String>,
 }
 
-/// Spreads the rows over threads, by their partitions.
-fn work(dir: &Path, shape: Shape, threads: u32, common: Common) -> Vec<Work> {
+/// Distributes the rows over the threads by partition.
+fn work(dir: &Path, shape: Shape, threads: u32, sharing: Common) -> Vec<Work> {
     let (table, of) = (table(), |key: &[u8]| partition_of(key, PARTITIONS).0 % threads);
     let shared = open(&dir.join("log")).0;
-    let log = |thread: u32| match common {
+    let log = |thread: u32| match sharing {
         Common::Log => shared.clone(),
         Common::Nothing => open(&dir.join(thread.to_string())).0,
     };
@@ -62,30 +62,30 @@ fn work(dir: &Path, shape: Shape, threads: u32, common: Common) -> Vec<Work> {
     let mut work: Vec<Work> = (0..threads).map(new).collect();
     for n in 0..shape.rows().min(ROWS) {
         let row = shape.row(&table, n);
-        let mine = &mut work[of(&row.dimensions[0].key) as usize];
-        let request = mine.parts.request(row);
-        mine.requests.push(request);
+        let workload = &mut work[of(&row.dimensions[0].key) as usize];
+        let request = workload.parts.request(row);
+        workload.requests.push(request);
         let key = format!("key-{:012}", scattered(n) % shape.keys);
         work[of(key.as_bytes()) as usize].keys.push(key);
     }
     work
 }
 
-/// Runs `each` for all of the work at once. Returns how long that took.
+/// Runs `each` on all workloads concurrently, one thread per workload, and returns the elapsed time.
 fn at_once(work: &mut [Work], each: impl Fn(&mut Work) + Sync) -> Duration {
     let (start, each) = (&Barrier::new(work.len() + 1), &each);
-    let mut begun = Instant::now();
+    let mut started_at = Instant::now();
     std::thread::scope(|scope| {
-        for mine in work {
+        for workload in work {
             scope.spawn(move || {
                 start.wait();
-                each(mine);
+                each(workload);
             });
         }
         start.wait();
-        begun = Instant::now();
+        started_at = Instant::now();
     });
-    begun.elapsed()
+    started_at.elapsed()
 }
 
 fn get(work: &Work) {
@@ -96,38 +96,38 @@ fn get(work: &Work) {
     }
 }
 
-fn run(shape: Shape, threads: u32, common: Common) -> Rates {
+fn run(shape: Shape, threads: u32, sharing: Common) -> Rates {
     let dir = tempfile::tempdir().unwrap();
-    let mut work = work(dir.path(), shape, threads, common);
+    let mut work = work(dir.path(), shape, threads, sharing);
     let rows = shape.rows().min(ROWS) as f64;
-    let put = at_once(&mut work, |mine| {
-        for requests in mine.requests.chunks(BATCH) {
-            mine.parts.put(&mine.log, requests, &mut Costs::default());
+    let put_time = at_once(&mut work, |workload| {
+        for requests in workload.requests.chunks(BATCH) {
+            workload.parts.put(&workload.log, requests, &mut Costs::default());
         }
     });
     let appending = work[0].log.appending();
-    while work.iter().any(|mine| mine.log.synced() < mine.log.end()) {
+    while work.iter().any(|workload| workload.log.synced() < workload.log.end()) {
         std::thread::sleep(Duration::from_millis(1));
     }
-    let got = at_once(&mut work, |mine| get(mine));
+    let get_time = at_once(&mut work, |workload| get(workload));
     Rates {
-        put: rows / put.as_secs_f64(),
-        get: rows / got.as_secs_f64(),
-        alone: appending.as_secs_f64() / put.as_secs_f64() / f64::from(threads),
+        put: rows / put_time.as_secs_f64(),
+        get: rows / get_time.as_secs_f64(),
+        alone: appending.as_secs_f64() / put_time.as_secs_f64() / f64::from(threads),
     }
 }
 
-/// Prints how much faster two threads are than one, and what that means for more.
+/// Prints the speedup of two threads over one, and the number of threads at which the log's lock would saturate.
 pub(crate) fn compare(shape: Shape) {
-    let (mut one, mut two, mut apart) = (Rates::default(), Rates::default(), Rates::default());
+    let (mut one, mut two, mut unshared) = (Rates::default(), Rates::default(), Rates::default());
     for _ in 0..RUNS {
         one = one.best(run(shape, 1, Common::Log));
         two = two.best(run(shape, 2, Common::Log));
-        apart = apart.best(run(shape, 2, Common::Nothing));
+        unshared = unshared.best(run(shape, 2, Common::Nothing));
     }
-    for (rates, what) in [(two, "2 threads"), (apart, "2 threads that share nothing")] {
+    for (rates, label) in [(two, "2 threads"), (unshared, "2 threads that share nothing")] {
         println!(
-            "{what}: put {:.2} times, get {:.2} times as fast as 1",
+            "{label}: put {:.2} times, get {:.2} times as fast as 1",
             rates.put / one.put,
             rates.get / one.get,
         );

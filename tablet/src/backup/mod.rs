@@ -1,6 +1,6 @@
-//! Writes partitions to a place for backups, and fills replicas from there.
+//! Writes partitions to a backup location, and restores replicas from it.
 //!
-//! `save`: the leader's rows and log. `restore`: an empty replica of a table that is being restored.
+//! `save` backs up the leader's snapshot and log. `restore` fills an empty replica of a table that is being restored.
 
 mod restore;
 mod save;
@@ -27,7 +27,7 @@ use crate::node::Node;
 /// The interval at which progress is reported.
 const REPORT: Duration = Duration::from_millis(500);
 
-/// Removes files that a restore has left when the tablet ended.
+/// Removes the temporary files of restores that were interrupted by a shutdown or crash.
 pub(crate) fn tidy(node: &Node) -> std::io::Result<()> {
     let dir = node.files.incoming_dir();
     let all = if fs::exists(&dir) { fs::read_dir(&dir)? } else { Vec::new() };
@@ -43,14 +43,14 @@ fn unreadable(why: impl std::fmt::Display) -> Refusal {
     Refusal::new(Code::Quarantined, format!("{}: {why}", Code::Quarantined.text()))
 }
 
-/// Opens a place as the tablet sees it.
+/// Opens a backup location. Settings that the request omits come from the tablet's environment.
 fn open(place: pb::BackupPlace) -> Result<Place, Refusal> {
     let settings = Settings(place.settings.into_iter().collect());
     let opened = Place::open(&place.url, settings.or_environment(&place.url));
     Ok(opened.map_err(|e| refusal(&e))?.that_answered(place.answered))
 }
 
-/// Runs work that takes long, and reports how many bytes it has read. It ends when nobody listens any more.
+/// Runs a long task and streams its progress in bytes read. The task is cancelled when the client disconnects.
 fn reported<R, W>(
     node: Arc<Node>,
     work: impl FnOnce(Arc<Node>, Arc<AtomicU64>) -> W,
@@ -72,7 +72,7 @@ where
                 () = node.stop.cancelled() => break failed(&Code::NotServing.into()),
                 ended = &mut work => break ended.unwrap_or_else(|refusal| failed(&refusal)),
                 () = tokio::time::sleep(REPORT) => {
-                    // A listener that is slow misses one.
+                    // A slow client skips a progress report.
                     let _ = send.try_send(Ok(progress(done.load(Ordering::Relaxed))));
                 }
             }

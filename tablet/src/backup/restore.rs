@@ -1,13 +1,13 @@
-//! Fills an empty replica with the rows of a backup, and with the log behind them up to a moment.
+//! Restores an empty replica from a backup: first the snapshot, then the log up to a point in time.
 //!
-//! The snapshot is installed like that of a leader, and the entries are appended to the log. So a replica that was
-//! filled is like one that had received everything from a leader in epoch 1. All replicas of the partition get the same
-//! entries, and one that is missing gets them from the leader that is elected later.
+//! The snapshot is installed like one received from a leader, and the entries are appended to the log. The result is
+//! the same as if the replica had received everything from a leader in epoch 1. All replicas of the partition get the
+//! same entries; a replica that is unavailable later catches up from the elected leader.
 //!
 //! **Invariants**
-//! * Only a replica that has no leader, of a table that is being restored, is filled.
-//! * An attempt that was interrupted continues behind the last entry that the log has.
-//! * The answer comes when everything is on disk and can be read.
+//! * A replica is only filled while it has no leader and its table is being restored.
+//! * An interrupted attempt resumes after the last entry in the log.
+//! * The final reply is sent once all data is durable and readable.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -38,11 +38,10 @@ use crate::store::entry::{admitted_at, anonymous};
 use crate::store::traverse::Pages;
 use stela_shard::dedup::Remembered;
 
-/// The epoch of everything that is restored. The first leader gets a higher one.
+/// The epoch of all restored entries. The first leader gets a higher epoch.
 const RESTORED: Epoch = Epoch(1);
-/// About how many bytes of entries are appended at a time.
+/// Approximate size of each batch of appended entries.
 const BLOCK: usize = 4 << 20;
-/// The longest record.
 const LONGEST: usize = 64 << 20;
 
 pub(crate) fn serve(
@@ -67,7 +66,7 @@ async fn restore(
     let pieces = request.pieces.into_iter().map(Piece::from);
     let (rows, logs): (Vec<Piece>, Vec<Piece>) = pieces.partition(|piece| piece.rows);
     if request.rehearsal {
-        // The rows are there twice, in the snapshot and in the log.
+        // The rows need disk space twice: in the snapshot and in the log.
         let bytes: u64 = rows.iter().chain(&logs).map(|piece| piece.content).sum();
         resource_limits::room(&node, request.memory, bytes.saturating_mul(2))?;
     }
@@ -123,7 +122,7 @@ async fn read_back(node: &Arc<Node>, key: PartitionKey) -> Result<(), Refusal> {
     read.await.unwrap_or_else(|e| Err(unreadable(e)))
 }
 
-/// The last entry of a replica that may be filled.
+/// Returns the last offset of the replica, or an error if the replica is not being restored.
 fn last(node: &Node, key: PartitionKey, created_index: u64) -> Result<Offset, Refusal> {
     let shard = node.shard(key);
     let p = shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
@@ -176,7 +175,7 @@ async fn install(
     installed
 }
 
-/// Appends entries of a log.
+/// Appends the entries of one log chunk, up to the timestamp `until` (0 means all).
 async fn entries(
     filling: &Arc<Filling>,
     place: &Place,
@@ -186,14 +185,19 @@ async fn entries(
 ) -> Result<(), Refusal> {
     let to = filling.clone();
     let appended = piece::read(place, piece, move |from| {
-        let mut some: Vec<(Offset, Bytes)> = Vec::new();
+        let mut batch: Vec<(Offset, Bytes)> = Vec::new();
         let mut bytes = 0;
-        let append = |some: &mut Vec<(Offset, Bytes)>| {
-            let appended = to.append(RESTORED, &std::mem::take(some));
+        let append = |batch: &mut Vec<(Offset, Bytes)>| {
+            let appended = to.append(RESTORED, &std::mem::take(batch));
             appended.map_err(|refusal| io::Error::other(Error::Refused(refusal.text)))
         };
         while let Some(raw) = record(from)? {
-            let damaged = || io::Error::new(io::ErrorKind::InvalidData, "it has no whole record");
+            let damaged = || {
+                io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "the backup contains a corrupt log record",
+                )
+            };
             let Some(Ok(record)) = log::parse(&raw).next() else { return Err(damaged()) };
             if record.kind != Kind::Entry {
                 return Err(damaged());
@@ -202,19 +206,19 @@ async fn entries(
                 break;
             }
             bytes += raw.len();
-            some.push((record.offset, anonymous(record.body)));
+            batch.push((record.offset, anonymous(record.body)));
             if bytes >= BLOCK {
                 done.fetch_add(bytes as u64, Ordering::Relaxed);
-                append(&mut some)?;
+                append(&mut batch)?;
                 bytes = 0;
             }
         }
-        append(&mut some)
+        append(&mut batch)
     });
     appended.await.map_err(|e| refusal(&e))
 }
 
-/// The bytes of the next record; `None`: there is none.
+/// Reads the next raw record. Returns `None` at the end of the input.
 fn record(from: &mut dyn Read) -> io::Result<Option<Vec<u8>>> {
     let mut head = [0; 4];
     let mut read = 0;
@@ -227,7 +231,10 @@ fn record(from: &mut dyn Read) -> io::Result<Option<Vec<u8>>> {
     }
     let len = u32::from_le_bytes(head) as usize;
     if !(head.len()..=LONGEST).contains(&len) {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "a record has no length"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "a log record in the backup has an invalid length",
+        ));
     }
     let mut raw = vec![0; len];
     raw[..4].copy_from_slice(&head);

@@ -1,10 +1,9 @@
-//! Writes the rows of a partition, or the part of its log that a backup does not have yet.
+//! Backs up a partition: its snapshot, or the log entries that the backup does not have yet.
 //!
 //! **Invariants**
-//! * Only committed entries are written, by the leader, and everything that was acknowledged before the request is among
-//!   them.
-//! * A snapshot is that which is in force: none is made for a backup. The log has everything behind it.
-//! * Damaged bytes get no new checksum: everything is verified before it is written.
+//! * Only the leader writes, and only committed entries. They include every write acknowledged before the request.
+//! * The backup uses the active snapshot and never creates one. The log has all later entries.
+//! * All data is verified before it is written, so corrupt bytes never get a fresh checksum.
 
 use std::io;
 use std::sync::Arc;
@@ -34,11 +33,11 @@ use crate::store::entry::admitted_at;
 use crate::store::places::{self, Places};
 use crate::transfer::Pace;
 
-/// About how many bytes of the log are read and compressed at a time. They fit into the cache of a processor.
+/// Approximate amount of log that is read and compressed at a time, chosen to fit into a CPU cache.
 const BLOCK: usize = 1 << 20;
-/// The most bytes of entries in a piece.
+/// Maximum size of the entries in one backup chunk.
 const LOG: u64 = 64 << 30;
-/// How far the clock of this tablet may be behind the time up to which it writes.
+/// How far this tablet's clock may lag behind the backup's end time.
 const CLOCKS: Duration = Duration::from_secs(10);
 
 pub(crate) fn serve(
@@ -53,18 +52,18 @@ pub(crate) fn serve(
     )
 }
 
-/// What to write.
+/// The data that a partition backup must write.
 struct Plan {
     snapshot: Option<Arc<Snapshot>>,
-    /// The place has everything up to there, or the snapshot does.
+    /// Entries up to this offset are already in the backup location or in the snapshot.
     after: Offset,
-    /// Earlier pieces are of no use.
+    /// Whether the backup starts over, which makes earlier chunks obsolete.
     anew: bool,
-    /// The log is kept while it is read.
+    /// Keeps the log from being deleted while it is read.
     _pin: Option<Pin>,
 }
 
-/// A partition that is being written.
+/// A running backup of one partition.
 struct Saving {
     node: Arc<Node>,
     key: PartitionKey,
@@ -81,10 +80,10 @@ async fn save(
 ) -> Result<pb::BackupReply, Refusal> {
     let target = request.target.unwrap_or_default();
     let key = PartitionKey::new(target.tid, target.pid);
-    let asked = request.place.clone().unwrap_or_default();
-    let (folder, secret) = (asked.folder.clone(), asked.secret.clone());
-    let place = open(asked)?;
-    // Only who can read the place knows this. It also shows that it is the same place as there.
+    let requested = request.place.clone().unwrap_or_default();
+    let (folder, secret) = (requested.folder.clone(), requested.secret.clone());
+    let place = open(requested)?;
+    // The secret proves that the caller can read the location, and that both sides see the same location.
     match Begun::read(&place, &folder).await.map_err(|e| refusal(&e))? {
         Some(begun) if begun.secret == secret && !secret.is_empty() => {}
         _ => {
@@ -125,13 +124,13 @@ async fn save(
     })
 }
 
-/// Waits until the time of the cluster is later: entries that are admitted from then on are not part of the backup.
+/// Waits until the cluster time has passed `until`, so that entries admitted later are outside the backup.
 async fn await_time(node: &Node, until: u64) -> Result<(), Refusal> {
     let deadline = Instant::now() + CLOCKS;
     while node.time.now() <= until {
         if Instant::now() > deadline {
             let text =
-                "the clock of this tablet is behind: look at the time service of the servers";
+                "the clock of this tablet is behind: check time synchronization on the servers";
             return Err(Refusal::new(Code::BackupFailed, text));
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -155,14 +154,15 @@ impl Saving {
                     || (after <= to
                         && request.after_uncleans == uncleans
                         && p.entries.epochs.epoch_at(after) == Epoch(request.after_epoch));
-                let goes_on = same && after.next() >= p.entries.floor();
-                let snapshot = p.store.snapshot().filter(|_| request.whole || !goes_on).cloned();
+                let is_incremental = same && after.next() >= p.entries.floor();
+                let snapshot =
+                    p.store.snapshot().filter(|_| request.whole || !is_incremental).cloned();
                 let base = snapshot.as_ref().map(|s| s.header().offset);
                 let (after, anew) = match base {
-                    // The log in between is kept, too.
-                    Some(_) if goes_on && request.log => (after, false),
+                    // Also back up the log between the previous backup and the snapshot.
+                    Some(_) if is_incremental && request.log => (after, false),
                     Some(base) => (base, true),
-                    None if goes_on => (after, false),
+                    None if is_incremental => (after, false),
                     None => (Offset(0), true),
                 };
                 let first =
@@ -184,7 +184,7 @@ impl Saving {
         Ok(p.entries.epochs.epoch_at(offset))
     }
 
-    /// The number of rows with that last entry; `None`: there are more entries.
+    /// Returns the row count as of offset `last`, or `None` if the replica has applied a different offset.
     fn rows_at(&self, last: Offset) -> Option<u64> {
         let shard = self.node.shard(self.key);
         let p = shard.partitions.get(&self.key).filter(|p| p.applied == last)?;
@@ -196,8 +196,8 @@ impl Saving {
         shard.partitions.get(&self.key).map_or(0, |p| p.store.memory())
     }
 
-    /// Begins a piece of about `expected` bytes. An attempt that was given up, and still goes on somewhere, has another
-    /// name.
+    /// Starts a chunk of about `expected` bytes. The name is random, so it cannot collide with an abandoned attempt
+    /// that is still running.
     async fn begin(&self, last: Offset, kind: &str, expected: u64) -> Result<Writer, Refusal> {
         let path =
             format!("{}/{}_{last}_{:08x}.{kind}.zst", self.folder, self.key, rand::random::<u32>());
@@ -209,7 +209,7 @@ impl Saving {
         self.pace.take(usize::try_from(bytes).unwrap_or(usize::MAX)).await;
     }
 
-    /// No entry is newer: those of a dropped table are older than the drop.
+    /// Returns an upper bound on the timestamps of all entries. Entries of a dropped table predate the drop.
     fn newest(&self) -> u64 {
         let now = self.node.time.now();
         let shard = self.node.shard(self.key);
@@ -220,7 +220,7 @@ impl Saving {
         }
     }
 
-    /// Writes the snapshot that is in force.
+    /// Writes the active snapshot as one chunk.
     async fn rows(&self, snapshot: &Arc<Snapshot>) -> Result<Piece, Refusal> {
         let last = snapshot.header().offset;
         let until = self.newest();
@@ -243,7 +243,8 @@ impl Saving {
         Ok(Piece { rows: true, last: last.0, until, body: snapshot.body(), ..piece })
     }
 
-    /// Writes the entries from one to another, or those before a time. If they are too many for one piece, the first ones.
+    /// Writes the entries in `from..=to` that were admitted by `until`, or as many as fit into one chunk. Returns
+    /// `None` if there are none.
     async fn log(&self, from: Offset, to: Offset, until: u64) -> Result<Option<Piece>, Refusal> {
         let entries = {
             let shard = self.node.shard(self.key);
@@ -262,10 +263,10 @@ impl Saving {
         while next <= to && writer.content() < LOG {
             let entries = entries.clone();
             let write = move |out: &mut Vec<u8>| {
-                let some = entries.read(next, BLOCK)?;
-                some.iter().for_each(|record| out.extend_from_slice(record.raw()));
-                let newest = some.iter().map(|record| admitted_at(record.body())).max();
-                Ok(some.last().map(|last| (last.offset(), newest.unwrap_or_default())))
+                let batch = entries.read(next, BLOCK)?;
+                batch.iter().for_each(|record| out.extend_from_slice(record.raw()));
+                let newest = batch.iter().map(|record| admitted_at(record.body())).max();
+                Ok(batch.last().map(|last| (last.offset(), newest.unwrap_or_default())))
             };
             let before = writer.content();
             let Some((last, newest)) = writer.write(write).await.map_err(failed)? else { break };
@@ -278,7 +279,7 @@ impl Saving {
     }
 }
 
-/// What was not readable here, or a place that refuses.
+/// Converts a failure to read local data, or an error of the backup location, into an RPC error.
 fn failed(error: Error) -> Refusal {
     match error {
         Error::Damaged(why) => unreadable(why),
@@ -286,19 +287,19 @@ fn failed(error: Error) -> Refusal {
     }
 }
 
-/// The committed entries of a partition up to one of them. They stay where they are, as the log is kept meanwhile.
+/// A reader of a partition's committed entries up to an offset. The positions stay valid because the log is pinned.
 struct Committed {
     node: Arc<Node>,
     key: PartitionKey,
     places: Places,
     to: Offset,
-    /// Entries that were admitted later are left out; 0: none.
+    /// Entries admitted after this timestamp are skipped; 0 disables the limit.
     until: u64,
 }
 
 impl Committed {
-    /// At least one entry, and as many as fit into that many bytes, each verified. None: those that follow are too new, or
-    /// there are none. It may wait for the disk.
+    /// Reads and verifies up to `bytes` of entries, but at least one. The result is empty if no entries remain or the
+    /// next one is too new. May block on the disk.
     fn read(&self, from: Offset, bytes: usize) -> io::Result<Vec<RecordRef>> {
         if from > self.to {
             return Ok(Vec::new());

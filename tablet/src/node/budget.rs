@@ -1,31 +1,31 @@
-//! Limits how much is written for snapshots.
+//! Limits the write amplification caused by snapshots.
 //!
-//! A snapshot has all live rows of its partition, however few have changed. So snapshots are made less often the more
-//! there is stored: on average, at most [`REWRITTEN`] bytes of snapshots are written for each byte that is appended to
-//! the log. Meanwhile the log grows, to about the size of the snapshots.
+//! A snapshot contains all live rows of its partition, however few have changed, so snapshots must become rarer as the
+//! data grows. On average, at most [`REWRITTEN`] bytes of snapshots are written per byte appended to the log. In
+//! return, the log grows to about the size of the snapshots.
 
 use stela_common::log::Position;
 
-/// Bytes of snapshots for each byte of the log.
+/// Snapshot bytes allowed per byte appended to the log.
 pub(super) const REWRITTEN: u64 = 2;
 
-/// The bytes that may be written for snapshots at the moment.
+/// A token bucket of bytes that may be written for snapshots, refilled by appends to the log.
 #[derive(Debug)]
 pub(crate) struct Budget {
-    /// The end of the log that is accounted for.
+    /// The log position up to which appends have been credited.
     end: Position,
-    /// Below 0 after a large snapshot.
+    /// The remaining bytes, which can be negative after a large snapshot.
     left: i128,
     most: i128,
 }
 
 impl Budget {
-    /// At the start, and after a long time without snapshots, `most` bytes may be written.
-    pub(super) fn new(end: Position, most: u64) -> Self {
-        Self { end, left: most.into(), most: most.into() }
+    /// Creates a full budget. The balance never exceeds `capacity`, however long no snapshot is made.
+    pub(super) fn new(end: Position, capacity: u64) -> Self {
+        Self { end, left: capacity.into(), most: capacity.into() }
     }
 
-    /// Whether another snapshot may be made when the log ends at `end`.
+    /// Credits the log up to `end`, and returns whether another snapshot may be made.
     pub(super) fn allows(&mut self, end: Position) -> bool {
         let appended = end.0.saturating_sub(self.end.0).saturating_mul(REWRITTEN);
         self.end = self.end.max(end);
@@ -33,7 +33,7 @@ impl Budget {
         self.left >= 0
     }
 
-    /// A snapshot of that many bytes was written.
+    /// Deducts the size of a written snapshot.
     pub(super) fn spend(&mut self, bytes: u64) {
         self.left -= i128::from(bytes);
     }

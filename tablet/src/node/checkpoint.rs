@@ -1,4 +1,4 @@
-//! Stores the indexes of a tablet that is stopped cleanly in a [checkpoint](crate::store::checkpoint).
+//! Stores the indexes in a [checkpoint](crate::store::checkpoint) at a clean shutdown.
 
 use std::io;
 use std::time::Instant;
@@ -10,24 +10,25 @@ use crate::replica::LocalReplica;
 use crate::store::checkpoint::{self, Replica};
 
 impl Node {
-    /// Writes the checkpoint after the log was closed. Returns the number of rows in it; `None`: there is no
-    /// checkpoint, since a copy is damaged or not loaded.
+    /// Writes the checkpoint after the log has been closed, and returns its row count. Returns `None` without writing
+    /// if a replica is corrupt, orphaned or not loaded.
     ///
     /// # Errors
-    /// The disk refused.
+    /// Fails on an I/O error.
     pub(crate) fn write_checkpoint(&self) -> io::Result<Option<u64>> {
         let mut shards: Vec<_> = self.shards().collect();
         for (key, p) in shards.iter_mut().flat_map(|shard| &mut shard.partitions) {
-            // A part of an entry must not be stored.
+            // A partially applied entry must not be stored.
             while p.is_behind() {
                 let applied = p.apply(&self.log, *key, Instant::now());
                 applied.map_err(io::Error::other)?;
             }
         }
-        let whole =
+        let is_intact =
             |p: &LocalReplica| p.health.is_whole() && p.loading().is_none() && !p.entries.released;
         let partitions = || shards.iter().flat_map(|shard| &shard.partitions);
-        if shards.iter().any(|s| !s.orphans.is_empty()) || !partitions().all(|(_, p)| whole(p)) {
+        if shards.iter().any(|s| !s.orphans.is_empty()) || !partitions().all(|(_, p)| is_intact(p))
+        {
             return Ok(None);
         }
         let replicas = |to: &mut _| {
@@ -56,10 +57,10 @@ impl Node {
         checkpoint::write(self.files.disk(), self.files.dir(), &self.log, replicas).map(Some)
     }
 
-    /// Removes the checkpoint when everything is loaded: the next append makes it invalid.
+    /// Removes the checkpoint once everything is loaded, because the next append invalidates it.
     pub(crate) fn discard_checkpoint(&self) {
         if let Err(error) = checkpoint::remove(self.files.disk(), self.files.dir()) {
-            tracing::warn!(%error, "a checkpoint that is not needed any more cannot be removed");
+            tracing::warn!(%error, "cannot remove the obsolete index checkpoint");
         }
     }
 }

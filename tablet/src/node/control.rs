@@ -1,4 +1,4 @@
-//! What concerns the whole tablet: its tables, its fences, and drops that are not confirmed.
+//! Tablet-wide state: hosted tables, fences and unconfirmed drops.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,8 @@ use stela_types::ids::{Incarnation, PartitionKey, TableId};
 use super::Node;
 use crate::disk::{Fences, Held};
 
-/// How many answered heartbeats repeat the confirmation of a drop: the leading nameserver has received it by then.
+/// The number of answered heartbeats that repeat the confirmation of a drop, enough for the nameserver leader to have
+/// received it.
 pub(crate) const CONFIRM: u32 = 100;
 
 /// The address of a tablet.
@@ -15,7 +16,7 @@ pub(crate) const CONFIRM: u32 = 100;
 pub struct Address {
     /// `ip:port`.
     pub endpoint: String,
-    /// The run that is registered.
+    /// The tablet's registered incarnation.
     pub incarnation: Incarnation,
 }
 
@@ -37,7 +38,7 @@ pub struct Control {
     pub fences: Fences,
     /// The Raft index up to which the meta group's decisions are known.
     pub known_index: u64,
-    /// The Raft term of the last of them; 0: not told.
+    /// The Raft term of the last known decision, or 0 if none has been received.
     pub known_term: u64,
     /// Tables that are being dropped here.
     pub dropping: BTreeSet<TableId>,
@@ -50,13 +51,13 @@ pub struct Control {
 }
 
 impl Control {
-    /// The state of a tablet that starts.
+    /// Creates the state from the stored tables and fences.
     #[must_use]
     pub fn new(tables: BTreeMap<TableId, Held>, fences: Fences) -> Self {
         Self { tables, fences, ..Self::default() }
     }
 
-    /// A heartbeat with the confirmations was answered.
+    /// Counts an answered heartbeat, and forgets the confirmations that have been sent often enough.
     pub fn confirmed(&mut self) {
         let again = |left: &mut u32| {
             *left = left.saturating_sub(1);
@@ -68,11 +69,11 @@ impl Control {
 }
 
 impl Node {
-    /// The dropped tables and replicas of which nothing can come back after a crash: the records that void their entries
-    /// are synced. Replicas come with the Raft index of their removal.
+    /// Returns the dropped tables and replicas whose purge records are synced, so that they cannot reappear after a
+    /// crash. Each replica is paired with the Raft index of its removal.
     #[must_use]
     pub(crate) fn purged(&self) -> (BTreeSet<TableId>, Vec<(PartitionKey, u64)>) {
-        // Read first: the copies of a table that is in it are all known to their shards.
+        // Read this first: once a table is in `dropping`, all its replicas are in their shards' `purging`.
         let (mut tables, mut replicas) = {
             let control = self.control();
             (control.dropping.clone(), control.removing.clone())

@@ -1,8 +1,8 @@
-//! The gate through which all goes that is deleted of a partition: its copy, the tail of its log, its snapshots.
+//! The only path by which partition data is deleted: replicas, log tails and snapshots.
 //!
-//! **Invariant**: what is deleted is elsewhere, or a user has dropped the table. The callers see to that, and
-//! [`Kept::check`] checks it, also in production: it ends the process rather than delete what nobody else may have.
-//! (The log itself is only shortened where snapshots have its entries: [`retain`](super::retain).)
+//! **Invariant**: deleted data exists elsewhere, unless a user dropped the table. Callers ensure this, and
+//! [`Kept::check`] asserts it even in production: the process exits rather than delete what may be the only copy. (The
+//! log itself is only trimmed where snapshots cover its entries; see [`retain`](super::retain).)
 
 use std::io;
 
@@ -16,17 +16,17 @@ use crate::callers::refuse;
 use crate::reaper;
 use crate::snapshot::files;
 
-/// Where everything is that a copy has.
+/// The evidence that a replica's data may be deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kept {
-    /// Nowhere: a user has dropped the table.
+    /// A user dropped the table, so nothing has to be preserved.
     Dropped,
-    /// Up to this entry, the leader has it, or it is in `lost+found`.
+    /// All entries up to this offset are on the leader or in `lost+found`.
     Upto(Offset),
 }
 
 impl Kept {
-    /// Ends the process if entries would be lost.
+    /// Panics if deleting the replica would lose entries.
     pub(super) fn check(self, shard: &Shard, key: PartitionKey) {
         let last = shard.last(key).unwrap_or_default();
         assert!(
@@ -36,10 +36,11 @@ impl Kept {
     }
 }
 
-/// Deletes a copy: it is not served any more, and its records in the log become void. Its snapshots go when that is synced.
-pub(crate) fn discard(section: &mut Section<'_>, key: PartitionKey, kept: Kept) {
+/// Deletes a replica: stops serving it and writes a purge record that invalidates its log records. Its snapshots are
+/// removed once that record is synced.
+pub(crate) fn discard(section: &mut Section<'_>, key: PartitionKey, proof: Kept) {
     let shard = &mut *section.shard;
-    kept.check(shard, key);
+    proof.check(shard, key);
     shard.leaving.remove(&key);
     shard.proposals.remove(&key);
     reaper::free(shard.orphans.remove(&key));
@@ -54,20 +55,20 @@ pub(crate) fn discard(section: &mut Section<'_>, key: PartitionKey, kept: Kept) 
     tracing::info!(%key, "replica is dropped");
 }
 
-/// Makes the records of deleted copies void that the log did not take before.
+/// Retries the purge records that could not be appended earlier.
 pub(crate) fn purge_again(section: &mut Section<'_>) {
     let left = section.shard.purging.iter().filter(|(_, end)| end.is_none());
     left.for_each(|(key, _)| section.work.write(*key, Record::Purge));
 }
 
 impl Node {
-    /// Removes the snapshots that the one in force has replaced; if there is no copy any more, all of them. Those of a
-    /// copy that is not whole stay: one of them may have what that lacks.
+    /// Removes the snapshots that the active one has replaced, or all of them if the replica is gone. The snapshots of
+    /// a corrupt replica are kept, because they may hold data that it lacks.
     ///
     /// The caller holds [`Node::snapshots`].
     ///
     /// # Errors
-    /// The disk did not remove one.
+    /// Fails if a file cannot be removed.
     pub(crate) fn remove_snapshots(&self, key: PartitionKey) -> io::Result<()> {
         let (disk, dir) = (self.files.disk(), self.files.snapshots_of(key));
         let keep = {
@@ -77,7 +78,7 @@ impl Node {
                 Some(p) => Some(p.store.snapshot().map(|s| s.path().to_owned())),
                 None if shard.orphans.contains_key(&key) => return Ok(()),
                 None => {
-                    // Until the log says durably that the copy is gone, a crash would bring it back.
+                    // Until the purge record is synced, a crash would bring the replica back.
                     let synced = self.log.synced();
                     let void = |end: &Option<_>| end.is_some_and(|end| end <= synced);
                     if !shard.purging.get(&key).is_none_or(void) {
@@ -99,10 +100,10 @@ impl Node {
         if others.is_empty() { Ok(()) } else { disk.sync_dir(&dir, Why::Replace) }
     }
 
-    /// Removes the snapshots that are not in force any more.
+    /// Removes obsolete snapshots, logging any failure.
     pub(crate) fn retire(&self, key: PartitionKey) {
         if let Err(error) = self.remove_snapshots(key) {
-            tracing::warn!(%key, %error, "an old snapshot cannot be removed; the next one tries again");
+            tracing::warn!(%key, %error, "cannot remove an obsolete snapshot; will retry after the next snapshot");
         }
     }
 }

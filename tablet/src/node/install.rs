@@ -1,11 +1,11 @@
-//! Replaces a copy that is damaged or too far behind with its leader's snapshot (R26).
+//! Replaces a corrupt or lagging replica with its leader's snapshot (R26).
 //!
-//! The steps are in this order, so that a crash at any moment leaves either the old copy or the new one:
-//! 1. The file is durable under its name.
+//! The steps are ordered so that a crash at any point leaves either the old or the new state:
+//! 1. The file is made durable under its final name.
 //! 2. The replica is suspended.
-//! 3. Its entries and snapshots that the leader does not have are saved in `lost+found`.
+//! 3. Entries and snapshots that the leader lacks are saved in `lost+found`.
 //! 4. The `Installed` record is synced.
-//! 5. Store, request ids, epochs, places and core are rebuilt.
+//! 5. The store, request IDs, epochs, log positions and core are rebuilt.
 //! 6. The old snapshots are removed.
 
 use std::path::{Path, PathBuf};
@@ -29,11 +29,12 @@ use crate::store::Store;
 
 /// The suspension lasts until the installation has ended.
 const UNTIL_DONE: Duration = Duration::MAX;
-/// While a core asks its leader again it does not wait for a snapshot. This is how long that may take.
+/// How long to wait for the replica to accept the snapshot. A core that is rejoining its leader briefly does not expect
+/// one.
 const ASKED: Duration = Duration::from_secs(3);
 const AGAIN: Duration = Duration::from_millis(10);
 
-/// Ends the suspension of a replica when the installation ends, for whatever reason.
+/// Ends the suspension of a replica when the installation finishes or fails.
 struct Suspended<'a> {
     node: &'a Node,
     key: PartitionKey,
@@ -49,26 +50,27 @@ impl Drop for Suspended<'_> {
 }
 
 impl Node {
-    /// Replaces the copy of a partition with a leader's snapshot. `file` is on the disk of this tablet's directory,
-    /// which takes it over. `common` is the last entry that both have, if that is known. Entries behind it are saved;
-    /// if it is not known, those behind the commit offset. `may` tells whether the replica may give up its copy, at the
-    /// moment when it is suspended.
+    /// Replaces the replica of a partition with a leader's snapshot.
+    ///
+    /// `file` must be on the same file system as the tablet's directory, into which it is moved. `common` is the last
+    /// entry shared with the leader; later entries are saved in `lost+found`. If it is unknown, the commit offset is
+    /// used. `may_replace` is checked under the lock, just before the replica is suspended.
     ///
     /// # Errors
-    /// The snapshot is of another partition or table, is damaged, may not be installed now, or the disk refused. The
-    /// old copy is unchanged then, and the file is where it was unless it is damaged.
+    /// Fails if the snapshot is corrupt or belongs to another partition or table, if the replica does not accept it, or
+    /// on an I/O error. The old replica is then unchanged, and the file stays in place unless it is corrupt.
     pub async fn install_snapshot(
         self: &Arc<Self>,
         key: PartitionKey,
         file: PathBuf,
         common: Option<Offset>,
-        may: fn(&LocalReplica) -> bool,
+        may_replace: fn(&LocalReplica) -> bool,
     ) -> Result<Offset, Refusal> {
-        self.install_one(key, file, common, may, true).await
+        self.install_one(key, file, common, may_replace, true).await
     }
 
-    /// The same with the snapshot of a backup, for a replica without rows. No copy is given up for it, and the backup
-    /// is still there. So the file is not read back from the disk at once: the regular check of all files does that.
+    /// Installs a snapshot from a backup into an empty replica. No data is replaced and the backup still exists, so the
+    /// file is not read back from disk now; the periodic scrub verifies it later.
     ///
     /// # Errors
     /// Like [`install_snapshot`](Self::install_snapshot).
@@ -76,9 +78,9 @@ impl Node {
         self: &Arc<Self>,
         key: PartitionKey,
         file: PathBuf,
-        may: fn(&LocalReplica) -> bool,
+        may_replace: fn(&LocalReplica) -> bool,
     ) -> Result<Offset, Refusal> {
-        self.install_one(key, file, Some(Offset(0)), may, false).await
+        self.install_one(key, file, Some(Offset(0)), may_replace, false).await
     }
 
     async fn install_one(
@@ -86,16 +88,16 @@ impl Node {
         key: PartitionKey,
         file: PathBuf,
         common: Option<Offset>,
-        may: fn(&LocalReplica) -> bool,
+        may_replace: fn(&LocalReplica) -> bool,
         read_back: bool,
     ) -> Result<Offset, Refusal> {
-        let _one = self.snapshots.lock().await;
+        let _snapshot_lock = self.snapshots.lock().await;
         let node = self.clone();
-        let install = move || node.install(key, &file, common, may, read_back);
+        let install = move || node.install(key, &file, common, may_replace, read_back);
         let done = tokio::task::spawn_blocking(install).await;
         let done = done.unwrap_or_else(|e| Err(Unmade::Unreadable(e.to_string())));
         done.inspect_err(
-            |e| tracing::warn!(%key, error = %e, "a leader's snapshot is not installed"),
+            |e| tracing::warn!(%key, error = %e, "cannot install the leader's snapshot"),
         )
         .map_err(Into::into)
     }
@@ -105,7 +107,7 @@ impl Node {
         key: PartitionKey,
         file: &Path,
         common: Option<Offset>,
-        may: fn(&LocalReplica) -> bool,
+        may_replace: fn(&LocalReplica) -> bool,
         read_back: bool,
     ) -> Result<Offset, Unmade> {
         let disk = self.files.disk();
@@ -122,12 +124,12 @@ impl Node {
         snapshot.renamed(path.clone());
         let snapshot = Arc::new(snapshot);
         let mut store = Store::load(table, snapshot.clone()).inspect_err(|_| {
-            // Best effort: it is not in force, and the next snapshot that is removes it.
+            // Best effort: the file is inactive, and is removed when the next snapshot becomes active.
             let _ = fs::remove(disk, &path);
         })?;
 
         let _suspended = Suspended { node: self, key };
-        let given_up = self.give_up_copy(key, snapshot.header(), common, may);
+        let given_up = self.give_up_copy(key, snapshot.header(), common, may_replace);
         let noted = given_up.and_then(|()| self.note_installed(key, &snapshot));
         let (at, end) = noted.inspect_err(|_| {
             // Best effort, as above; it can still be installed later.
@@ -152,47 +154,47 @@ impl Node {
         Ok(offset)
     }
 
-    /// Waits until the replica may give up its copy, suspends it, and saves its entries behind the common point.
+    /// Waits until the replica may be replaced, suspends it, and saves its entries after the common point.
     fn give_up_copy(
         &self,
         key: PartitionKey,
         new: &Header,
         common: Option<Offset>,
-        may: fn(&LocalReplica) -> bool,
+        may_replace: fn(&LocalReplica) -> bool,
     ) -> Result<(), Unmade> {
         let until = Millis::now().plus(ASKED);
-        let there = loop {
-            let there = self.act(key, |section| {
+        let leader_log = loop {
+            let leader_log = self.act(key, |section| {
                 let replica = section.shard.partitions.get(&key);
                 let p = replica.ok_or(Refusal::from(Code::TableNotFound))?;
                 if p.core.leads() && !p.health.is_suspended() {
                     return Err(Refusal::from(Code::TableIsLeader));
                 }
-                if !may(p) {
+                if !may_replace(p) {
                     return Ok(None);
                 }
                 let common = common.unwrap_or_else(|| p.applied.min(p.core.commit()));
-                let there = match p.health.is_whole() {
+                let leader_log = match p.health.is_whole() {
                     true => Elsewhere { common, ..Elsewhere::default() },
-                    // It does not know which of its entries can be read.
+                    // A corrupt replica does not know which of its entries are readable.
                     false => Elsewhere { common, epochs: new.epochs.clone(), last: new.offset },
                 };
                 suspend(section, key, UNTIL_DONE);
-                Ok(Some(there))
+                Ok(Some(leader_log))
             })?;
-            if let Some(there) = there {
-                break there;
+            if let Some(leader_log) = leader_log {
+                break leader_log;
             }
             if Millis::now() > until || self.stop.is_cancelled() {
-                return Err(Unmade::GivenUp("the replica does not wait for a snapshot"));
+                return Err(Unmade::GivenUp("the replica is not expecting a snapshot"));
             }
             std::thread::sleep(AGAIN);
         };
-        self.set_aside(key, &there)?;
+        self.set_aside(key, &leader_log)?;
         Ok(())
     }
 
-    /// The table of the partition, if the snapshot belongs to it.
+    /// Checks that the snapshot belongs to this partition and table, and returns the table.
     fn fits(&self, key: PartitionKey, snapshot: &Snapshot) -> Result<Arc<Table>, Unmade> {
         let shard = self.shard(key);
         let p = shard.partitions.get(&key).ok_or(Refusal::from(Code::TableNotFound))?;
@@ -212,7 +214,7 @@ impl Node {
         Ok(table.clone())
     }
 
-    /// Writes the record by which the snapshot takes effect. Returns where the record begins and ends.
+    /// Appends the `Installed` record that activates the snapshot. Returns its start and end positions.
     fn note_installed(
         &self,
         key: PartitionKey,

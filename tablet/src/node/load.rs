@@ -1,9 +1,9 @@
-//! Makes replicas readable after a start, while the tablet already takes part.
+//! Loads replicas in the background after a start, while the tablet is already running.
 //!
-//! The offsets and epochs of each replica are known from one walk of the log at the start, and the tablet registers
-//! with them. Filling the indexes takes longer: several replicas are [loaded](crate::replica::loading) at a time, small
-//! ones first. Until then a replica is suspended: its core does nothing, it is not elected, and reads and writes get
-//! error 104. Afterwards its core is rebuilt as after a failed write.
+//! One scan of the log at startup yields each replica's offsets and epochs, and the tablet registers with those.
+//! Building the indexes takes longer, so several replicas are [loaded](crate::replica::loading) concurrently, smallest
+//! first. Until then a replica is suspended: its core is idle, it cannot be elected, and reads and writes fail with
+//! error 104. Afterwards its core is rebuilt, as after a failed write.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +20,8 @@ use crate::replica::loading::{LoadingProgress, Pending, Ready, in_parallel, make
 use crate::store::recover::Loaded;
 
 impl Node {
-    /// Adds a replica as the log has it. A small one is readable at once; otherwise returns what to
-    /// [`load`](Self::load).
+    /// Adds a replica recovered from the log. A small replica is loaded immediately; otherwise returns the work to pass
+    /// to [`load`](Self::load).
     pub(crate) fn host(
         &self,
         shard: &mut Shard,
@@ -50,21 +50,23 @@ impl Node {
         later
     }
 
-    /// Loads replicas on as many threads as there are processors, until the node stops.
+    /// Loads replicas on one thread per core. Returns early if the node stops.
     pub(crate) fn load(self: &Arc<Self>, mut pending: Vec<Pending>) {
         pending.sort_by_key(Pending::size);
-        let begun = std::time::Instant::now();
+        let started = std::time::Instant::now();
         let (count, rows) = (pending.len(), pending.iter().map(Pending::size).sum::<u64>());
         let keys: Vec<_> = pending.iter().map(Pending::key).collect();
-        let go_on = || !self.stop.is_cancelled();
+        let should_continue = || !self.stop.is_cancelled();
         in_parallel(side_by_side(pending), |some| {
-            make(some, &self.log, go_on, |key, progress, ready| self.loaded(key, progress, ready));
+            make(some, &self.log, should_continue, |key, progress, ready| {
+                self.loaded(key, progress, ready)
+            });
         });
         if self.stop.is_cancelled() {
             return;
         }
         self.discard_checkpoint();
-        // While a snapshot is made, these wait for the next one that is.
+        // If a snapshot is being made, obsolete files are left for the next snapshot to remove.
         if let Ok(_one) = self.snapshots.try_lock() {
             keys.into_iter().for_each(|key| self.retire(key));
         }
@@ -72,13 +74,13 @@ impl Node {
             tracing::info!(
                 replicas = count,
                 rows,
-                ms = begun.elapsed().as_millis(),
+                ms = started.elapsed().as_millis(),
                 "all replicas are loaded"
             );
         }
     }
 
-    /// Fills the store of a replica again, of which readable entries were voided.
+    /// Rebuilds the store of a replica whose applied entries were truncated.
     pub(super) fn refill(&self, key: PartitionKey) {
         let found = {
             let shard = self.shard(key);
@@ -92,16 +94,16 @@ impl Node {
         }
     }
 
-    /// The store of a replica is filled: the replica takes part, unless it was dropped meanwhile.
+    /// Installs a loaded store and resumes the replica, unless it was dropped in the meantime.
     fn loaded(&self, key: PartitionKey, progress: &Arc<LoadingProgress>, ready: Ready) {
-        let is_it = |p: &LocalReplica| p.loading().is_some_and(|l| Arc::ptr_eq(l, progress));
+        let is_same_load = |p: &LocalReplica| p.loading().is_some_and(|l| Arc::ptr_eq(l, progress));
         self.act(key, |section| {
-            let Some(p) = section.shard.partitions.get_mut(&key).filter(|p| is_it(p)) else {
+            let Some(p) = section.shard.partitions.get_mut(&key).filter(|p| is_same_load(p)) else {
                 return;
             };
-            let was_whole = p.health.is_whole();
+            let was_intact = p.health.is_whole();
             p.loaded(ready);
-            if let Some(why) = p.health.quarantine().filter(|_| was_whole) {
+            if let Some(why) = p.health.quarantine().filter(|_| was_intact) {
                 tracing::error!(%key, %why, "replica is quarantined");
             }
             if !p.health.is_suspended() {

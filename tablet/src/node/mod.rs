@@ -1,20 +1,23 @@
 //! All state of a tablet.
 //!
-//! Its partitions are spread over shards, each with a lock of its own, so that work on different partitions runs on
-//! different processors. What concerns the whole tablet is in [`Control`]. A thread holds the lock of one shard at a
-//! time, and takes no other one of these locks while it does. The lock of a shard must never be held for long: every
-//! request for its partitions waits.
+//! Partitions are spread over shards, each with its own lock, so that work on different partitions runs on different
+//! cores. Tablet-wide state is in [`Control`]. A thread holds at most one of these locks at a time. A shard lock must
+//! never be held for long, because it blocks every request for the shard's partitions.
 //!
-//! Inputs come from streams, the log and the clock. Each is handled in one critical section: the cores decide, the
-//! records that they want to write are appended as one batch with one `pwrite`, and only then the other outputs are
-//! carried out (messages, index updates, answers). So nothing that is sent or shown depends on a write that failed.
-//! After a failed write the core is invalid, and the replica is suspended until its core is rebuilt from the log.
+//! Inputs come from streams, the log and the clock. Each input is handled in one critical section: the replication
+//! cores decide, their records are appended as one batch with a single `pwrite`, and only then are the other outputs
+//! executed (messages, index updates, replies). Nothing that is sent or made visible can therefore depend on a failed
+//! write. After a failed write the core is invalid, and the replica is suspended until the core has been rebuilt from
+//! the log.
 //!
-//! * `shard`, `control`: the state. `section`: what the rules in [`stela_shard`] need to carry out what the cores decide.
-//! * `restored`: appending the log of a backup. `load`: filling the stores of replicas at a start.
-//! * `snapshot`: making snapshots. `install`: replacing a copy with its leader's. `retain`: how much of the log is
-//!   kept, and `budget` how much is written for that. `checkpoint`: the indexes, stored at a clean stop.
-//! * `discard`: the gate for everything that is deleted of a partition. `set_aside`: saving what is nowhere else before.
+//! * `shard` and `control` hold the state. `section` provides the I/O that [`stela_shard`] needs to execute the cores'
+//!   decisions.
+//! * `restored` appends the log of a backup. `load` fills the stores of replicas at startup.
+//! * `snapshot` makes snapshots, and `install` replaces a replica with its leader's snapshot. `retain` decides how much
+//!   log is kept, and `budget` limits the snapshot writes that this causes. `checkpoint` stores the indexes at a clean
+//!   shutdown.
+//! * `discard` is the only path by which partition data is deleted. `set_aside` first saves entries that exist nowhere
+//!   else.
 
 mod budget;
 mod checkpoint;
@@ -67,97 +70,97 @@ pub use section::Section;
 pub(crate) use set_aside::Elsewhere;
 pub use shard::{Incoming, Locked, Outgoing, Shard, shard_of};
 
-/// How long a critical section applies entries. The rest is done in later ones, so that others take turns.
+/// How long one critical section may apply entries. The rest is deferred, so that other threads can take the lock.
 const SECTION: Duration = Duration::from_millis(1);
 
-/// A tablet.
+/// The shared state of a running tablet.
 pub struct Node {
-    /// Its settings.
+    /// The tablet's settings.
     pub config: Config,
-    /// The number of this run.
+    /// The ID of this process incarnation.
     pub incarnation: Incarnation,
-    /// Its files besides the log.
+    /// The tablet's files other than the log.
     pub files: Files,
-    /// Its log.
+    /// The log shared by all partitions.
     pub log: Log,
     /// How late periodic tasks run.
     pub delays: Mutex<Histogram>,
     /// How long reads took, by their kind.
     pub reads: Reads,
-    /// Whether long reads must leave room for writes.
+    /// Tracks recent writes, so that long reads can yield to them.
     pub(crate) recent_writes: RecentWrites,
     /// Stops the tablet.
     pub stop: CancellationToken,
     /// The time by which rows expire.
     pub time: ClusterTime,
-    /// There are new `proposals`.
+    /// Notified when a shard has new in-sync set proposals.
     pub propose: Notify,
-    /// A copy is to be deleted.
+    /// Notified when a replica is to be deleted.
     pub leaving: Notify,
-    /// A report should be sent at once.
+    /// Notified when a report should be sent immediately.
     pub report: Notify,
-    /// Views or addresses have changed: streams may be needed.
+    /// Notified when views or addresses change, which may require new replication streams.
     pub peers: Notify,
     /// The addresses of the other tablets.
     pub addresses: RwLock<BTreeMap<TabletId, Address>>,
-    /// The nameservers as the cluster knows them, besides those of the settings.
+    /// The nameserver endpoints learned from the cluster, in addition to the configured ones.
     pub known_nameservers: RwLock<Vec<String>>,
-    /// Held while the files of tables, and what the node knows of them, are changed; taken before all other locks.
+    /// Held while table files and their in-memory records are changed. It must be taken before all other locks.
     pub table_files: Mutex<()>,
-    /// The disk does not finish a sync (R23).
+    /// Whether a log sync is hung (R23).
     pub(crate) hangs: AtomicBool,
-    /// The files are larger than the memory that is left for them.
+    /// Whether the data files exceed the memory available for the page cache.
     pub(crate) cold: AtomicBool,
-    /// The indexes take more memory than they may.
+    /// Whether the indexes exceed their memory limit.
     pub(crate) full: AtomicBool,
-    /// Less disk space is free than is reserved.
+    /// Whether free disk space is below the reserve.
     pub(crate) short: AtomicBool,
-    /// Soon puts will be refused for lack of memory or disk space: what was dropped is not kept any longer.
+    /// Whether memory or disk space is nearly exhausted, in which case dropped tables are no longer retained.
     pub(crate) tight: AtomicBool,
-    /// How much of the time of its threads it needs, in percent, and 1; 0: not measured yet.
+    /// The CPU utilization of the tablet's threads in percent, plus 1; 0 until it has been measured.
     pub(crate) load: AtomicU32,
     /// Snapshots that are sent to and received from other tablets.
     pub transfers: Transfers,
-    /// Held while snapshots are made, installed or removed: one at a time.
+    /// Serializes making, installing and removing snapshots.
     pub snapshots: tokio::sync::Mutex<()>,
     /// Parts of the log that must be kept (R29).
     pins: Pins,
     shards: Vec<Mutex<Shard>>,
-    /// A critical section of a shard has left something that takes longer.
+    /// One per shard, notified when a critical section has deferred work.
     behind: Vec<Notify>,
     control: Mutex<Control>,
     marked: Marked,
-    /// What automatic snapshots may write.
+    /// The write budget for automatic snapshots.
     budget: Mutex<Budget>,
     conns: AtomicU64,
     /// The tablet's id; 0 until it is registered.
     tablet: AtomicU32,
-    /// When its lease from the nameserver ends, ms (R17).
+    /// When the nameserver lease expires, in milliseconds (R17).
     lease_until: AtomicU64,
-    /// How long the last lease was, ms; 0: it has had none.
+    /// The length of the last lease in milliseconds, or 0 before the first.
     lease_length: AtomicU64,
-    /// It has carried out everything that it was sent. Otherwise its lease must not be extended (R17b).
+    /// Whether all received decisions have been applied. The tablet may extend its own lease only then (R17b).
     informed: AtomicBool,
-    /// How many files it has written to carry out what the nameserver sends.
+    /// The number of files written while applying nameserver decisions.
     progress: AtomicU64,
 }
 
 /// A record of a received frame.
 #[derive(Clone, Debug)]
 pub struct Received {
-    /// Its bytes.
+    /// The encoded record.
     pub raw: Bytes,
-    /// Its offset.
+    /// The entry's offset.
     pub offset: Offset,
-    /// Its epoch.
+    /// The entry's epoch.
     pub epoch: Epoch,
-    /// Its request id.
+    /// The ID of the request that wrote the entry.
     pub request: RequestId,
 }
 
 impl Node {
-    /// The nameservers as the cluster knows them, and those of the settings: some may have moved or been replaced since
-    /// the tablet was started.
+    /// Returns the nameservers learned from the cluster, followed by the configured ones. Nameservers may have moved or
+    /// been replaced since the tablet started.
     #[must_use]
     pub fn nameservers(&self) -> Vec<String> {
         let mut all = self.known_nameservers.read().clone();
@@ -169,7 +172,7 @@ impl Node {
         all
     }
 
-    /// A tablet with the state that was on its disk.
+    /// Creates a tablet from the state recovered from disk.
     #[must_use]
     pub fn new(
         config: Config,
@@ -221,7 +224,7 @@ impl Node {
         })
     }
 
-    /// A name for a new connection.
+    /// Allocates an ID for a new connection.
     pub fn conn(&self) -> Conn {
         Conn(self.conns.fetch_add(1, Ordering::Relaxed))
     }
@@ -232,11 +235,11 @@ impl Node {
         self.marked.level()
     }
 
-    /// Adopts a format level that is in force elsewhere.
+    /// Adopts a format level that another server reports as active.
     ///
     /// # Errors
-    /// This version does not know the level, or the disk refused: nothing of the message that named it may be carried
-    /// out then.
+    /// Fails if this version does not know the level, or on an I/O error. The message that carried the level must then
+    /// not be applied.
     pub fn raise_level(&self, level: Level) -> Result<(), RaiseError> {
         self.marked.raise(&self.files, level)
     }
@@ -247,7 +250,7 @@ impl Node {
         TabletId(self.tablet.load(Ordering::Acquire))
     }
 
-    /// The tablet is registered under that id: its replicas learn it.
+    /// Stores the tablet ID assigned at registration and restarts the replicas' cores with it.
     pub(crate) fn adopt(&self, tablet: TabletId) {
         self.tablet.store(tablet.0, Ordering::Release);
         for mut shard in self.shards() {
@@ -264,13 +267,13 @@ impl Node {
         Millis(self.lease_until.load(Ordering::Acquire))
     }
 
-    /// How long the last lease was; zero: nobody may extend it.
+    /// Returns the length of the last lease, or zero if the tablet must not extend it.
     pub(crate) fn lease_length(&self) -> Duration {
         let informed = self.informed.load(Ordering::Acquire);
         Duration::from_millis(if informed { self.lease_length.load(Ordering::Acquire) } else { 0 })
     }
 
-    /// Whether everything that it was sent is carried out, and the length of its lease if it is known.
+    /// Records whether all received decisions have been applied, and the lease length unless it is 0.
     pub(crate) fn is_informed(&self, informed: bool, lease_ms: u32) {
         if lease_ms != 0 {
             self.lease_length.store(lease_ms.into(), Ordering::Release);
@@ -278,17 +281,17 @@ impl Node {
         self.informed.store(informed, Ordering::Release);
     }
 
-    /// Extends the lease. Returns `false` if it lasts that long already.
+    /// Extends the lease. Returns `false` if it already lasts until `until`.
     pub fn extend_lease(&self, until: Millis) -> bool {
         self.lease_until.fetch_max(until.0, Ordering::AcqRel) < until.0
     }
 
-    /// A file is written that it needs to carry out what the nameserver sends.
+    /// Counts a file written while applying nameserver decisions.
     pub(crate) fn progressed(&self) {
         self.progress.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Grows while it carries out what the nameserver sends.
+    /// Returns a counter that grows while nameserver decisions are being applied.
     pub(crate) fn progress(&self) -> u64 {
         self.progress.load(Ordering::Relaxed)
     }
@@ -305,7 +308,7 @@ impl Node {
         shard_of(key, self.shards.len())
     }
 
-    /// Sorts items by the shard of their partition, in their order.
+    /// Groups items by the shard of their partition, preserving their order.
     pub fn by_shard<T>(
         &self,
         items: impl Iterator<Item = (PartitionKey, T)>,
@@ -315,12 +318,12 @@ impl Node {
         sorted
     }
 
-    /// Locks the state of the whole tablet.
+    /// Locks the tablet-wide state.
     pub fn control(&self) -> MutexGuard<'_, Control> {
         self.control.lock()
     }
 
-    /// Locks the shard of a partition to read it, or to change what no core decides.
+    /// Locks the shard of a partition, for reads or for changes that do not involve a replication core.
     pub fn shard(&self, key: PartitionKey) -> Locked<'_> {
         Locked::new(&self.shards[self.shard_of(key)])
     }
@@ -330,7 +333,7 @@ impl Node {
         Locked::new(&self.shards[at])
     }
 
-    /// Locks all shards, one after the other.
+    /// Locks each shard in turn.
     pub fn shards(&self) -> impl Iterator<Item = Locked<'_>> {
         self.shards.iter().map(Locked::new)
     }
@@ -349,12 +352,12 @@ impl Node {
             .collect()
     }
 
-    /// Runs one critical section of the shard of a partition.
+    /// Runs `f` in a critical section of the shard that owns `key`.
     pub fn act<R>(&self, key: PartitionKey, f: impl FnOnce(&mut Section<'_>) -> R) -> R {
         self.act_at(self.shard_of(key), f)
     }
 
-    /// Runs one critical section of a shard.
+    /// Runs `f` in a critical section of the shard with index `at`.
     pub fn act_at<R>(&self, at: usize, f: impl FnOnce(&mut Section<'_>) -> R) -> R {
         let mut guard = self.shard_at(at);
         guard.begun = Instant::now();
@@ -374,7 +377,7 @@ impl Node {
         result
     }
 
-    /// Does what critical sections of a shard have left, until the node stops.
+    /// Performs the work that a shard's critical sections have deferred, until the node stops.
     pub(crate) async fn catch_up(self: Arc<Self>, at: usize) {
         loop {
             tokio::select! {
@@ -396,14 +399,14 @@ impl Node {
                     section.shard.behind.contains(&key)
                 });
                 if left {
-                    // Long work takes at most half of the time.
+                    // Sleep so that long-running work holds the lock at most half of the time.
                     tokio::time::sleep(SECTION).await;
                 }
             }
         }
     }
 
-    /// Runs a critical section of each shard, one after the other.
+    /// Runs `f` in a critical section of each shard in turn.
     pub fn act_on_all(&self, mut f: impl FnMut(&mut Section<'_>)) {
         (0..self.shards.len()).for_each(|at| self.act_at(at, &mut f));
     }
@@ -420,7 +423,7 @@ impl Node {
         }
     }
 
-    /// The address of a partition's leader, as far as this tablet knows it; empty: unknown.
+    /// Returns the endpoint of a partition's leader, or an empty string if it is unknown.
     #[must_use]
     pub fn leader_hint(&self, shard: &Shard, key: PartitionKey) -> String {
         let leader = shard.partitions.get(&key).and_then(|p| p.core.leader()).map(|(t, _)| t);

@@ -1,4 +1,4 @@
-//! Appends the entries of a backup to the log of a replica that has no leader, and fills its store with them.
+//! Appends the entries of a backup to the log of a leaderless replica, and builds its store from them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,28 +15,28 @@ use super::Node;
 use crate::replica::LocalReplica;
 use crate::replica::loading::LoadingProgress;
 
-/// The most bytes of the log that are not on disk yet when more are appended.
+/// Appending blocks while more than this much of the log is unsynced.
 const UNSYNCED: u64 = 32 << 20;
 
-/// A replica that gets entries. It is loading until this ends or is dropped.
+/// A running restore of one replica's log. The replica counts as loading until this is finished or dropped.
 pub(crate) struct Filling {
     node: Arc<Node>,
     key: PartitionKey,
-    /// Tells this from a later attempt.
+    /// Identifies this attempt, by pointer equality.
     progress: Arc<LoadingProgress>,
-    /// Where its last record ends.
+    /// The end position of the last appended record.
     end: Mutex<Position>,
 }
 
 impl Filling {
-    /// Begins, if `may` says that the replica may be filled.
+    /// Starts the restore and suspends the replica, if `may_restore` allows it.
     ///
     /// # Errors
-    /// It may not, or it is loading.
+    /// Fails if `may_restore` returns false, or if the replica is loading.
     pub(crate) fn begin(
         node: &Arc<Node>,
         key: PartitionKey,
-        may: fn(&LocalReplica) -> bool,
+        may_restore: fn(&LocalReplica) -> bool,
     ) -> Result<Arc<Self>, Refusal> {
         let progress = Arc::new(LoadingProgress::new(1));
         node.act(key, |section| {
@@ -44,7 +44,7 @@ impl Filling {
             if let Some(loading) = p.loading() {
                 return Err(loading.refusal());
             }
-            if !may(p) {
+            if !may_restore(p) {
                 return Err(gone());
             }
             suspend(section, key, Duration::MAX);
@@ -56,11 +56,12 @@ impl Filling {
         Ok(Arc::new(Self { node: node.clone(), key, progress, end: Mutex::default() }))
     }
 
-    /// Appends entries behind the last one. Those that the replica has already are left out. It waits for the disk if much
-    /// is not there yet.
+    /// Appends entries after the replica's last one, skipping those it already has. Blocks while too much of the log is
+    /// unsynced.
     ///
     /// # Errors
-    /// There is a gap, this has ended, or the log refuses. At most some of the entries are appended then.
+    /// Fails if the entries leave a gap, the restore has ended, or the append fails. Some of the entries may have been
+    /// appended.
     pub(crate) fn append(&self, epoch: Epoch, entries: &[(Offset, Bytes)]) -> Result<(), Refusal> {
         let (node, key) = (&self.node, self.key);
         let end = {
@@ -94,7 +95,7 @@ impl Filling {
                 .collect();
             let appended = node.log.append(&records).map_err(|e| refused(&e))?;
             for ((offset, _), at) in new.iter().zip(appended.positions) {
-                // The store gets all of them at the end.
+                // The store is built from all entries at the end.
                 p.appended(*offset, epoch, at);
                 p.applied = *offset;
             }
@@ -106,7 +107,7 @@ impl Filling {
         runtime.block_on(self.synced(Position(end.0.saturating_sub(UNSYNCED))))
     }
 
-    /// Waits until the log is on disk up to there.
+    /// Waits until the log is synced up to `end`.
     async fn synced(&self, end: Position) -> Result<(), Refusal> {
         let mut synced = self.node.log.watch_synced();
         let waited = synced.wait_for(|to| *to >= end).await.map(drop);
@@ -117,10 +118,10 @@ impl Filling {
         p.loading().is_some_and(|progress| Arc::ptr_eq(progress, &self.progress))
     }
 
-    /// Fills the store with the entries, once they are on disk. The replica takes part then.
+    /// Waits until the entries are synced, builds the store from them, and resumes the replica.
     ///
     /// # Errors
-    /// They cannot be read.
+    /// Fails if the entries cannot be read.
     pub(crate) async fn end(&self) -> Result<(), Refusal> {
         let (node, key, end) = (self.node.clone(), self.key, *self.end.lock());
         self.synced(end).await?;
@@ -139,7 +140,7 @@ impl Filling {
         filled.await.unwrap_or_else(|e| Err(Refusal::new(Code::NotServing, e.to_string())))
     }
 
-    /// Nothing is appended from now on. Returns whether that is new.
+    /// Prevents further appends. Returns `false` if the attempt had already ended.
     fn close(&self) -> bool {
         let mut shard = self.node.shard(self.key);
         let p = shard.partitions.get_mut(&self.key).filter(|p| self.goes_on(p));
@@ -149,7 +150,7 @@ impl Filling {
 
 impl Drop for Filling {
     fn drop(&mut self) {
-        // It was given up: another attempt continues behind what it has.
+        // The attempt was abandoned. A later one resumes after the entries appended so far.
         if self.close() {
             let (node, key) = (self.node.clone(), self.key);
             std::thread::spawn(move || node.refill(key));
@@ -158,7 +159,7 @@ impl Drop for Filling {
 }
 
 fn gone() -> Refusal {
-    Refusal::new(Code::InvalidParameter, "it is not being restored any more")
+    Refusal::new(Code::InvalidParameter, "the table is not being restored any more")
 }
 
 fn refused(error: &AppendError) -> Refusal {

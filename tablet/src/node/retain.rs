@@ -1,12 +1,12 @@
-//! Decides how much of the log is kept (R29).
+//! Log retention: decides how much of the log is kept (R29).
 //!
-//! The log is kept from the lowest position that is still needed: by a replica (the entries behind its snapshot), by a
-//! follower that is being sent old entries, or by a transfer. Followers count only while the log is within its limit;
-//! one that is further behind gets a snapshot. If the log is too long, the partition that needs the oldest part of it
-//! is put into a snapshot, however small it is, as soon as the [budget](super::budget) allows it. If that is not
-//! possible, its records are moved to files of their own.
+//! The log is kept from the lowest position still needed by a replica (the entries after its snapshot), by a follower
+//! that is catching up, or by a transfer. Followers count only while the log is within its size limit; a follower that
+//! lags further gets a snapshot. If the log is too long, the partition that needs its oldest part is snapshotted,
+//! however small it is, as soon as the [budget](super::budget) allows. If that is impossible, its records are moved to
+//! separate files.
 //!
-//! While disk space is short, no budget counts, and no more of the log is kept than is needed.
+//! While disk space is low, the budget is ignored and only the needed part of the log is kept.
 
 use std::io;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use super::snapshot::Unmade;
 use crate::pins::Pin;
 use crate::replica::LocalReplica;
 
-/// Entries that go into one file.
+/// A batch of records that is saved as one file.
 struct Gathered {
     first: Offset,
     last: Offset,
@@ -33,17 +33,21 @@ struct Gathered {
 }
 
 impl Node {
-    /// Keeps the log from a position on until the pin is dropped. The log may have been cut there just before: compare
-    /// its start afterwards. Neither this call nor the drop may be under a lock of the node.
+    /// Retains the log from `from` until the pin is dropped. The log may have been trimmed just before, so check its
+    /// start afterwards. Do not hold any node lock while calling this or dropping the pin.
     #[must_use]
     pub fn pin(&self, from: Position) -> Pin {
         self.pins.pin(from)
     }
 
-    /// Makes the snapshots that are due, and shortens the log. Waits for snapshots that are being made.
-    pub(crate) async fn keep_short(self: &Arc<Self>, tried: &mut impl FnMut(PartitionKey) -> bool) {
+    /// Makes the snapshots that are needed and trims the log. `may_try` decides whether a partition is attempted. Waits
+    /// for running snapshots.
+    pub(crate) async fn keep_short(
+        self: &Arc<Self>,
+        may_try: &mut impl FnMut(PartitionKey) -> bool,
+    ) {
         for key in self.due() {
-            if tried(key) {
+            if may_try(key) {
                 // The cause of a failure has been logged.
                 let _ = self.make_snapshot(key).await;
             }
@@ -56,7 +60,7 @@ impl Node {
             let node = self.clone();
             let given = tokio::task::spawn_blocking(move || node.give_back()).await;
             if let Ok(Err(error)) = given {
-                tracing::warn!(%error, "the log cannot be shortened");
+                tracing::warn!(%error, "cannot trim the log");
                 return;
             }
             // Entries in the last segment do not make the log longer.
@@ -65,14 +69,14 @@ impl Node {
             let Some((key, _)) = next.filter(|_| self.log_is_long() && self.may_rewrite()) else {
                 return;
             };
-            if tried(key) {
+            if may_try(key) {
                 self.shorten(key).await;
             }
         }
     }
 
-    /// Makes a snapshot of every copy that has changed since its last one, those that have changed most first, as far as
-    /// the budget allows it.
+    /// Snapshots every replica that has changed since its last snapshot, most changed first, as far as the budget
+    /// allows.
     pub(crate) async fn snapshot_all(self: &Arc<Self>) {
         let changed = |p: &LocalReplica| {
             p.health.is_whole() && !p.snapshots.paused && p.applied > p.store.base()
@@ -93,18 +97,18 @@ impl Node {
         }
     }
 
-    /// The replicas whose snapshot is due, those that have grown most first.
+    /// Returns the replicas that need a snapshot, ordered by descending growth.
     fn due(&self) -> Vec<PartitionKey> {
-        let when = self.config.snapshots;
+        let policy = self.config.snapshots;
         let (may_rewrite, free) = (self.may_rewrite(), self.free());
         let is_due = |p: &LocalReplica| {
             let entries = p.applied.0.saturating_sub(p.store.base().0);
             let below = p.store.snapshot().map_or(0, |s| s.bytes());
-            let many = when.every != 0 && entries >= when.every;
+            let many = policy.every != 0 && entries >= policy.every;
             p.health.is_whole()
                 && !p.snapshots.paused
                 && p.snapshots.may_fit(free, p.store.records())
-                && (many || (may_rewrite && p.store.grown() > when.grown.max(below)))
+                && (many || (may_rewrite && p.store.grown() > policy.grown.max(below)))
         };
         let mut due = Vec::new();
         for shard in self.shards() {
@@ -115,13 +119,14 @@ impl Node {
         due.into_iter().map(|(_, key)| key).collect()
     }
 
-    /// Makes a snapshot of a replica that needs too much of the log, or moves its records to files of their own.
+    /// Frees the log that a replica retains, by snapshotting it or, if it is corrupt or orphaned, by moving its records
+    /// to separate files.
     async fn shorten(self: &Arc<Self>, key: PartitionKey) {
         let free = self.free();
         let may_fit = {
             let shard = self.shard(key);
-            let whole = shard.partitions.get(&key).filter(|p| p.health.is_whole());
-            whole.map(|p| p.snapshots.may_fit(free, p.store.records()))
+            let intact = shard.partitions.get(&key).filter(|p| p.health.is_whole());
+            intact.map(|p| p.snapshots.may_fit(free, p.store.records()))
         };
         if let Some(may_fit) = may_fit {
             if may_fit {
@@ -130,22 +135,22 @@ impl Node {
             }
             return;
         }
-        let _one = self.snapshots.lock().await;
+        let _snapshot_lock = self.snapshots.lock().await;
         let node = self.clone();
         let moved = tokio::task::spawn_blocking(move || node.release(key)).await;
         match moved {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::error!(%key, %error, "a damaged copy keeps the log from being shortened")
+                tracing::error!(%key, %error, "a corrupt replica prevents trimming the log")
             }
             Err(error) => {
-                tracing::error!(%key, %error, "a damaged copy keeps the log from being shortened")
+                tracing::error!(%key, %error, "a corrupt replica prevents trimming the log")
             }
         }
     }
 
-    /// Moves the records of a damaged copy out of the log. What can be read goes into a snapshot that is marked as
-    /// damaged, the other records go to `lost+found` as they are.
+    /// Moves the records of a corrupt replica out of the log. Readable data goes into a snapshot that is marked as
+    /// corrupt, and the remaining records are copied unchanged to `lost+found`.
     fn release(&self, key: PartitionKey) -> Result<(), Unmade> {
         let here = self.shard(key).partitions.contains_key(&key);
         let base = if here { self.make(key, true)? } else { Offset(0) };
@@ -163,26 +168,26 @@ impl Node {
         Ok(())
     }
 
-    /// Copies those entries of a partition for which `kept` is true from the log to `lost+found`, synced.
+    /// Copies the entries of a partition that match `should_save` from the log to `lost+found`, and syncs them.
     pub(super) fn move_out(
         &self,
         key: PartitionKey,
         from: Position,
-        kept: impl Fn(Offset, Epoch) -> bool,
+        should_save: impl Fn(Offset, Epoch) -> bool,
     ) -> io::Result<()> {
         let mut walk = self.log.walk(from.max(self.log.start()));
-        let mut gathered: Option<Gathered> = None;
+        let mut batch: Option<Gathered> = None;
         loop {
             let record = walk.next();
-            let full = gathered.as_ref().is_some_and(|g| g.raw.len() >= PIECE);
-            if let Some(g) = gathered.take_if(|_| record.is_none() || full) {
+            let full = batch.as_ref().is_some_and(|g| g.raw.len() >= PIECE);
+            if let Some(g) = batch.take_if(|_| record.is_none() || full) {
                 self.save_records(key, g.epoch, (g.first, g.last), &g.raw)?;
             }
             let Some(record) = record else { return Ok(()) };
             if (record.partition, record.kind) == (key, Kind::Entry)
-                && kept(record.offset, record.epoch)
+                && should_save(record.offset, record.epoch)
             {
-                let g = gathered.get_or_insert_with(|| Gathered {
+                let g = batch.get_or_insert_with(|| Gathered {
                     first: record.offset,
                     last: record.offset,
                     epoch: record.epoch,
@@ -194,23 +199,23 @@ impl Node {
         }
     }
 
-    /// Whether the log is longer than it should be.
+    /// Returns whether the log exceeds its target size.
     fn log_is_long(&self) -> bool {
         let segments = self.log.size().segments as u64;
         segments > 2 && segments * self.segment_length() > self.log_keep()
     }
 
-    /// How much of the log is kept if nothing else needs it.
+    /// Returns the target size of the log, which is 0 while disk space is low.
     fn log_keep(&self) -> u64 {
         if self.is_short() { 0 } else { self.config.log_keep }
     }
 
-    /// Whether less disk space is free than is reserved.
+    /// Returns whether free disk space is below the reserve.
     fn is_short(&self) -> bool {
         self.short.load(Ordering::Relaxed)
     }
 
-    /// Whether a snapshot may be made now that is not needed at once.
+    /// Returns whether the budget allows an optional snapshot now.
     fn may_rewrite(&self) -> bool {
         self.is_short() || self.budget.lock().allows(self.log.end())
     }
@@ -220,22 +225,23 @@ impl Node {
         (size.bytes / (size.segments + size.spares).max(1) as u64).max(1)
     }
 
-    /// Deletes the part of the log that is not needed.
+    /// Deletes the log segments that are no longer needed.
     fn give_back(&self) -> io::Result<()> {
         let long = self.log_is_long();
-        // Held until the deletion is done: a caller that pins a position sees by the log's start whether it came too
-        // late.
+        // Hold the lock until the deletion is done, so that a caller that pins a position can tell from the log's start
+        // whether it was too late.
         let pins = self.pins.lock();
-        // What is appended from now on is behind these positions.
+        // Concurrent appends land after these positions, so they are safe.
         let recent = Position(self.log.end().0.saturating_sub(self.log_keep() / 4));
-        let mut least = pins.values().fold(recent, |least, pinned| least.min(*pinned));
+        let mut oldest_needed =
+            pins.values().fold(recent, |oldest_needed, pinned| oldest_needed.min(*pinned));
         for shard in self.shards() {
             let needed = shard.needs().map(|(_, at)| at);
             let followers = shard.shipped_from().filter(|_| !long);
-            least = needed.chain(followers).fold(least, Ord::min);
+            oldest_needed = needed.chain(followers).fold(oldest_needed, Ord::min);
         }
         let length = self.segment_length();
-        let upto = Position(least.0 / length * length);
+        let upto = Position(oldest_needed.0 / length * length);
         if upto <= self.log.start() {
             return Ok(());
         }
@@ -247,7 +253,7 @@ impl Node {
         self.log.purge(upto)
     }
 
-    /// Followers that are being sent entries that are about to be deleted join again (R29).
+    /// Tells the cores where their logs now start, so that followers that need deleted entries rejoin (R29).
     fn tell_floors(&self) {
         self.act_on_all(|section| {
             let floors: Vec<_> =

@@ -1,4 +1,4 @@
-//! A critical section of a shard: what [`stela_shard`] needs of the tablet to carry out what the cores decide.
+//! A shard's critical section, which provides the I/O that [`stela_shard`] needs to execute the cores' decisions.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,7 @@ use crate::replica::LocalReplica;
 use crate::store::places;
 use crate::transfer::Want;
 
-/// The most bytes in one append, unless a single record is longer.
+/// Maximum size of one append, unless a single record is larger.
 const APPEND: usize = 8 << 20;
 
 /// A critical section.
@@ -31,7 +31,7 @@ pub struct Section<'a> {
     pub node: &'a Node,
     /// The shard, whose lock is held.
     pub shard: &'a mut Shard,
-    /// What it has gathered.
+    /// The records and outputs collected so far.
     pub work: Work<LocalReplica>,
 }
 
@@ -66,22 +66,22 @@ fn len(record: &Record<LocalReplica>) -> usize {
 }
 
 impl Section<'_> {
-    /// Records for one append: as many as fit, and at least one.
+    /// Returns the longest prefix of `records` that fits into one append, and at least one record.
     fn batch<'r>(&self, records: &'r [Unwritten]) -> &'r [Unwritten] {
-        // Much less than a segment takes.
-        let most = APPEND.min(self.node.config.segment_bytes as usize / 4);
+        // Stay well below the size of a segment.
+        let max_bytes = APPEND.min(self.node.config.segment_bytes as usize / 4);
         let mut bytes = 0;
         let fit = records.iter().take_while(|(_, record)| {
             bytes += len(record);
-            bytes <= most
+            bytes <= max_bytes
         });
         &records[..fit.count().max(1)]
     }
 
-    /// How long the sync of these records may wait: the shortest `sync=interval` of their tables. A record that is not
-    /// an entry is synced without delay.
+    /// Returns how long the sync of these records may be delayed: the shortest `sync=interval` of their tables. Records
+    /// other than entries are synced immediately.
     fn patience(&self, records: &[Unwritten]) -> Duration {
-        let mut least = u32::MAX;
+        let mut min_ms = u32::MAX;
         let mut known: Option<(PartitionKey, u32)> = None;
         for (key, record) in records {
             if !matches!(record, Record::New { .. } | Record::Received { .. }) {
@@ -97,12 +97,12 @@ impl Section<'_> {
                 }
             };
             known = Some((*key, ms));
-            least = least.min(ms);
+            min_ms = min_ms.min(ms);
         }
-        Duration::from_millis(least.into())
+        Duration::from_millis(min_ms.into())
     }
 
-    /// A record as the log takes it. `body` has its content.
+    /// Converts a record into the log's input format, with `body` as its content.
     fn piece<'r>(&self, (key, record): &'r Unwritten, body: &'r [&'r [u8]]) -> Piece<'r> {
         let new = |kind, offset, epoch, commit_lag| {
             Piece::New(NewRecord { kind, partition: *key, offset, epoch, commit_lag, body })
@@ -124,7 +124,8 @@ impl Section<'_> {
         }
     }
 
-    /// Saves the entries behind `to`. Returns the last one that is saved, or up to which there was nothing to save.
+    /// Saves the entries after `to` in `lost+found`. Returns the last saved offset, or `to` if there was nothing to
+    /// save.
     fn save(&self, key: PartitionKey, to: Offset) -> std::io::Result<Offset> {
         let Some(p) = self.shard.partitions.get(&key) else { return Ok(to) };
         let last = p.last();
@@ -179,10 +180,10 @@ impl Host for Section<'_> {
         let appended = self.node.log.append_within(&pieces, self.patience(records));
         match &appended {
             Ok(_) if std::mem::take(&mut self.shard.refused) => {
-                tracing::info!("the log takes writes again");
+                tracing::info!("log appends succeed again");
             }
             Err(error) if !std::mem::replace(&mut self.shard.refused, true) => {
-                tracing::error!(%error, "the log refuses writes");
+                tracing::error!(%error, "cannot append to the log");
             }
             _ => {}
         }
@@ -193,18 +194,18 @@ impl Host for Section<'_> {
         if let Some(p) = self.shard.partitions.get(&key) {
             let base = p.store.base();
             if to < base {
-                // Only an unclean election asks for that (R16).
+                // Only an unclean election can require truncating into the snapshot (R16).
                 return Err(Uncut::Never(format!(
                     "its leader has entries up to {to} only, and its snapshot those up to {base}: it must be rebuilt"
                 )));
             }
             if p.snapshots.forbids_cut(to) {
-                tracing::warn!(%key, %to, "entries cannot be cut while a snapshot is made of them: tries again");
+                tracing::warn!(%key, %to, "cannot truncate entries of a running snapshot; will retry");
                 return Err(Uncut::NotNow);
             }
         }
         let saved = self.save(key, to).map_err(|error| {
-            tracing::error!(%key, %error, "cannot save a divergent tail: it is not cut");
+            tracing::error!(%key, %error, "cannot save a divergent tail; the log was not truncated");
             Uncut::NotNow
         })?;
         Kept::Upto(saved).check(self.shard, key);
@@ -296,7 +297,7 @@ impl Host for Section<'_> {
                 }
             }
             Output::TakesPart => {
-                tracing::info!(%key, "replica takes part again: a new epoch has begun");
+                tracing::info!(%key, "diverged replica rejoins in a new epoch");
             }
             _ => return,
         }
@@ -315,9 +316,11 @@ impl Host for Section<'_> {
     }
 
     fn restart(&mut self, key: PartitionKey, written: Write) -> bool {
-        // One that is to be deleted takes no part any more.
-        let leaves = self.shard.leaving.contains_key(&key);
-        let Some(p) = self.shard.partitions.get_mut(&key).filter(|_| !leaves) else { return false };
+        // A replica that is being removed stays suspended.
+        let is_leaving = self.shard.leaving.contains_key(&key);
+        let Some(p) = self.shard.partitions.get_mut(&key).filter(|_| !is_leaving) else {
+            return false;
+        };
         let identity = self.node.identity(key, p.store.table());
         p.restart(identity, written, Millis::now());
         true

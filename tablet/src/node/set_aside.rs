@@ -1,8 +1,8 @@
-//! Saves in `lost+found` what a copy has and its leader does not, before the copy is deleted or replaced.
+//! Saves the data that a replica has and its leader lacks in `lost+found`, before the replica is deleted or replaced.
 //!
-//! Entries are saved as records, as far as the log still has them: `stela lost` shows these. Of a copy whose log begins
-//! later, the snapshot is saved as well. It gets a second name there, so the copy stays as it is until it is deleted.
-//! In doubt more is saved: of a copy that is not whole, everything that the leader is not known to have.
+//! Entries that are still in the log are saved as records, which `stela lost` can show. If the divergence starts before
+//! the log does, the snapshot is saved too, as a hard link, so that the replica stays intact until it is deleted. When
+//! in doubt, more is saved: for a corrupt replica, everything that the leader is not known to have.
 
 use std::io;
 use std::path::Path;
@@ -16,29 +16,29 @@ use super::Node;
 use crate::snapshot::{Snapshot, files};
 use crate::store::places::{Places, read_entries};
 
-/// About how many bytes of records go into one file.
+/// Approximate size of one file of saved records.
 pub(super) const PIECE: usize = 16 << 20;
 
-/// The entries that another replica has.
+/// A summary of the entries that another replica has.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Elsewhere {
-    /// Up to this one, it has all entries of the copy here.
+    /// The other replica has all local entries up to this offset.
     pub common: Offset,
-    /// The epochs of its entries.
+    /// The epoch history of the other replica's log.
     pub epochs: Epochs,
-    /// Its last entry.
+    /// The last offset in the other replica's log.
     pub last: Offset,
 }
 
 impl Elsewhere {
-    /// Entries with the same offset and epoch are the same, and so is all before them.
+    /// Returns whether the other replica has an entry. Equal offset and epoch imply equal logs up to that entry.
     fn has(&self, offset: Offset, epoch: Epoch) -> bool {
         let same = || offset <= self.last && self.epochs.epoch_at(offset) == epoch;
         offset <= self.common || same()
     }
 }
 
-/// A copy that can be read.
+/// The state of an intact replica, captured under the shard lock.
 struct Whole {
     last: Offset,
     epochs: Epochs,
@@ -47,44 +47,44 @@ struct Whole {
 }
 
 impl Node {
-    /// Saves what a copy has and the other replica does not. Returns the last entry of the copy. The caller holds
-    /// [`Node::snapshots`], and nothing is written to the copy.
+    /// Saves the local entries that the other replica lacks, and returns the last local offset. The caller must hold
+    /// [`Node::snapshots`], and nothing may write to the replica.
     ///
     /// # Errors
-    /// The disk refused, or has no room: the copy must stay. An attempt that is repeated saves nothing twice.
-    pub(crate) fn set_aside(&self, key: PartitionKey, there: &Elsewhere) -> io::Result<Offset> {
+    /// Fails on an I/O error or if the disk is full; the replica must then be kept. A retry saves nothing twice.
+    pub(crate) fn set_aside(&self, key: PartitionKey, peer: &Elsewhere) -> io::Result<Offset> {
         let _pin = self.pin(self.log.start());
-        let (last, whole) = {
+        let (last, intact) = {
             let shard = self.shard(key);
             let p = shard.partitions.get(&key);
             if let Some(loading) = p.and_then(|p| p.loading()) {
                 return Err(io::Error::other(loading.refusal().text));
             }
-            let whole = p.filter(|p| p.health.is_whole()).map(|p| Whole {
+            let intact = p.filter(|p| p.health.is_whole()).map(|p| Whole {
                 last: p.last(),
                 epochs: p.entries.epochs.clone(),
                 places: p.entries.places.clone(),
                 snapshot: p.store.snapshot().cloned(),
             });
-            (shard.last(key).unwrap_or_default(), whole)
+            (shard.last(key).unwrap_or_default(), intact)
         };
-        match whole {
-            Some(copy) => match self.save_entries(key, &copy, there) {
+        match intact {
+            Some(copy) => match self.save_entries(key, &copy, peer) {
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                    tracing::error!(%key, %error, "a copy that is given up cannot be read: all that is left of it is saved");
-                    self.save_remains(key, there)?;
+                    tracing::error!(%key, %error, "cannot read the replica being discarded; saving all of its remaining data");
+                    self.save_remains(key, peer)?;
                 }
                 saved => saved?,
             },
-            None => self.save_remains(key, there)?,
+            None => self.save_remains(key, peer)?,
         }
         Ok(last)
     }
 
-    /// Saves the entries of a copy behind the last one that both have.
-    fn save_entries(&self, key: PartitionKey, copy: &Whole, there: &Elsewhere) -> io::Result<()> {
-        let common = copy.epochs.common_point(copy.last, &there.epochs, there.last);
-        let first = common.max(there.common).next();
+    /// Saves the entries of an intact replica after the last one that both replicas share.
+    fn save_entries(&self, key: PartitionKey, copy: &Whole, peer: &Elsewhere) -> io::Result<()> {
+        let common = copy.epochs.common_point(copy.last, &peer.epochs, peer.last);
+        let first = common.max(peer.common).next();
         if first > copy.last {
             return Ok(());
         }
@@ -105,14 +105,14 @@ impl Node {
         Ok(())
     }
 
-    /// Saves all records and snapshots of a copy that is not whole, except what the other replica has.
-    fn save_remains(&self, key: PartitionKey, there: &Elsewhere) -> io::Result<()> {
-        self.move_out(key, self.log.start(), |offset, epoch| !there.has(offset, epoch))?;
+    /// Saves all records and snapshots of a corrupt replica, except those that the other replica has.
+    fn save_remains(&self, key: PartitionKey, peer: &Elsewhere) -> io::Result<()> {
+        self.move_out(key, self.log.start(), |offset, epoch| !peer.has(offset, epoch))?;
         for path in files::others(&self.files.snapshots_of(key), None)? {
             let unfinished = path.extension().is_some_and(|extension| extension == "tmp");
-            // One that cannot be read may have entries that are nowhere else.
+            // An unreadable snapshot may hold entries that exist nowhere else.
             let known = Snapshot::open(self.files.disk(), &path)
-                .is_ok_and(|s| there.has(s.header().offset, s.header().last_epoch));
+                .is_ok_and(|s| peer.has(s.header().offset, s.header().last_epoch));
             if !unfinished && !known {
                 self.save_snapshot(key, &path)?;
             }
@@ -120,7 +120,7 @@ impl Node {
         Ok(())
     }
 
-    /// Saves some records of a partition: the first and the last have these offsets.
+    /// Saves the raw records from offset `first` to `last` as one file.
     pub(super) fn save_records(
         &self,
         key: PartitionKey,
@@ -128,7 +128,7 @@ impl Node {
         (first, last): (Offset, Offset),
         raw: &[u8],
     ) -> io::Result<()> {
-        // Puts are refused before the disk is as full as that. Other files may still need what is left then.
+        // Leave a quarter of the disk reserve for other files. Puts are rejected well before this point.
         if self.free() < self.config.disk_reserve / 4 + raw.len() as u64 {
             let text =
                 "lost+found has no room for entries that only this copy has: free disk space";
@@ -139,17 +139,17 @@ impl Node {
         Ok(())
     }
 
-    /// Gives a snapshot a second name in `lost+found`.
+    /// Hard-links a snapshot into `lost+found`.
     fn save_snapshot(&self, key: PartitionKey, path: &Path) -> io::Result<()> {
         let (disk, dir) = (self.files.disk(), self.files.lost_and_found());
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let kept = dir.join(format!("{key}_{name}"));
         fs::create_dir_all(disk, &dir)?;
         match disk.link(path, &kept) {
-            // An earlier attempt has done it: the names of snapshots are not used again.
+            // An earlier attempt created the link; snapshot names are never reused.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            // Some file systems have no second names. If the process ends before the copy is deleted, that lacks its
-            // snapshot then, and is damaged.
+            // Some file systems have no hard links. After a rename, a crash before the replica is deleted leaves it
+            // without its snapshot, and thus corrupt.
             Err(error)
                 if matches!(
                     error.kind(),

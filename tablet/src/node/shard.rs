@@ -1,6 +1,6 @@
-//! A shard: some of the tablet's partitions, with everything that a critical section about them needs.
+//! A shard: a subset of the tablet's partitions, with all state that their critical sections need.
 //!
-//! Every shard knows all connections and permits, so that work on one partition takes one lock.
+//! Every shard tracks all connections and read permits, so that work on one partition takes only one lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
@@ -21,10 +21,10 @@ use crate::replica::LocalReplica;
 use crate::store::recover::Loaded;
 use crate::told::Removal;
 
-/// The number of a partition's shard, if there are `shards` of them.
+/// Returns the index of the shard that owns a partition.
 #[must_use]
 pub fn shard_of(key: PartitionKey, shards: usize) -> usize {
-    // The partitions of one table have consecutive numbers, and so have tables with one partition each.
+    // Summing spreads both the partitions of one table and consecutive single-partition tables evenly.
     key.tid.0.wrapping_add(key.pid.0) as usize % shards
 }
 
@@ -35,33 +35,33 @@ pub type Incoming = common::Incoming<BatchQueue<LeaderBox>>;
 
 /// The state of a shard.
 pub struct Shard {
-    /// What the rules of a shard need.
+    /// The state used by the replication logic in `stela_shard`.
     pub(super) common: common::Shard<LocalReplica>,
-    /// Copies without a table: kept, reported, never served (R37).
+    /// Replicas of unknown tables. They are kept and reported, but never served (R37).
     pub orphans: BTreeMap<PartitionKey, Loaded>,
-    /// Replicas whose last changes the nameserver does not know.
+    /// Replicas with changes that have not been reported to the nameserver.
     pub unreported: Vec<PartitionKey>,
-    /// A follower has given its permit, for which reads may wait (R11).
+    /// Notified when a follower grants a read permit, for which reads may be waiting (R11).
     pub permitted: Arc<Notify>,
-    /// Something was added to `unreported` or changed again since the last tick.
+    /// Whether any replica's report has changed since the last tick.
     pub changed: bool,
-    /// Copies that are to be deleted as soon as what their leader does not have is in `lost+found`.
+    /// Replicas that will be deleted once the entries that their leader lacks are saved in `lost+found`.
     pub leaving: BTreeMap<PartitionKey, Removal>,
-    /// Dropped copies, each with the end of the record that voids its entries; `None`: the log does not have it yet.
+    /// Dropped replicas, each with the end position of its purge record, or `None` if that has not been appended yet.
     pub purging: BTreeMap<PartitionKey, Option<Position>>,
-    /// Replicas of which the store must be filled again.
+    /// Replicas whose store must be rebuilt.
     pub(crate) void: BTreeSet<PartitionKey>,
-    /// How long this shard's lock was waited for.
+    /// Time spent waiting for this shard's lock.
     pub(crate) waits: Histogram,
-    /// How long it was held.
+    /// Time spent holding this shard's lock.
     pub(crate) holds: Histogram,
-    /// How long writes took until they were acknowledged.
+    /// Write latency from admission to acknowledgement.
     pub(crate) writes: Histogram,
-    /// When the present critical section should end.
+    /// When the current critical section should end.
     pub(super) until: Instant,
-    /// When the critical section began.
+    /// When the current critical section started.
     pub(crate) begun: Instant,
-    /// The disk refuses writes.
+    /// Whether the last append to the log failed.
     pub(super) refused: bool,
 }
 
@@ -79,7 +79,7 @@ impl DerefMut for Shard {
     }
 }
 
-/// A shard while its lock is held.
+/// A guard of a shard's lock that records wait and hold times.
 pub struct Locked<'a> {
     shard: MutexGuard<'a, Shard>,
     since: Instant,
@@ -90,10 +90,10 @@ impl<'a> Locked<'a> {
         if let Some(shard) = shard.try_lock() {
             return Self { shard, since: Instant::now() };
         }
-        let begun = Instant::now();
+        let wait_start = Instant::now();
         let mut shard = shard.lock();
         let since = Instant::now();
-        shard.waits.add(since - begun);
+        shard.waits.add(since - wait_start);
         Self { shard, since }
     }
 }
@@ -120,7 +120,7 @@ impl Drop for Locked<'_> {
 }
 
 impl Shard {
-    /// The state of a shard of a tablet that starts.
+    /// Creates an empty shard.
     #[must_use]
     pub fn new(now: Millis) -> Self {
         Self {
@@ -141,14 +141,14 @@ impl Shard {
         }
     }
 
-    /// The last entry of the copy that is here; `None`: there is none.
+    /// Returns the last offset of the local replica or orphan, if there is one.
     #[must_use]
     pub fn last(&self, key: PartitionKey) -> Option<Offset> {
         let replica = self.partitions.get(&key).map(LocalReplica::last);
         replica.or_else(|| self.orphans.get(&key).map(|orphan| orphan.last))
     }
 
-    /// The replicas and orphans of a table.
+    /// Returns the keys of a table's replicas and orphans.
     #[must_use]
     pub fn of_table(&self, tid: TableId) -> Vec<PartitionKey> {
         let table = PartitionKey::all_of(tid);
@@ -156,7 +156,7 @@ impl Shard {
         replicas.chain(self.orphans.range(table).map(|(key, _)| *key)).collect()
     }
 
-    /// Something in the report of a replica has changed.
+    /// Marks a replica's report as changed.
     pub fn touch(&mut self, key: PartitionKey) {
         self.changed = true;
         if let Some(p) = self.common.partitions.get_mut(&key)
@@ -166,14 +166,14 @@ impl Shard {
         }
     }
 
-    /// The position from which each replica needs the log.
+    /// Returns the position from which each replica needs the log.
     pub(super) fn needs(&self) -> impl Iterator<Item = (PartitionKey, Position)> + '_ {
         let here = self.partitions.iter().filter_map(|(key, p)| Some((*key, p.needs()?)));
         let orphans = self.orphans.iter().filter_map(|(key, l)| Some((*key, l.needs()?)));
         here.chain(orphans)
     }
 
-    /// The lowest position from which followers are being sent entries.
+    /// Returns the lowest log position from which entries are being sent to followers.
     pub(super) fn shipped_from(&self) -> Option<Position> {
         let ships = self.outgoing.values().flat_map(|o| &o.ships);
         ships

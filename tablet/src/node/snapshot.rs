@@ -1,15 +1,16 @@
-//! Makes a snapshot while its partition is read and written.
+//! Makes a snapshot of a partition while it keeps serving reads and writes.
 //!
-//! A separate store is built from the previous snapshot and the entries up to the present commit offset (R28), without
-//! a lock. It is written to a file, and the file is read back and loaded. Entries that were committed meanwhile are
-//! added, and the result replaces the live store. Then the previous file is removed. A failure at any step leaves the
-//! live store unchanged.
+//! Without holding a lock, a separate store is built from the previous snapshot and the entries up to the current
+//! commit offset (R28). It is written to a file, which is read back and loaded. Entries committed in the meantime are
+//! applied to it, and the result replaces the live store. The previous file is then removed. A failure at any step
+//! leaves the live store unchanged.
 //!
 //! **Invariants**
-//! * No snapshot is made while they are paused, except of a damaged copy that keeps the log too long (R29).
-//! * Snapshots are made one at a time: only one partition needs twice its memory.
-//! * While one is made, its entries are not cut
-//!   ([`Snapshots::forbids_cut`](crate::replica::snapshots::Snapshots::forbids_cut)), so a finished file is right.
+//! * No snapshot is made while snapshots are paused, except for a corrupt replica that retains too much log (R29).
+//! * Snapshots are made one at a time, so only one partition needs twice its memory.
+//! * Entries of a running snapshot are never truncated
+//!   ([`Snapshots::forbids_cut`](crate::replica::snapshots::Snapshots::forbids_cut)), so a finished file is always
+//!   valid.
 
 use std::io;
 use std::path::Path;
@@ -34,26 +35,26 @@ use crate::store::places::Places;
 use crate::store::replay::Source;
 use stela_shard::dedup::Dedup;
 
-/// Why a snapshot was not made.
+/// The reason why a snapshot could not be made or installed.
 #[derive(Debug, thiserror::Error)]
 pub enum Unmade {
-    /// The partition is not here, or damaged.
+    /// The partition is missing, corrupt, or otherwise not in a state to be snapshotted.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The disk refused, or a file on it is damaged.
+    /// An I/O error occurred, or a file is corrupt.
     #[error(transparent)]
     Disk(#[from] io::Error),
     /// Entries cannot be read.
     #[error("{0}")]
     Unreadable(String),
-    /// The tablet stops, or the partition has changed so that the snapshot is invalid.
-    #[error("it was given up: {0}")]
+    /// The tablet is stopping, or the partition changed in a way that invalidates the snapshot.
+    #[error("aborted: {0}")]
     GivenUp(&'static str),
 }
 
 impl From<Unmade> for Refusal {
-    fn from(unmade: Unmade) -> Self {
-        match unmade {
+    fn from(error: Unmade) -> Self {
+        match error {
             Unmade::Refused(refusal) => refusal,
             Unmade::Disk(e) if e.kind() == io::ErrorKind::StorageFull => {
                 Self::new(Code::DiskFull, format!("no snapshot was made: {e}"))
@@ -63,20 +64,20 @@ impl From<Unmade> for Refusal {
     }
 }
 
-/// The snapshot to make, as planned when it began.
+/// The inputs of a snapshot, captured under the shard lock.
 struct Plan {
     header: Header,
     table: Arc<Table>,
     below: Option<Arc<Snapshot>>,
     places: Places,
     rebuilt: u64,
-    /// Expired rows are left out.
+    /// Whether expiry is enabled for the store.
     expires: bool,
     /// Free disk space, in bytes.
     free: u64,
 }
 
-/// Marks the end of the making, however it ends.
+/// Marks the snapshot as no longer running when dropped.
 struct Making<'a> {
     node: &'a Node,
     key: PartitionKey,
@@ -94,9 +95,9 @@ impl Node {
     /// Makes a snapshot of a partition. Returns the last entry in it, or 0 if nothing is committed yet.
     ///
     /// # Errors
-    /// Why none was made.
+    /// Fails if the replica is missing, corrupt, loading or paused, or on an I/O error.
     pub async fn make_snapshot(self: &Arc<Self>, key: PartitionKey) -> Result<Offset, Refusal> {
-        let _one = self.snapshots.lock().await;
+        let _snapshot_lock = self.snapshots.lock().await;
         let node = self.clone();
         let made = tokio::task::spawn_blocking(move || node.make(key, false)).await;
         let made = made.unwrap_or_else(|e| Err(Unmade::Unreadable(e.to_string())));
@@ -104,15 +105,16 @@ impl Node {
             .map_err(Into::into)
     }
 
-    /// Makes a snapshot on this thread. A damaged copy gets one only if `damaged` is set, of what can be read.
-    pub(super) fn make(&self, key: PartitionKey, damaged: bool) -> Result<Offset, Unmade> {
-        let Some(plan) = self.plan(key, damaged)? else { return Ok(Offset(0)) };
-        let making = Making { node: self, key };
+    /// Makes a snapshot on the current thread. A corrupt replica gets a snapshot of its readable data only if
+    /// `allow_corrupt` is set.
+    pub(super) fn make(&self, key: PartitionKey, allow_corrupt: bool) -> Result<Offset, Unmade> {
+        let Some(plan) = self.plan(key, allow_corrupt)? else { return Ok(Offset(0)) };
+        let running_guard = Making { node: self, key };
         let (offset, began) = (plan.header.offset, std::time::Instant::now());
         let path = files::local(&self.files.snapshots_of(key), plan.header.replay_from, offset);
-        let aside = files::aside(&path);
+        let temp_path = files::aside(&path);
         let made = self
-            .write_snapshot(key, &plan, &aside, &path)
+            .write_snapshot(key, &plan, &temp_path, &path)
             .and_then(|snapshot| self.switch(key, &plan, snapshot));
         if let Err(why) = made {
             if matches!(&why, Unmade::Disk(e) if e.kind() == io::ErrorKind::StorageFull)
@@ -121,22 +123,22 @@ impl Node {
                 p.snapshots.did_not_fit(plan.free, p.store.records());
             }
             // Best effort: the next start removes it too.
-            let _ = self.files.disk().remove_file(&aside);
+            let _ = self.files.disk().remove_file(&temp_path);
             let before = plan.below.as_ref().map(|s| s.path());
             if before != Some(path.as_path())
                 && fs::exists(&path)
                 && let Err(error) = fs::remove(self.files.disk(), &path)
             {
                 tracing::error!(%key, %error, "a snapshot that is not in force cannot be removed");
-                // The file may be there after a crash, so its entries must not be cut.
+                // The file may survive a crash, so its entries must not be truncated.
                 if let Some(p) = self.shard(key).partitions.get_mut(&key) {
                     p.snapshots.end(true);
                 }
-                std::mem::forget(making);
+                std::mem::forget(running_guard);
             }
             return Err(why);
         }
-        // From here on the core makes sure that none of its entries is cut; before, the node did.
+        // From now on the core, rather than the node, protects the snapshot's entries from truncation.
         self.act(key, |section| step(section, key, Input::Snapshot(offset), &[]));
         self.retire(key);
         tracing::info!(%key, %offset, ms = began.elapsed().as_millis(), "a snapshot was made");
@@ -147,36 +149,37 @@ impl Node {
         if self.stop.is_cancelled() { Err(Unmade::GivenUp("the tablet stops")) } else { Ok(()) }
     }
 
-    /// Tells how many bytes a snapshot that is begun now may still take. Puts must not be refused because of it. If they
-    /// are already, it may shorten the log, and gets most of what is left.
+    /// Returns a function that reports how many more bytes a snapshot started now may write. A snapshot must not use
+    /// the disk reserve, which would make puts fail. If they already fail, it may use most of the reserve, because it
+    /// can shorten the log.
     fn room(&self) -> impl Fn() -> u64 + '_ {
         let reserve = self.config.disk_reserve;
         let kept = if self.free() < reserve { reserve / 4 } else { reserve };
         move || self.free().saturating_sub(kept)
     }
 
-    /// The free disk space, in bytes.
+    /// Returns the free disk space in bytes.
     pub(super) fn free(&self) -> u64 {
         fs::free_bytes(self.files.dir()).map_or(u64::MAX, |space| space.available)
     }
 
-    fn plan(&self, key: PartitionKey, damaged: bool) -> Result<Option<Plan>, Unmade> {
+    fn plan(&self, key: PartitionKey, allow_corrupt: bool) -> Result<Option<Plan>, Unmade> {
         let free = self.free();
         let mut shard = self.shard(key);
         let uncleans = |p: &LocalReplica| p.core.view().map_or(0, |v| v.uncleans);
         let p = shard.partitions.get_mut(&key).ok_or(Refusal::from(Code::TableNotFound))?;
-        if !p.health.is_whole() && !damaged {
+        if !p.health.is_whole() && !allow_corrupt {
             return Err(Refusal::from(Code::Quarantined).into());
         }
         if let Some(loading) = p.loading() {
             return Err(loading.refusal().into());
         }
-        // A damaged copy that keeps the log too long is moved out of it nevertheless.
-        if p.snapshots.paused && !damaged {
+        // A corrupt replica that retains too much log is snapshotted even while paused.
+        if p.snapshots.paused && !allow_corrupt {
             let text = "snapshots of the table are paused: use recoversnapshot";
             return Err(Refusal::new(Code::TableNotNormal, text).into());
         }
-        // Only committed entries go into a snapshot (R28), while the table may show others.
+        // Only committed entries go into a snapshot, although uncommitted ones may be visible (R28).
         let offset = p.applied.min(p.core.commit());
         if offset == Offset(0) || offset < p.store.base() {
             return Ok(None);
@@ -186,7 +189,7 @@ impl Node {
                 .place(&self.log, key, offset.next())
                 .map_err(|e| Unmade::Unreadable(e.to_string()))?
         } else {
-            // Its entries are appended under this lock, so the log has none that are not known here.
+            // The partition's entries are appended under this lock, so the log has no later ones.
             self.log.end()
         };
         let mut epochs = p.entries.epochs.clone();
@@ -218,16 +221,16 @@ impl Node {
         }))
     }
 
-    /// Writes the file, reads it back, and then gives it its name.
+    /// Writes the snapshot to a temporary file, verifies it, and renames it to its final path.
     fn write_snapshot(
         &self,
         key: PartitionKey,
         plan: &Plan,
-        aside: &Path,
+        temp_path: &Path,
         path: &Path,
     ) -> Result<Arc<Snapshot>, Unmade> {
-        let room = self.room();
-        let go_on = || self.go_on().is_ok() && room() > 0;
+        let space_left = self.room();
+        let go_on = || self.go_on().is_ok() && space_left() > 0;
         let disk = self.files.disk();
         let (mut store, mut dedup) = match &plan.below {
             Some(below) => {
@@ -247,18 +250,18 @@ impl Node {
         self.go_on()?;
 
         fs::create_dir_all(disk, self.files.snapshots_of(key))?;
-        if fs::exists(aside) {
-            disk.remove_file(aside)?;
+        if fs::exists(temp_path) {
+            disk.remove_file(temp_path)?;
         }
-        let mut writer = Writer::create(disk, aside, self.config.data_format)?;
-        store.save(&self.log, &mut writer, &go_on).map_err(|error| match room() {
+        let mut writer = Writer::create(disk, temp_path, self.config.data_format)?;
+        store.save(&self.log, &mut writer, &go_on).map_err(|error| match space_left() {
             0 => io::Error::new(io::ErrorKind::StorageFull, "it does not fit on the disk"),
             _ => error,
         })?;
         drop(store);
         let header = Header { dedup: dedup.remembered(), ..plan.header.clone() };
         writer.finish(header.clone())?;
-        let mut snapshot = Snapshot::open(disk, aside)?;
+        let mut snapshot = Snapshot::open(disk, temp_path)?;
         snapshot.read_back(disk)?;
         let found = snapshot.header();
         if (found.id, found.offset, &found.dedup) != (header.id, header.offset, &header.dedup) {
@@ -266,12 +269,12 @@ impl Node {
         }
         self.go_on()?;
         self.budget.lock().spend(snapshot.bytes());
-        files::publish(disk, aside, path)?;
+        files::publish(disk, temp_path, path)?;
         snapshot.renamed(path.to_owned());
         Ok(Arc::new(snapshot))
     }
 
-    /// Replaces the live store with one made of the new snapshot and of the entries since.
+    /// Replaces the live store with one built from the new snapshot and the entries since.
     fn switch(
         &self,
         key: PartitionKey,
@@ -285,9 +288,9 @@ impl Node {
             let (places, to) = {
                 let mut shard = self.shard(key);
                 let p = current(&mut shard, key, plan)?;
-                // The readable entries name no other indexes.
+                // The live table definition has every index that the applied entries refer to.
                 store.set_table(p.store.table().clone());
-                // The last entries are applied here, unless that takes too long.
+                // Apply the last entries under the lock, unless that takes too long.
                 let until = Instant::now() + SECTION;
                 while have < p.applied && Instant::now() < until {
                     let next = have.next();
@@ -333,7 +336,7 @@ impl Node {
     }
 }
 
-/// The replica, if none of its entries was taken back since the plan was made.
+/// Returns the replica, unless it was rebuilt or its health changed since the plan was made.
 fn current<'a>(
     shard: &'a mut Shard,
     key: PartitionKey,
@@ -341,7 +344,7 @@ fn current<'a>(
 ) -> Result<&'a mut LocalReplica, Unmade> {
     let p = shard.partitions.get_mut(&key).ok_or(Refusal::from(Code::TableNotFound))?;
     if p.rebuilt != plan.rebuilt || p.health.is_whole() == plan.header.damaged.is_some() {
-        return Err(Unmade::GivenUp("entries were taken back, or the copy is not whole any more"));
+        return Err(Unmade::GivenUp("entries were rolled back, or the replica became corrupt"));
     }
     Ok(p)
 }

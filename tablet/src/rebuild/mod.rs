@@ -1,19 +1,20 @@
-//! Rebuilds a replica from its leader's snapshot, if the leader's log cannot bring it up to date: it is too far behind
-//! (R29), or damaged (R30).
+//! Rebuilds a replica from its leader's snapshot when it cannot catch up from the leader's log, because it lags too far
+//! (R29) or is corrupt (R30).
 //!
-//! The core requests it with [`Output::FetchSnapshot`](stela_replica::message::Output::FetchSnapshot), each time the
-//! leader says that a snapshot is needed. The follower fetches the file in chunks, beside the streams. When the file is
-//! complete and its checksums are right, it is installed if the core still waits for it. The replica then joins again
-//! at the offset where the snapshot ends.
+//! The core emits [`Output::FetchSnapshot`](stela_replica::message::Output::FetchSnapshot) each time the leader reports
+//! that a snapshot is needed. The follower fetches the file in chunks, separately from the replication streams. Once
+//! the file is complete and verified, it is installed if the core still needs it. The replica then rejoins at the
+//! snapshot's last offset.
 //!
 //! **Invariants**
-//! * The old copy stays until its replacement is on disk, verified, and known to be of the same partition and creation.
-//! * An interrupted transfer continues where it ended, also after a restart of either process. The partial file is
-//!   named after the snapshot (`part`), and the leader keeps the file, and its log behind it, for a while (`KEPT`).
-//! * Reading, sending and receiving hold no lock of the node. All outgoing transfers share one rate limit, and at most
-//!   `AT_ONCE` transfers run in each direction.
+//! * The old replica is kept until its replacement is on disk, verified, and known to belong to the same partition and
+//!   table creation.
+//! * An interrupted transfer resumes where it stopped, even after either process restarts. The partial file is named
+//!   after the snapshot, and the leader retains the snapshot and the subsequent log for a while.
+//! * No node lock is held while reading, sending or receiving. All outgoing transfers share one rate limit, and the
+//!   number of concurrent transfers in each direction is limited.
 //!
-//! `send`: the leader's side. `receive`: the follower's side. `part`: the file that it writes.
+//! `send` is the leader's side, `receive` the follower's side, and `part` the partial file that the follower writes.
 
 mod part;
 mod receive;
@@ -22,5 +23,4 @@ mod send;
 pub use receive::run;
 pub use send::serve;
 
-/// The most bytes in a chunk.
 const CHUNK: usize = 1 << 20;

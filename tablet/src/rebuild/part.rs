@@ -1,12 +1,12 @@
-//! The partial file of a snapshot that is arriving:
+//! The partial file of an incoming snapshot:
 //!
 //! ```text
 //! incoming/<tid>_<pid>_<creation>_<snapshot>_<bytes in all>.part
 //! ```
 //!
-//! Its name identifies the snapshot and its length says how much has arrived, so the transfer can continue after a
-//! restart. A power cut may leave bytes that were never written. The checksums of the complete file detect that, and
-//! the transfer starts again.
+//! The name identifies the snapshot and the file length shows how much has arrived, so a transfer can resume after a
+//! restart. A power loss may leave garbage in the file. The checksums of the complete file detect that, and the
+//! transfer starts over.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,12 +14,12 @@ use std::path::{Path, PathBuf};
 use stela_common::fs::{self, Disk, File, Why};
 use stela_types::ids::PartitionKey;
 
-/// The most bytes that are written and not synced, so that the last sync is short.
+/// The file is synced after this many bytes, so that the final sync is short.
 const DIRTY: u64 = 16 << 20;
-/// Free disk space that a snapshot must leave for the log, bytes.
+/// The free disk space that a snapshot must leave for the log.
 const RESERVE: u64 = 256 << 20;
 
-/// A file that is being written.
+/// A partially received snapshot file.
 pub(super) struct Part {
     path: PathBuf,
     file: File,
@@ -33,7 +33,7 @@ fn name(key: PartitionKey, created: u64, id: u64, total: u64) -> String {
     format!("{key}_{created}_{id:016x}_{total}.part")
 }
 
-/// Parses partition, creation, snapshot and size from a file name.
+/// Parses the partition, creation index, snapshot ID and total size from a file name.
 fn parse(path: &Path) -> Option<(PartitionKey, u64, u64, u64)> {
     let mut words = path.file_name()?.to_str()?.strip_suffix(".part")?.split('_');
     let key = PartitionKey::new(words.next()?.parse().ok()?, words.next()?.parse().ok()?);
@@ -44,7 +44,7 @@ fn parse(path: &Path) -> Option<(PartitionKey, u64, u64, u64)> {
 }
 
 impl Part {
-    /// The partial file of a partition, if there is one.
+    /// Opens the partial file of a partition, if there is one. Stale files of the partition are removed.
     pub(super) fn find(
         disk: &Disk,
         dir: &Path,
@@ -71,7 +71,7 @@ impl Part {
         Ok(found)
     }
 
-    /// Begins a file, and removes other partial files of the partition.
+    /// Creates a partial file, and removes the partition's other partial files.
     pub(super) fn begin(
         disk: &Disk,
         dir: &Path,
@@ -141,13 +141,17 @@ impl Part {
     }
 }
 
-/// Removes the partial files of these partitions.
-pub(super) fn remove(disk: &Disk, dir: &Path, of: impl Fn(PartitionKey) -> bool) -> io::Result<()> {
+/// Removes the partial files of the partitions selected by `matches`.
+pub(super) fn remove(
+    disk: &Disk,
+    dir: &Path,
+    matches: impl Fn(PartitionKey) -> bool,
+) -> io::Result<()> {
     if !fs::exists(dir) {
         return Ok(());
     }
     for path in fs::read_dir(dir)? {
-        if parse(&path).is_some_and(|(key, ..)| of(key)) {
+        if parse(&path).is_some_and(|(key, ..)| matches(key)) {
             fs::remove(disk, &path)?;
         }
     }

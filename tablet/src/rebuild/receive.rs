@@ -23,21 +23,21 @@ use crate::snapshot::{Header, Snapshot};
 use crate::transfer::{AT_ONCE, TransferProgress, Want};
 
 const CONNECT: Duration = Duration::from_millis(500);
-/// How often it checks that a transfer, and what is kept for followers, is still needed.
+/// How often to check that transfers, and the data retained for followers, are still needed.
 const LOOK: Duration = Duration::from_secs(1);
-/// A leader with less free disk space than this many segments keeps no log for others.
+/// A leader with less free disk space than this many segments retains no log for transfers.
 const FULL: u64 = 4;
 
-/// Why an attempt did not rebuild the replica.
+/// The reason why a rebuild attempt failed.
 #[derive(Debug, thiserror::Error)]
 enum Failed {
-    /// The connection or the leader is in a bad state, which is expected to pass.
+    /// A transient failure of the connection or the leader.
     #[error("{0}")]
     Away(String),
-    /// The replica does not need it any more.
+    /// The replica no longer needs a snapshot.
     #[error("it is no longer wanted")]
     Unwanted,
-    /// The leader refuses, or its snapshot cannot be used, or the disk refuses it: an operator should look at it.
+    /// The leader rejected the request, the snapshot is unusable, or a disk failed. An operator should investigate.
     #[error("{0}")]
     Refused(String),
 }
@@ -59,11 +59,11 @@ impl From<io::Error> for Failed {
     }
 }
 
-/// Fetches the snapshots that are needed, and releases what is kept for followers too long, until the node stops.
+/// Fetches the snapshots that replicas need, and releases data retained too long for followers, until the node stops.
 pub async fn run(node: Arc<Node>) {
     forget_strangers(&node);
     if let Err(e) = crate::backup::tidy(&node) {
-        tracing::warn!(error = %e, "cannot remove what an interrupted restore has left");
+        tracing::warn!(error = %e, "cannot remove the files of an interrupted restore");
     }
     loop {
         while let Some((key, want)) = begin(&node) {
@@ -82,7 +82,7 @@ fn begin(node: &Node) -> Option<(PartitionKey, Want)> {
     node.transfers.jobs.lock().begin(AT_ONCE, Millis::now())
 }
 
-/// Removes partial files of partitions that are not here any more.
+/// Removes the partial files of partitions that are no longer on this tablet.
 fn forget_strangers(node: &Node) {
     let known = node.keys();
     let removed =
@@ -121,7 +121,7 @@ async fn attempt(node: Arc<Node>, key: PartitionKey, want: Want) {
         }
         Err(Failed::Away(why)) => {
             let again_ms = jobs.failed(key, Millis::now()).as_millis();
-            tracing::info!(%key, %peer, why, again_ms, "a snapshot did not arrive: it is fetched again");
+            tracing::info!(%key, %peer, why, again_ms, "snapshot transfer failed; will retry");
         }
         Err(Failed::Refused(why)) => {
             let again_ms = jobs.failed(key, Millis::now()).as_millis();
@@ -135,7 +135,7 @@ async fn attempt(node: Arc<Node>, key: PartitionKey, want: Want) {
     node.transfers.wake.notify_one();
 }
 
-/// Fetches and installs the leader's snapshot, after which the replica joins where that ends.
+/// Fetches and installs the leader's snapshot. The replica then rejoins at the snapshot's last offset.
 async fn rebuild(node: &Arc<Node>, key: PartitionKey, want: Want) -> Result<(), Failed> {
     let (created, address) = {
         let shard = node.shard(key);
@@ -173,29 +173,29 @@ async fn rebuild(node: &Arc<Node>, key: PartitionKey, want: Want) -> Result<(), 
 
 /// Checks that this is the requested snapshot (R37).
 fn check(header: &Header, key: PartitionKey, created: u64, want: Want) -> io::Result<()> {
-    let wrong = |why: String| Err(io::Error::new(io::ErrorKind::InvalidData, why));
+    let invalid = |why: String| Err(io::Error::new(io::ErrorKind::InvalidData, why));
     if header.key != key {
-        return wrong(format!("the leader's snapshot is of partition {}", header.key));
+        return invalid(format!("the leader's snapshot is of partition {}", header.key));
     }
     if header.created_index != created {
-        return wrong(format!(
+        return invalid(format!(
             "the leader's snapshot is of the table that was created at {}, the copy here of that of {created}",
             header.created_index
         ));
     }
     if let Some(why) = &header.damaged {
-        return wrong(format!("the leader's snapshot is of a copy that was not whole: {why}"));
+        return invalid(format!("the leader's snapshot was made from a corrupt replica: {why}"));
     }
     if header.offset < want.offset {
-        return wrong(format!(
-            "the leader's snapshot ends at {} and its log begins behind {}",
+        return invalid(format!(
+            "the leader's snapshot ends at offset {}, but its log starts after {}",
             header.offset, want.offset
         ));
     }
     Ok(())
 }
 
-/// Fetches the file, from where an earlier attempt ended. Returns its path when it is complete.
+/// Fetches the snapshot file, resuming an earlier attempt if possible. Returns the path of the complete file.
 async fn fetch(
     node: &Arc<Node>,
     key: PartitionKey,
@@ -206,21 +206,21 @@ async fn fetch(
     let (disk, dir) = (node.files.disk().clone(), node.files.incoming_dir());
     let (find_disk, find_dir) = (disk.clone(), dir.clone());
     let mut part = blocking(move || Part::find(&find_disk, &find_dir, key, created)).await?;
-    if let Some(whole) = part.take_if(|p| p.is_whole()) {
-        // It was fetched for an earlier request. Its entries are committed, so it may do now, too.
-        return Ok(blocking(move || whole.finish()).await?);
+    if let Some(complete) = part.take_if(|p| p.is_whole()) {
+        // An earlier request fetched this file. Its entries are committed, so it may still be usable.
+        return Ok(blocking(move || complete.finish()).await?);
     }
     let mut chunks = ask(node, key, created, want, address, part.as_ref()).await?;
     while let Some(chunk) = next(node, key, &mut chunks).await? {
-        let goes_on = part.as_ref().is_some_and(|p| {
+        let resumes = part.as_ref().is_some_and(|p| {
             (p.id(), p.total(), p.len()) == (chunk.snapshot_id, chunk.total, chunk.offset)
         });
-        let so_far = part.take_if(|_| goes_on);
+        let so_far = part.take_if(|_| resumes);
         if so_far.is_none() && chunk.offset != 0 {
-            return Err(Failed::Refused("the leader sends what was not asked for".into()));
+            return Err(Failed::Refused("the leader sent a chunk at an unexpected offset".into()));
         }
         if chunk.data.len() > CHUNK || crc32c::crc32c(&chunk.data) != chunk.crc32c {
-            return Err(Failed::Away("a piece of it arrived damaged".into()));
+            return Err(Failed::Away("received a corrupt snapshot chunk".into()));
         }
         let (disk, dir) = (disk.clone(), dir.clone());
         let appended = blocking(move || {
@@ -238,7 +238,7 @@ async fn fetch(
     }
     match part {
         Some(part) if part.is_whole() => Ok(blocking(move || part.finish()).await?),
-        _ => Err(Failed::Away("it ended before the file was complete".into())),
+        _ => Err(Failed::Away("the stream ended before the file was complete".into())),
     }
 }
 
@@ -250,15 +250,15 @@ async fn ask(
     address: &Address,
     part: Option<&Part>,
 ) -> Result<Streaming<pb::FetchChunk>, Failed> {
-    let away = |e: tonic::transport::Error| Failed::Away(e.to_string());
+    let transient = |e: tonic::transport::Error| Failed::Away(e.to_string());
     let address = Endpoint::from_shared(format!("http://{}", address.endpoint))
-        .map_err(away)?
+        .map_err(transient)?
         .connect_timeout(CONNECT)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(Duration::from_secs(2))
         .keep_alive_timeout(Duration::from_secs(2))
         .keep_alive_while_idle(true);
-    let channel = secure::connect(&address).await.map_err(away)?;
+    let channel = secure::connect(&address).await.map_err(transient)?;
     let request = pb::FetchRequest {
         cluster: node.config.cluster.clone(),
         tid: key.tid.0,
@@ -273,7 +273,7 @@ async fn ask(
     };
     tracing::info!(%key, peer = %want.peer, from = request.offset, "fetches a snapshot");
     let mut client = ReplicationClient::new(channel);
-    // The leader may have to make it first: waits as long as it is needed.
+    // The leader may have to make the snapshot first, so wait without a timeout for as long as it is needed.
     let answered = while_wanted(node, key, client.fetch(request)).await?;
     Ok(answered?.into_inner())
 }

@@ -1,4 +1,4 @@
-//! The leader's side: sends a snapshot's file. It makes a snapshot first if the log does not continue from the last
+//! The leader's side: sends a snapshot file. A new snapshot is made first if the log no longer continues from the last
 //! one.
 
 use std::io;
@@ -19,17 +19,20 @@ use crate::pins::Pin;
 use crate::snapshot::Snapshot;
 use crate::transfer::{AT_ONCE, Source};
 
-/// Sends the file that a follower requests, from the offset that it has.
+/// Streams the requested snapshot, starting at the byte offset that the follower already has.
 ///
 /// # Errors
-/// The request is meant for another tablet, this one does not lead that partition, or too many transfers run already.
+/// Fails if the request is meant for another tablet, this tablet does not lead the partition, or too many transfers are
+/// running.
 pub async fn serve(
     node: Arc<Node>,
     request: pb::FetchRequest,
 ) -> Result<impl Stream<Item = Result<pb::FetchChunk, Status>> + Send + 'static, Status> {
     check(&node, &request)?;
-    let turn = node.transfers.sending.clone().try_acquire_owned().map_err(|_| {
-        Status::resource_exhausted(format!("{AT_ONCE} snapshots go out already: come again"))
+    let permit = node.transfers.sending.clone().try_acquire_owned().map_err(|_| {
+        Status::resource_exhausted(format!(
+            "{AT_ONCE} snapshot transfers are already running: retry later"
+        ))
     })?;
     let key = PartitionKey::new(request.tid, request.pid);
     let peer = TabletId(request.tablet);
@@ -39,18 +42,19 @@ pub async fn serve(
         None => begin(&node, &request, key, peer).await?,
     };
     tracing::info!(%key, %peer, from, bytes = source.total, "sends a snapshot");
-    let sending = Sending { node, key, peer, source, next: from, _turn: turn };
+    let sending = Sending { node, key, peer, source, next: from, _turn: permit };
     Ok(futures::stream::try_unfold(sending, Sending::chunk))
 }
 
-/// Checks that the request is meant for this run (R3), and for this creation of a partition that it leads (R37).
+/// Checks that the request is meant for this incarnation (R3), and for this creation of a partition that it leads
+/// (R37).
 fn check(node: &Node, request: &pb::FetchRequest) -> Result<(), Status> {
     let refuse = |why: String| Err(Status::failed_precondition(why));
     if request.cluster != node.config.cluster {
         return refuse(format!("this is cluster {}", node.config.cluster));
     }
     if (request.to_tablet, request.to_incarnation) != (node.tablet().0, node.incarnation.0) {
-        return refuse("meant for another tablet or another run of it".into());
+        return refuse("meant for another tablet or incarnation".into());
     }
     let key = PartitionKey::new(request.tid, request.pid);
     let shard = node.shard(key);
@@ -72,8 +76,8 @@ fn check(node: &Node, request: &pb::FetchRequest) -> Result<(), Status> {
     Ok(())
 }
 
-/// Begins a transfer with the newest snapshot. Keeps the log behind it meanwhile (R29). Returns the offset to start
-/// from.
+/// Starts a transfer of the newest snapshot, and retains the subsequent log for it (R29). Returns the source and the
+/// byte offset to start from.
 async fn begin(
     node: &Arc<Node>,
     request: &pb::FetchRequest,
@@ -85,12 +89,12 @@ async fn begin(
         let (snapshot, pin) = newest(node, key).await?;
         let (disk, of) = (node.files.disk().clone(), snapshot.clone());
         let opened = blocking(move || {
-            // Corruption since it was written is found before the transfer.
+            // Detect corruption before the transfer starts.
             of.verify().and_then(|()| disk.open(of.path()))
         });
         let file = match opened.await {
             Ok(file) => Arc::new(file),
-            // A newer one has replaced it meanwhile.
+            // A newer snapshot has replaced this one.
             Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
             Err(e) if e.kind() == io::ErrorKind::InvalidData => {
                 let why = format!("its snapshot is corrupt: {e}");
@@ -99,12 +103,13 @@ async fn begin(
             }
             Err(e) => return Err(failed(e)),
         };
-        let goes_on = snapshot.header().id == request.snapshot_id;
-        let from = if goes_on { request.offset } else { 0 };
+        let resumes = snapshot.header().id == request.snapshot_id;
+        let from = if resumes { request.offset } else { 0 };
         let source = Source { id: snapshot.header().id, total: snapshot.bytes(), file };
         let (end, now) = (node.log.end(), Millis::now());
-        let patient = node.transfers.sources.lock().begin(key, peer, source.clone(), pin, end, now);
-        if patient {
+        let retained_until_caught_up =
+            node.transfers.sources.lock().begin(key, peer, source.clone(), pin, end, now);
+        if retained_until_caught_up {
             tracing::warn!(
                 %key, %peer,
                 "the log grew faster than a follower fetched its snapshot: it is kept until the follower has caught up or the disk is full"
@@ -114,18 +119,19 @@ async fn begin(
     }
 }
 
-/// The newest snapshot from which the log continues, and a pin that keeps that part of the log.
+/// Returns the newest snapshot from which the log continues, and a pin that retains that log. Makes a snapshot if
+/// necessary.
 async fn newest(node: &Arc<Node>, key: PartitionKey) -> Result<(Arc<Snapshot>, Pin), Status> {
     let usable = || {
-        let (snapshot, behind) = {
+        let (snapshot, log_from) = {
             let shard = node.shard(key);
             let p = shard.partitions.get(&key)?;
             let snapshot = p.store.snapshot().filter(|s| s.header().offset >= p.entries.below())?;
             (snapshot.clone(), p.needs().unwrap_or_else(|| node.log.end()))
         };
-        let pin = node.pin(behind);
-        // What was being deleted at that moment is gone.
-        (behind >= node.log.start()).then_some((snapshot, pin))
+        let pin = node.pin(log_from);
+        // The log may have been trimmed just before it was pinned.
+        (log_from >= node.log.start()).then_some((snapshot, pin))
     };
     for _ in 0..2 {
         if let Some(found) = usable() {
@@ -138,10 +144,12 @@ async fn newest(node: &Arc<Node>, key: PartitionKey) -> Result<(Arc<Snapshot>, P
             )));
         }
     }
-    Err(Status::unavailable(format!("the log behind the snapshot of partition {key} is gone")))
+    Err(Status::unavailable(format!(
+        "the log after the snapshot of partition {key} has been trimmed"
+    )))
 }
 
-/// One transfer.
+/// The state of one outgoing transfer.
 struct Sending {
     node: Arc<Node>,
     key: PartitionKey,
@@ -173,7 +181,7 @@ impl Sending {
     }
 }
 
-/// Disk work does not hold up what else the process does.
+/// Runs disk I/O on a blocking thread, so that it does not stall the async runtime.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

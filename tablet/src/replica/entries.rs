@@ -1,6 +1,6 @@
-//! Where the entries of one replica are in the log.
+//! Locates the entries of one replica in the shared log.
 //!
-//! **Invariant**: `recent` holds an unbroken run of entries that ends with the last one in the log.
+//! **Invariant**: `recent` holds a contiguous range of entries that ends with the last one in the log.
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,7 @@ use crate::snapshot::Header;
 use crate::store::places::{self, Places, Unreadable};
 use crate::store::recover::{Loaded, Loading};
 
-/// Readable entries whose places are kept in `recent`, for followers that are a little behind.
+/// The number of entries kept in `recent` even after they are applied, for followers that lag slightly.
 const RECENT: usize = 256;
 
 /// The reason why an entry of a replica cannot be read from the log.
@@ -29,35 +29,36 @@ pub enum EntryReadError {
     Missing,
 }
 
-/// The place and the epoch of an entry.
+/// The log position and epoch of an entry.
 #[derive(Clone, Copy, Debug)]
 pub struct Recent {
-    /// Its place.
+    /// The position in the log.
     pub at: Position,
-    /// Its epoch.
+    /// The epoch in which the entry was written.
     pub epoch: Epoch,
 }
 
-/// What the log has of one replica.
+/// An index of one replica's entries in the log.
 pub struct Entries {
-    /// From offset to place.
+    /// A sparse map from offset to log position.
     pub places: Places,
     /// Epochs of the entries in the log, as written (the core's may be ahead while a write fails).
     pub epochs: Epochs,
     /// The highest epoch in the log.
     pub epoch: Epoch,
-    /// The log may delete what it has of the replica: what cannot be in a snapshot is in files of its own (R29).
+    /// Whether the log may drop this replica's records, because everything outside its snapshot has been saved to
+    /// separate files (R29).
     pub released: bool,
-    /// The run of entries at the end of the log: the first one's offset, and their places.
+    /// The offset of the first recent entry, and the positions of all entries from there to the end.
     recent: (Offset, VecDeque<Recent>),
-    /// Earlier records are not read when the replica is loaded again (R26).
+    /// The position from which the log is replayed when the replica is reloaded (R26).
     replay_from: Position,
-    /// The record at `replay_from` is the `Installed` record of its snapshot, which has to stay.
+    /// Whether the record at `replay_from` is the snapshot's `Installed` record, which must be retained.
     installed: bool,
 }
 
 impl Entries {
-    /// What was found in the log.
+    /// Creates the index from the state recovered from the log.
     #[must_use]
     pub fn new(loaded: &mut Loaded) -> Self {
         Self {
@@ -77,19 +78,19 @@ impl Entries {
         Offset(self.recent.0.0 + self.recent.1.len() as u64 - 1)
     }
 
-    /// The place of an entry near the end of the log.
+    /// Returns the position and epoch of an entry near the end of the log.
     #[must_use]
     pub fn recent(&self, offset: Offset) -> Option<Recent> {
         let at = offset.0.checked_sub(self.recent.0.0)?;
         self.recent.1.get(usize::try_from(at).ok()?).copied()
     }
 
-    /// Sets the places of the last entries, when they are known.
+    /// Sets the positions of the last entries after loading.
     pub fn set_recent(&mut self, tail: VecDeque<Recent>) {
         self.recent = (Offset(self.last().0 + 1 - tail.len() as u64), tail);
     }
 
-    /// An entry is in the log. `base` is the last one in the snapshot, `applied` the last readable one.
+    /// Records an appended entry. `base` is the last offset in the snapshot, and `applied` the last applied offset.
     pub fn appended(&mut self, offset: Offset, new: Recent, base: Offset, applied: Offset) {
         debug_assert_eq!(offset, self.last().next());
         if offset == base.next() && !self.installed {
@@ -105,24 +106,24 @@ impl Entries {
         }
     }
 
-    /// Entries above `to` are void, by the record at `cut`.
-    pub fn truncated(&mut self, to: Offset, cut: Position) {
+    /// Discards the entries after `to`, following the truncate record at `record_at`.
+    pub fn truncated(&mut self, to: Offset, record_at: Position) {
         if to < self.recent.0 {
             self.recent = (to.next(), VecDeque::new());
         } else {
             let left = usize::try_from(to.0 + 1 - self.recent.0.0).unwrap_or(usize::MAX);
             self.recent.1.truncate(left);
         }
-        self.places.truncate(to, cut);
+        self.places.truncate(to, record_at);
         self.epochs.truncate(to);
     }
 
-    /// A snapshot that was made here is in force: earlier records are not needed.
+    /// Records that a local snapshot is active, so that records before `replay_from` are no longer needed.
     pub fn covered(&mut self, replay_from: Position) {
         (self.replay_from, self.installed) = (replay_from, false);
     }
 
-    /// A leader's snapshot has replaced all entries, by the record at `at`.
+    /// Records that a leader's snapshot has replaced all entries. `at` is the position of the `Installed` record.
     pub fn installed(&mut self, header: &Header, at: Position) {
         self.epochs = header.epochs.clone();
         self.epoch = self.epoch.max(header.last_epoch);
@@ -131,7 +132,7 @@ impl Entries {
         (self.replay_from, self.installed, self.released) = (at, true, false);
     }
 
-    /// Earlier records are not read when the replica is loaded again (R26).
+    /// Returns the position from which the log is replayed when the replica is reloaded (R26).
     #[must_use]
     pub fn replay_from(&self) -> Position {
         self.replay_from
@@ -143,27 +144,28 @@ impl Entries {
         self.installed
     }
 
-    /// The entries behind that one, which is not before the last readable one.
+    /// Returns the entries after `offset`, which must not be below the last applied offset.
     #[must_use]
     pub fn behind(&self, offset: Offset) -> Vec<Loading> {
         let all = (self.recent.0.0..).map(Offset).zip(&self.recent.1);
-        let behind = all.filter(|(o, _)| *o > offset);
-        behind.map(|(offset, r)| Loading { offset, epoch: r.epoch, at: r.at }).collect()
+        let later = all.filter(|(o, _)| *o > offset);
+        later.map(|(offset, r)| Loading { offset, epoch: r.epoch, at: r.at }).collect()
     }
 
-    /// The first entry that the log still has of it: a follower that needs an earlier one needs a snapshot.
+    /// Returns the first offset that is still in the log. A follower that needs an earlier entry needs a snapshot.
     #[must_use]
     pub fn floor(&self) -> Offset {
         self.places.first().map_or(self.recent.0, |first| first.min(self.recent.0))
     }
 
-    /// Entries up to there are not in the log any more.
+    /// Returns the last offset that is no longer in the log.
     #[must_use]
     pub fn below(&self) -> Offset {
         Offset(self.floor().0.saturating_sub(1))
     }
 
-    /// The log before `start` is about to be deleted. `base` and `applied` are as for [`appended`](Self::appended).
+    /// Forgets the positions before `start`, where the log is about to be trimmed. `base` and `applied` are as for
+    /// [`appended`](Self::appended).
     pub fn trim(&mut self, start: Position, base: Offset, applied: Offset) {
         let first = base.next();
         let needed = (self.last() >= first && self.replay_from >= start)
@@ -176,10 +178,10 @@ impl Entries {
         }
     }
 
-    /// The place of an entry that the log has.
+    /// Returns the log position of an entry.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// Fails if the entry is missing or cannot be read.
     pub fn place(
         &self,
         log: &Log,
@@ -193,10 +195,10 @@ impl Entries {
         found.first().map(|r| r.position()).ok_or(EntryReadError::Missing)
     }
 
-    /// The records of the entries from an offset on: as many as the budget, in bytes, allows, and at least one.
+    /// Reads up to `budget` bytes of records starting at offset `from`, and at least one record.
     ///
     /// # Errors
-    /// One cannot be read.
+    /// Fails if a record cannot be read.
     pub fn read(
         &self,
         log: &Log,

@@ -1,4 +1,4 @@
-//! Fills the stores of replicas from their snapshots and the log, several at a time.
+//! Builds the stores of replicas from their snapshots and the log, several at a time.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -24,16 +24,16 @@ use crate::store::replay::{ReplayError, Source};
 use stela_shard::dedup::Dedup;
 use stela_shard::replica::Unapplied;
 
-/// The part of the log that is read for one replica after the other, bytes.
+/// The replicas of a group take turns reading this much of the log, so that it stays cached.
 const WINDOW: u64 = 1 << 20;
-/// How many replicas are loaded side by side.
+/// The maximum number of replicas that one thread loads together.
 const SIDE_BY_SIDE: usize = 8;
-/// How many entries ahead memory is prefetched: those of one partition are too far apart for the processor to predict.
+/// How many entries ahead to prefetch. A partition's entries are too far apart for the CPU to predict.
 const AHEAD: usize = 8;
-/// A replica with at most this many rows and entries is loaded at once.
+/// A replica with at most this many rows and entries is loaded synchronously.
 const SMALL: u64 = 256;
 
-/// How far the loading of one replica is, in rows and entries.
+/// The loading progress of one replica, counted in rows and entries.
 #[derive(Debug, Default)]
 pub struct LoadingProgress {
     done: AtomicU64,
@@ -41,26 +41,26 @@ pub struct LoadingProgress {
 }
 
 impl LoadingProgress {
-    /// Nothing of `total` rows and entries is done.
+    /// Creates a counter for `total` rows and entries.
     #[must_use]
     pub fn new(total: u64) -> Self {
         Self { done: AtomicU64::new(0), total }
     }
 
-    /// Whether loading takes only a moment.
+    /// Returns whether the replica is small enough to load synchronously.
     #[must_use]
     pub fn is_small(&self) -> bool {
         self.total <= SMALL
     }
 
-    /// The percentage that is done, 0 to 99: at 100 the loading is over.
+    /// Returns the progress in percent, capped at 99 while loading continues.
     #[must_use]
     pub fn percent(&self) -> u64 {
         let done = self.done.load(Ordering::Relaxed);
         (done.saturating_mul(100) / self.total.max(1)).min(99)
     }
 
-    /// The refusal for requests to a replica that is not readable yet.
+    /// Returns the error for requests to a replica that is still loading.
     #[must_use]
     pub fn refusal(&self) -> Refusal {
         let text = format!("{}: {} %", Code::TableLoading.text(), self.percent());
@@ -72,17 +72,17 @@ impl LoadingProgress {
     }
 }
 
-/// A loaded replica: the store that can be read, and the entries that wait until the leader commits them.
+/// The result of loading a replica: its store, and the entries that are not yet known to be committed.
 pub struct Ready {
     /// The store that can be read.
     pub store: Store,
-    /// The request ids.
+    /// The request IDs used for deduplication.
     pub dedup: Dedup,
     /// The last entry in the store.
     pub applied: Offset,
-    /// The entries behind it.
+    /// The entries after `applied`.
     pub tail: VecDeque<Recent>,
-    /// Why it is not whole.
+    /// The reason why the replica is corrupt, if loading failed.
     pub wrong: Option<String>,
 }
 
@@ -93,7 +93,7 @@ pub struct Pending {
     snapshot: Option<Arc<Snapshot>>,
     entries: Vec<Loading>,
     dedup: Dedup,
-    /// The indexes up to some entry, if the last stop saved them.
+    /// The index checkpoint from the last clean shutdown, if there is one.
     saved: Option<Saved>,
     /// How many of the entries are known to be committed.
     committed: usize,
@@ -104,7 +104,7 @@ impl Pending {
     /// Takes the snapshot and the entries of a partition out of `loaded`.
     #[must_use]
     pub fn new(key: PartitionKey, table: Arc<Table>, loaded: &mut Loaded) -> Self {
-        // Where the leader alone acknowledges, entries are readable when they are written (R34).
+        // With `ack=leader`, entries are visible as soon as they are written (R34).
         let commit = match table.options.ack {
             Ack::All => loaded.commit,
             Ack::Leader => loaded.last,
@@ -137,19 +137,19 @@ impl Pending {
         self.key
     }
 
-    /// Whether loading takes only a moment.
+    /// Returns whether the replica is small enough to load synchronously.
     #[must_use]
     pub fn is_small(&self) -> bool {
         self.progress.is_small()
     }
 
-    /// Whether it was saved when the tablet stopped, so that the log need not be read for it.
+    /// Returns whether the replica has a checkpoint, so that its log need not be replayed.
     #[must_use]
     pub fn is_saved(&self) -> bool {
         self.saved.is_some()
     }
 
-    /// How many rows and entries it has.
+    /// Returns the number of rows and entries to load.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.progress.total
@@ -162,30 +162,36 @@ impl Pending {
     }
 }
 
-/// A replica of which readable entries were voided, without its store.
+/// The inputs for rebuilding the store of a replica whose applied entries were truncated.
 pub struct Void {
     /// The table.
     pub table: Arc<Table>,
-    /// Its snapshot.
+    /// The active snapshot, if any.
     pub snapshot: Option<Arc<Snapshot>>,
-    /// The places of its entries.
+    /// The log positions of the entries.
     pub places: Places,
-    /// The last entry that is readable.
+    /// The last entry to apply.
     pub to: Offset,
-    /// The entries behind that one.
+    /// The entries after `to`.
     pub tail: Vec<Loading>,
 }
 
 impl Void {
-    /// Fills its store from the snapshot and the log, for as long as `go_on` allows it.
+    /// Builds the store from the snapshot and the log. Stops early if `should_continue` returns false.
     #[must_use]
-    pub fn fill(self, log: &Log, key: PartitionKey, go_on: &dyn Fn() -> bool) -> Ready {
+    pub fn fill(self, log: &Log, key: PartitionKey, should_continue: &dyn Fn() -> bool) -> Ready {
         let tail = self.tail.iter().map(|e| Recent { at: e.at, epoch: e.epoch }).collect();
         let mut dedup: Dedup =
             self.snapshot.as_ref().map(|s| (&s.header().dedup).into()).unwrap_or_default();
         let filled = load(&self.table, self.snapshot, None).and_then(|mut store| {
             let source = Source { log, places: &self.places, key };
-            source.replay(store.base().next(), self.to, &mut store, Some(&mut dedup), go_on)?;
+            source.replay(
+                store.base().next(),
+                self.to,
+                &mut store,
+                Some(&mut dedup),
+                should_continue,
+            )?;
             let mut reader = Reader { log, segment: None };
             for entry in &self.tail {
                 let body = reader.read(entry)?;
@@ -193,11 +199,11 @@ impl Void {
             }
             Ok(store)
         });
-        let (store, wrong) = match filled {
+        let (store, corruption) = match filled {
             Ok(store) => (store, None),
             Err(why) => (Store::new(self.table), Some(why.to_string())),
         };
-        Ready { store, dedup, applied: self.to, tail, wrong }
+        Ready { store, dedup, applied: self.to, tail, wrong: corruption }
     }
 }
 
@@ -212,7 +218,7 @@ enum LoadError {
     Checkpoint(#[from] InvalidIndex),
     #[error(transparent)]
     Log(#[from] ReadError),
-    #[error("there is none at its place")]
+    #[error("no record at the expected log position")]
     MissingRecord,
     #[error(transparent)]
     MalformedEntry(#[from] Malformed),
@@ -230,7 +236,7 @@ struct Making {
     dedup: Dedup,
     wrong: Option<String>,
     bulk: Bulk,
-    /// The last entry of its snapshot, or of what was saved.
+    /// The last offset in the snapshot or checkpoint.
     base: Offset,
     entries: Vec<Loading>,
     committed: usize,
@@ -243,16 +249,27 @@ impl Making {
         let Pending { key, table, snapshot, saved, entries, dedup, committed, progress } = pending;
         let base = snapshot.as_ref().map_or(Offset(0), |s| s.header().offset);
         let base = saved.as_ref().map_or(base, Saved::applied);
-        let (store, wrong) = match load(&table, snapshot, saved.as_ref()) {
+        let (store, corruption) = match load(&table, snapshot, saved.as_ref()) {
             Ok(store) => (store, None),
             Err(why) => (Store::new(table), Some(why.to_string())),
         };
         progress.add(progress.total - committed as u64);
         let bulk = Bulk::default();
-        Self { key, progress, store, dedup, wrong, bulk, base, entries, committed, done: 0 }
+        Self {
+            key,
+            progress,
+            store,
+            dedup,
+            wrong: corruption,
+            bulk,
+            base,
+            entries,
+            committed,
+            done: 0,
+        }
     }
 
-    /// The position of the next entry to load; `None`: all are loaded.
+    /// Returns the position of the next entry to load, or `None` if loading has finished or failed.
     fn next(&self) -> Option<Position> {
         let left = self.entries[..self.committed].get(self.done);
         left.filter(|_| self.wrong.is_none()).map(|entry| entry.at)
@@ -313,47 +330,47 @@ impl Making {
     }
 }
 
-/// Loads replicas side by side, for as long as `go_on` allows it. The log is read once for all of them, so that entries
-/// that are near each other are read together. Calls `done` for each replica when it is loaded.
+/// Loads a group of replicas in one pass over the log, so that adjacent entries are read together. Calls `done` for
+/// each loaded replica, and stops early if `should_continue` returns false.
 pub fn make(
     pending: Vec<Pending>,
     log: &Log,
-    go_on: impl Fn() -> bool,
+    should_continue: impl Fn() -> bool,
     mut done: impl FnMut(PartitionKey, &Arc<LoadingProgress>, Ready),
 ) {
     let mut reader = Reader { log, segment: None };
-    let mut making: Vec<Making> = Vec::new();
+    let mut loaders: Vec<Making> = Vec::new();
     for pending in pending {
-        if !go_on() {
+        if !should_continue() {
             return;
         }
-        making.push(Making::new(pending));
-        while making.last().is_some_and(|last| last.next().is_none()) {
-            let Some(last) = making.pop() else { break };
+        loaders.push(Making::new(pending));
+        while loaders.last().is_some_and(|last| last.next().is_none()) {
+            let Some(last) = loaders.pop() else { break };
             done(last.key, &last.progress.clone(), last.finish(&mut reader));
         }
     }
-    while let Some(next) = making.iter().filter_map(Making::next).min() {
-        for one in &mut making {
-            if !go_on() {
+    while let Some(next) = loaders.iter().filter_map(Making::next).min() {
+        for one in &mut loaders {
+            if !should_continue() {
                 return;
             }
             one.advance(&mut reader, Position(next.0 + WINDOW));
         }
-        for one in making.extract_if(.., |one| one.next().is_none()) {
+        for one in loaders.extract_if(.., |one| one.next().is_none()) {
             done(one.key, &one.progress.clone(), one.finish(&mut reader));
         }
     }
 }
 
-/// Reads entries in the order of the log, and looks up its segment only when that changes.
+/// Reads entries in log order, caching the current segment.
 struct Reader<'a> {
     log: &'a Log,
     segment: Option<SegmentRef>,
 }
 
 impl Reader<'_> {
-    /// Prefetches an entry that is read soon.
+    /// Prefetches an entry that will be read soon.
     fn fetch(&self, entry: &Loading) {
         if let Some(segment) = &self.segment {
             segment.fetch(entry.at);
@@ -387,7 +404,7 @@ fn load(
     }
 }
 
-/// Splits the replicas into groups, at least one for each processor.
+/// Splits the replicas into groups, aiming for at least one group per core.
 pub(crate) fn side_by_side(mut pending: Vec<Pending>) -> Vec<Vec<Pending>> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let size = pending.len().div_ceil(threads).clamp(1, SIDE_BY_SIDE);
@@ -398,7 +415,7 @@ pub(crate) fn side_by_side(mut pending: Vec<Pending>) -> Vec<Vec<Pending>> {
     groups
 }
 
-/// Calls `work` for each item, on as many threads as there are processors.
+/// Calls `work` for each item, on one thread per core.
 pub fn in_parallel<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from).min(items.len());
     let items = Mutex::new(items.into_iter());
@@ -413,7 +430,7 @@ pub fn in_parallel<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync
         let others: Vec<_> = (1..threads).map(|_| scope.spawn(run)).collect();
         let mut done = run();
         for other in others {
-            // A panic on another thread continues here.
+            // Propagate a panic of another thread.
             done.extend(other.join().unwrap_or_else(|e| std::panic::resume_unwind(e)));
         }
         done

@@ -1,9 +1,10 @@
-//! One replica: its core, its store, and what connects the two to the log.
+//! A local replica: its replication core, its store, and their connection to the log.
 //!
-//! [`Standing`] has what the rules of a shard need. [`entries`]: where its entries are in the log. [`snapshots`]: whether
-//! one is being made. [`loading`]: how its store is filled at a start. [`refused`]: which puts stored nothing.
+//! [`Standing`] holds the state used by the shard's replication logic. [`entries`] locates entries in the log,
+//! [`snapshots`] tracks the running snapshot, [`loading`] builds the store at startup, and [`refused`] remembers
+//! conditional puts that stored nothing.
 //!
-//! **Invariant**: while a replica is loading its store is empty. Nothing may treat that as what it holds.
+//! **Invariant**: while a replica is loading, its store is empty and must not be mistaken for its data.
 
 pub mod entries;
 pub mod loading;
@@ -42,23 +43,23 @@ use crate::store::recover::Loaded;
 /// One replica on this tablet.
 pub struct LocalReplica {
     standing: Standing<Replica, Waiter>,
-    /// What can be read.
+    /// The readable rows.
     pub store: Store,
-    /// What the log has of it.
+    /// The positions and epochs of the replica's entries in the log.
     pub entries: Entries,
-    /// Puts that stored nothing.
+    /// Conditional puts that stored nothing.
     pub refused: Refused,
-    /// Whether a snapshot of it is being made.
+    /// The state of snapshot creation.
     pub snapshots: Snapshots,
-    /// What the nameserver knows of it.
+    /// The state last reported to the nameserver.
     pub reported: Reported,
     /// Wakes reads that wait for a permit.
     pub parked: Arc<Notify>,
     /// Wakes requests that wait for the next rows.
     pub watched: Arc<Notify>,
-    /// How often readable entries were taken back.
+    /// How often applied entries have been rolled back or replaced.
     pub rebuilt: u64,
-    /// The last entry that it wrote as a leader by itself, to free memory.
+    /// The last entry that the leader wrote on its own initiative, to free memory.
     pub own: Offset,
     loading: Option<Arc<LoadingProgress>>,
 }
@@ -111,23 +112,23 @@ impl stela_shard::replica::Replica for LocalReplica {
     }
 }
 
-/// What the nameserver knows of a replica.
+/// The reporting state of a replica.
 #[derive(Default)]
 pub struct Reported {
-    /// The last report that it received.
+    /// The last report sent to the nameserver.
     pub last: Option<ReplicaReport>,
-    /// Something of the report has changed since.
+    /// Whether the replica has changed since that report.
     pub changed: bool,
 }
 
 impl LocalReplica {
-    /// Whether users see the table.
+    /// Returns whether the table is visible to users.
     #[must_use]
     pub fn is_shown(&self) -> bool {
         self.store.table().hidden.is_none()
     }
 
-    /// A replica from what the log held.
+    /// Creates a replica, with an empty store, from the state recovered from the log.
     #[must_use]
     pub fn new(identity: Identity, table: Arc<Table>, mut loaded: Loaded, now: Millis) -> Self {
         let stored = Stored {
@@ -153,13 +154,13 @@ impl LocalReplica {
         }
     }
 
-    /// How far it is loaded, while it is loading.
+    /// Returns the loading progress, or `None` if the replica is not loading.
     #[must_use]
     pub fn loading(&self) -> Option<&Arc<LoadingProgress>> {
         self.loading.as_ref()
     }
 
-    /// Its store must be filled again: it is loading, and must be suspended before its core does anything else.
+    /// Marks the replica as loading. It must be suspended before its core receives another input.
     pub fn begin_loading(&mut self, progress: Arc<LoadingProgress>) {
         self.loading = Some(progress);
     }
@@ -170,15 +171,15 @@ impl LocalReplica {
         self.entries.last()
     }
 
-    /// Whether it waits for its first copy: it has no entry, and is not in the in-sync set. So the others may have
-    /// rows, and what it holds must not be taken for an empty partition (promise 5).
+    /// Returns whether the replica has no entries and is outside the in-sync set. Other replicas may then have rows, so
+    /// it must not be served as an empty partition (promise 5).
     #[must_use]
     pub fn awaits_copy(&self, tablet: TabletId) -> bool {
         let in_sync = |view: &View| view.in_sync.iter().any(|m| m.tablet == tablet && !m.untrusted);
         self.last() == Offset(0) && !self.core.leads() && !self.core.view().is_some_and(in_sync)
     }
 
-    /// Its store is filled and can be read from now on; the entries behind it wait until the leader commits them.
+    /// Installs a loaded store, which becomes readable. Later entries wait until the leader commits them.
     pub fn loaded(&mut self, ready: Ready) {
         let Ready { mut store, dedup, applied, tail, wrong } = ready;
         store.set_expires(self.store.expires());
@@ -199,7 +200,7 @@ impl LocalReplica {
     /// Makes the committed entries readable. Stops soon after `until`; see [`Standing::apply`].
     ///
     /// # Errors
-    /// One cannot be read: the replica cannot go on behind it.
+    /// Fails if an entry cannot be read or applied. The replica cannot advance past it.
     pub fn apply(&mut self, log: &Log, key: PartitionKey, until: Instant) -> Result<(), Unapplied> {
         let Self { standing, store, entries, refused, .. } = self;
         let late = || Instant::now() >= until;
@@ -210,7 +211,7 @@ impl LocalReplica {
             match &applied {
                 Ok(Applied::Existed) => refused.add(next),
                 Ok(Applied::Done | Applied::Partly) => {}
-                // Others have it whole if it has changed since it was written.
+                // A checksum failure means local corruption, so other replicas still have the entry intact.
                 Ok(Applied::NotYet) | Err(_) => {
                     if let Some(Err(e)) = log::parse(record.raw()).next() {
                         return Err(Unapplied::Here(e.to_string()));
@@ -226,33 +227,33 @@ impl LocalReplica {
         Ok(())
     }
 
-    /// Wakes every waiting read and watch: this replica will not serve them for now.
+    /// Wakes all waiting reads and watches, because this replica cannot serve them for now.
     pub fn wake_waiting(&self) {
         self.parked.notify_waiters();
         self.wake_watchers();
     }
 
     fn wake_watchers(&self) {
-        // Each of them holds it.
+        // Every watcher holds a reference.
         if Arc::strong_count(&self.watched) > 1 {
             self.watched.notify_waiters();
         }
     }
 
-    /// Entries above `to` are void, by the record at `cut`.
-    pub fn truncated(&mut self, log: &Log, key: PartitionKey, to: Offset, cut: Position) {
-        self.entries.truncated(to, cut);
+    /// Discards the entries after `to`, following the truncate record at `record_at`.
+    pub fn truncated(&mut self, log: &Log, key: PartitionKey, to: Offset, record_at: Position) {
+        self.entries.truncated(to, record_at);
         self.standing.truncated(to);
         self.own = self.own.min(to);
-        // Of the next entry a part may be in the store.
+        // The next entry may be partially applied.
         if to < self.applied || (to == self.applied && self.store.is_partly_applied()) {
             self.refill(log, key, to);
         }
     }
 
-    /// Readable entries were voided, which happens after an unclean election (R16) and where the leader's word is
-    /// enough (R34). Fills the store again, and collects the request ids again: those were committed, and are not taken
-    /// back one by one (R32). If that takes long, it is left to [`Void::fill`], and the replica is loading meanwhile.
+    /// Rebuilds the store and the request IDs after applied entries were truncated, since neither can be rolled back
+    /// entry by entry (R32). This happens after an unclean election (R16) and with `ack=leader` (R34). A large replica
+    /// is marked as loading instead, and is rebuilt later by [`Void::fill`].
     fn refill(&mut self, log: &Log, key: PartitionKey, to: Offset) {
         self.applied = to;
         self.refused.begin(to);
@@ -267,7 +268,7 @@ impl LocalReplica {
         }
     }
 
-    /// What its store is filled with again.
+    /// Returns the inputs needed to rebuild the store.
     #[must_use]
     pub fn void(&self) -> Void {
         Void {
@@ -279,8 +280,8 @@ impl LocalReplica {
         }
     }
 
-    /// Replaces the store with one that was made of a snapshot of this replica and of the entries up to `applied`.
-    /// Returns the store before: dropping it takes a while, so no lock should be held then.
+    /// Replaces the store with one built from a local snapshot and the entries up to `applied`. Returns the old store,
+    /// which is slow to drop and should be dropped without holding a lock.
     #[must_use]
     pub fn switch(&mut self, mut store: Store, replay_from: Position) -> Store {
         debug_assert!(store.base() <= self.applied);
@@ -289,8 +290,8 @@ impl LocalReplica {
         std::mem::replace(&mut self.store, store)
     }
 
-    /// Replaces everything that was here with a leader's snapshot, by the record at `at`, and the store that was made
-    /// of it. Returns the store before.
+    /// Replaces the replica's state with a leader's snapshot and the store built from it. `at` is the position of the
+    /// `Installed` record. Returns the old store.
     #[must_use]
     pub fn installed(&mut self, mut store: Store, snapshot: &Snapshot, at: Position) -> Store {
         let header = snapshot.header();
@@ -304,27 +305,28 @@ impl LocalReplica {
         std::mem::replace(&mut self.store, store)
     }
 
-    /// The position from which the log is needed to load this replica again; `None`: nothing of the log is needed.
+    /// Returns the position from which the log is needed to reload this replica, or `None` if it needs no log.
     #[must_use]
     pub fn needs(&self) -> Option<Position> {
-        let whole = self.health.is_whole() && !self.entries.is_installed();
-        let idle = whole && self.last() == self.store.base();
+        let intact = self.health.is_whole() && !self.entries.is_installed();
+        let idle = intact && self.last() == self.store.base();
         (!self.entries.released && !idle).then_some(self.entries.replay_from())
     }
 
-    /// The log before `start` is about to be deleted.
+    /// Forgets the entry positions before `start`, where the log is about to be trimmed.
     pub fn trim(&mut self, start: Position) {
         self.entries.trim(start, self.store.base(), self.applied);
     }
 
-    /// Replaces its core with one rebuilt from the log, in which everything is synced except what writes up to
-    /// `written` brought.
+    /// Replaces the core with one rebuilt from the log. Everything is assumed to be synced, except the data of writes
+    /// up to `written`.
     pub fn restart(&mut self, identity: Identity, written: Write, now: Millis) {
         let stored = Stored {
             epoch: self.entries.epoch,
             epochs: self.entries.epochs.clone(),
             last: self.last(),
-            // Where the leader's word is enough more is readable than is committed (R34); of a snapshot all is (R28).
+            // With `ack=leader`, more may be applied than is committed (R34). A snapshot is always fully committed
+            // (R28).
             commit: self.applied.min(self.core.commit()).max(self.store.base()),
             damaged: !self.health.is_whole(),
             contradicted: self.health.aside_until(),
@@ -335,7 +337,7 @@ impl LocalReplica {
         self.core = Replica::new(identity, stored, now);
     }
 
-    /// The answer to a write that is acknowledged, but for its offset.
+    /// Builds the reply to an acknowledged write, without the offset.
     #[must_use]
     pub fn answer(&self) -> pb::PutReply {
         pb::PutReply {

@@ -1,13 +1,12 @@
-//! Puts whose condition was not met. A watch must not report their rows.
+//! Tracks conditional puts whose condition was not met, because a watch must not report their rows.
 //!
-//! **Invariant**: of the entries behind `since` that were applied, these are all that stored nothing. Earlier ones are
-//! not remembered: they were read from a snapshot or from the log, or there were too many.
+//! **Invariant**: every applied entry after `since` that stored nothing is listed. Nothing is known about earlier
+//! entries, which were loaded from a snapshot or the log, or were evicted.
 
 use std::collections::VecDeque;
 
 use stela_types::ids::Offset;
 
-/// The most entries that are remembered.
 const MOST: usize = 1 << 16;
 
 /// The entries of one replica that stored nothing.
@@ -18,12 +17,12 @@ pub struct Refused {
 }
 
 impl Refused {
-    /// Everything up to there was applied in a way that did not tell.
+    /// Restarts tracking after `since`, because the outcomes of earlier entries are unknown.
     pub fn begin(&mut self, since: Offset) {
         *self = Self { since, entries: VecDeque::new() };
     }
 
-    /// An entry stored nothing.
+    /// Records that the entry at offset `at` stored nothing.
     pub fn add(&mut self, at: Offset) {
         if self.entries.len() == MOST
             && let Some(first) = self.entries.pop_front()
@@ -33,7 +32,7 @@ impl Refused {
         self.entries.push_back(at);
     }
 
-    /// Whether an entry stored nothing; `None`: it is not remembered.
+    /// Returns whether an entry stored nothing, or `None` if its outcome is no longer known.
     #[must_use]
     pub fn look(&self, at: Offset) -> Option<bool> {
         (at > self.since).then(|| self.entries.binary_search(&at).is_ok())

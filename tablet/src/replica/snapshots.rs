@@ -1,25 +1,26 @@
-//! Whether snapshots of a replica are made: one at the moment, or none.
+//! Tracks whether a replica's snapshots are running, paused, or blocked by lack of disk space.
 
 use stela_types::ids::Offset;
 
-/// The making of snapshots of one replica.
+/// The state of snapshot creation for one replica.
 #[derive(Default)]
 pub struct Snapshots {
-    /// No snapshot is made until an operator allows it again, or the process ends.
+    /// Whether an operator has paused snapshots. The pause is not persisted across restarts.
     pub paused: bool,
     making: Option<Offset>,
     running: bool,
-    /// The free disk space, in bytes, and the number of rows when the last one did not fit on the disk.
+    /// The free disk bytes and the row count at the time the last snapshot ran out of disk space.
     unfit: Option<(u64, u64)>,
 }
 
 impl Snapshots {
-    /// A snapshot of the entries up to there is being made.
+    /// Records that a snapshot up to offset `to` has started.
     pub fn begin(&mut self, to: Offset) {
         (self.making, self.running) = (Some(to), true);
     }
 
-    /// It has ended. If its file could not be removed, the entries in it must not be cut: `kept`.
+    /// Records that the snapshot has ended. `kept` means that its file could not be removed, so its entries must still
+    /// not be truncated.
     pub fn end(&mut self, kept: bool) {
         self.running = false;
         if !kept {
@@ -27,25 +28,27 @@ impl Snapshots {
         }
     }
 
-    /// One did not fit on the disk, when this much space was free and there were that many rows.
+    /// Records that a snapshot ran out of disk space, given the free bytes and row count at that time.
     pub fn did_not_fit(&mut self, free: u64, rows: u64) {
         self.unfit = Some((free, rows));
     }
 
-    /// Whether one may fit now: the last one did, or there is more space or are fewer rows.
+    /// Returns whether a snapshot is worth trying: none has run out of space, or there is now clearly more space or
+    /// fewer rows.
     #[must_use]
     pub fn may_fit(&self, free: u64, rows: u64) -> bool {
         let more = |before: u64| before + before / 8;
-        self.unfit.is_none_or(|(then, there)| free > more(then) || more(rows) < there)
+        self.unfit
+            .is_none_or(|(free_then, rows_then)| free > more(free_then) || more(rows) < rows_then)
     }
 
-    /// Whether one is being made at this moment.
+    /// Returns whether a snapshot is being made.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.running
     }
 
-    /// Whether a truncation to that entry would cut entries of a snapshot that is being made.
+    /// Returns whether truncating to `to` would remove entries of a running snapshot.
     #[must_use]
     pub fn forbids_cut(&self, to: Offset) -> bool {
         self.making.is_some_and(|making| to < making)

@@ -1,8 +1,9 @@
-//! What a leader sends to a follower: what the cores say, and the records that the follower lacks.
+//! Builds the messages from a leader to a follower: the cores' control messages, and the records that the follower
+//! lacks.
 //!
-//! Records are read by offset. The place of a recent entry is in memory, an older one is found through the sparse
-//! table, and neither ever returns a record that a truncation made void (R26, R27). So a follower that is far behind
-//! and one that keeps up use the same path, without a hand-over (H37).
+//! Records are read by offset. The position of a recent entry is in memory, and an older one is found through the
+//! sparse index. Neither lookup ever returns a truncated record (R26, R27). A lagging follower and an up-to-date one
+//! therefore use the same path, with no handover between the two modes (H37).
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -23,18 +24,19 @@ use crate::node::Node;
 use crate::replica::LocalReplica;
 use crate::replica::entries::EntryReadError;
 
-/// The outgoing messages of a stream. Each is built, and its records are read, when the transport asks for it.
+/// The outgoing messages of a stream. Each message is built, and its records are read, only when the transport polls
+/// for it.
 pub struct Frames {
     node: Weak<Node>,
     conn: Conn,
-    /// What each shard has to say.
+    /// The pending messages of each shard.
     takers: Vec<Taker<FollowerBox>>,
-    /// The shard that is asked first, since a message has limited room: another one each time.
+    /// The shard that is polled first. It rotates for fairness, because a message has limited capacity.
     first: usize,
 }
 
 impl Frames {
-    /// The messages of a connection. `queues` has what each shard has to say.
+    /// Creates the message stream of a connection, with one queue per shard.
     pub fn new(node: &Arc<Node>, conn: Conn, queues: &[BatchQueue<FollowerBox>]) -> Self {
         let takers = queues.iter().map(BatchQueue::stream).collect();
         Self { node: Arc::downgrade(node), conn, takers, first: 0 }
@@ -48,31 +50,31 @@ impl Stream for Frames {
         let this = &mut *self;
         loop {
             let Some(node) = this.node.upgrade() else { return Poll::Ready(None) };
-            let (mut gathered, mut found) = (FollowerBox::default(), Vec::new());
-            let (mut room, mut idle) = (FRAME, true);
+            let (mut batch, mut found) = (FollowerBox::default(), Vec::new());
+            let (mut capacity_left, mut idle) = (FRAME, true);
             let shards = this.takers.len();
             this.first = (this.first + 1) % shards;
             for at in (this.first..this.first + shards).map(|at| at % shards) {
-                let taker = &mut this.takers[at];
-                if !taker.is_ready(cx) {
+                let receiver = &mut this.takers[at];
+                if !receiver.is_ready(cx) {
                     continue;
                 }
                 idle = false;
                 // The outbox is emptied under the shard's lock. Otherwise a Hello could add its CommonPoint to the next
                 // message and restart shipping, and records would arrive before the point from which they are counted.
                 let mut shard = node.shard_at(at);
-                let Poll::Ready(some) = Pin::new(taker).poll_next(cx) else { continue };
+                let Poll::Ready(some) = Pin::new(receiver).poll_next(cx) else { continue };
                 let Some(mut some) = some else { return Poll::Ready(None) };
                 let dirty = std::mem::take(&mut some.dirty);
-                found.extend(due(&node.log, &mut shard, this.conn, dirty, &mut room));
-                gathered.add(some);
+                found.extend(due(&node.log, &mut shard, this.conn, dirty, &mut capacity_left));
+                batch.add(some);
             }
             if idle {
                 return Poll::Pending;
             }
             let runs = runs(&node, found);
-            if !runs.is_empty() || !gathered.is_empty() {
-                return Poll::Ready(Some(gathered.into_message(runs, node.level())));
+            if !runs.is_empty() || !batch.is_empty() {
+                return Poll::Ready(Some(batch.into_message(runs, node.level())));
             }
         }
     }
@@ -89,38 +91,38 @@ enum ShipError {
     Missing { at: Position },
 }
 
-/// The records to send, and the run that will contain them.
+/// The records to send for one partition, and the run that will carry them.
 struct Due {
     key: PartitionKey,
     run: pb::Run,
     records: Result<Vec<RecordRef>, EntryReadError>,
 }
 
-/// The records to send on a connection, at most about `room` bytes. Partitions with more stay dirty.
+/// Collects the records to send on a connection, up to about `capacity_left` bytes. Partitions with more to send stay
+/// dirty.
 fn due(
     log: &Log,
     shard: &mut stela_shard::shard::Shard<LocalReplica>,
     conn: Conn,
     dirty: BTreeSet<PartitionKey>,
-    room: &mut usize,
+    capacity_left: &mut usize,
 ) -> Vec<Due> {
     let Some(outgoing) = shard.outgoing.get_mut(&conn) else { return Vec::new() };
     let (mut found, mut left) = (Vec::new(), Vec::new());
     for key in dirty {
         let ship = outgoing.ships.get_mut(&key);
         let (Some(ship), Some(p)) = (ship, shard.partitions.get(&key)) else { continue };
-        // Entries that the log has deleted cannot be shipped: that follower joins again, and learns that it needs a
-        // snapshot.
+        // Trimmed entries cannot be sent. The follower rejoins and learns that it needs a snapshot.
         if ship.next > p.last() || ship.next < p.entries.floor() {
             continue;
         }
-        if *room == 0 {
+        if *capacity_left == 0 {
             left.push(key);
             continue;
         }
-        let records = p.entries.read(log, key, ship.next, *room);
+        let records = p.entries.read(log, key, ship.next, *capacity_left);
         let sent = records.as_deref().unwrap_or_default();
-        *room = room.saturating_sub(sent.iter().map(|r| r.raw().len()).sum());
+        *capacity_left = capacity_left.saturating_sub(sent.iter().map(|r| r.raw().len()).sum());
         let run = ship.run(key, &p.core, sent.last().map(|last| (last.offset(), last.epoch())));
         if !sent.is_empty() && ship.next <= p.last() {
             left.push(key);
@@ -133,11 +135,11 @@ fn due(
     found
 }
 
-/// Copies the records for the wire and checks them. This runs without a lock, so that a follower that is far
-/// behind delays no other.
-fn runs(node: &Node, due: Vec<Due>) -> Vec<pb::Run> {
-    let mut runs = Vec::with_capacity(due.len());
-    for Due { key, run, records } in due {
+/// Verifies the records and copies them into wire messages. This runs without a lock, so that a lagging follower delays
+/// no other.
+fn runs(node: &Node, pending: Vec<Due>) -> Vec<pb::Run> {
+    let mut runs = Vec::with_capacity(pending.len());
+    for Due { key, run, records } in pending {
         let copied = records.map_err(ShipError::Read).and_then(|records| {
             let mut raw = Vec::with_capacity(records.iter().map(|r| r.raw().len()).sum());
             for record in &records {
@@ -149,9 +151,9 @@ fn runs(node: &Node, due: Vec<Due>) -> Vec<pb::Run> {
         match copied {
             Ok(raw) if raw.is_empty() => {}
             Ok(raw) => runs.push(pb::Run { records: raw.into(), ..run }),
-            // It would be as damaged at the next attempt: this copy is not whole, and another one has to lead.
+            // A retry would hit the same corruption, so this replica is quarantined and another one has to lead.
             Err(e) => {
-                let why = format!("what a follower needs cannot be read: {e}");
+                let why = format!("entries needed by a follower cannot be read: {e}");
                 node.act(key, |section| quarantine(section, key, why));
             }
         }
@@ -159,8 +161,8 @@ fn runs(node: &Node, due: Vec<Due>) -> Vec<pb::Run> {
     runs
 }
 
-/// Verifies a record before it is sent. It was verified when it was written or the log was opened, but may have been
-/// corrupted since, and every follower would refuse it.
+/// Verifies a record before it is sent. It may have been corrupted since it was written or the log was opened, and
+/// every follower would reject it.
 fn whole(record: &RecordRef) -> Result<(), ShipError> {
     match log::parse(record.raw()).next() {
         Some(Ok(_)) => Ok(()),

@@ -1,7 +1,7 @@
-//! The messages of a link, as a stream of what arrives. Whoever polls it sends, too.
+//! A link, exposed as a stream of incoming messages. Polling the stream also sends the outgoing messages.
 //!
-//! One task owns a link. It handles everything that has arrived, and then sends everything that there is to say with one
-//! call. With gRPC three tasks would wake each other for that.
+//! One task owns a link. It handles everything that has arrived, and then sends all pending messages with one write.
+//! With gRPC, three tasks would have to wake each other for the same work.
 
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -19,25 +19,25 @@ use tonic::Status;
 
 use super::{FRAME, MAX_MESSAGE};
 
-/// The least room for what arrives, bytes. After so much of it, this side sends what it has to say meanwhile.
+/// The minimum free space in the read buffer. After receiving this much, the link also sends its pending messages.
 const ROOM: usize = 64 << 10;
 
 /// While a message takes longer than this to arrive, both sides get an empty message at this interval. Their timeouts
-/// therefore measure progress in bytes, and not in whole messages.
+/// therefore measure progress in bytes rather than in complete messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A connection on which this side sends what `out` yields, and receives messages of the type `In`.
 pub struct Link<Io, Out, In> {
     io: Io,
     out: Out,
-    /// `out` has ended: so does the link when everything is sent.
+    /// Whether `out` has ended. The link closes once everything has been sent.
     is_over: bool,
     arrived: BytesMut,
-    /// The bytes that have arrived since this side had its last turn to send.
+    /// The bytes received since this side last tried to send.
     unanswered: usize,
     leaving: BytesMut,
     is_flushed: bool,
-    /// Since when a message has been arriving without a report of progress.
+    /// When the partially received message started, or when its progress was last reported.
     partial_since: Option<Instant>,
     _in: PhantomData<fn() -> In>,
 }
@@ -64,7 +64,7 @@ where
     Out: Stream<Item: Message + Default> + Unpin,
     In: Message + Default,
 {
-    /// Sends what there is. Ready when the link is over.
+    /// Sends the pending messages. Returns `Ready` when the link is finished.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
         loop {
             while !self.is_over && self.leaving.len() < FRAME {
@@ -90,7 +90,7 @@ where
         }
     }
 
-    /// The next message. `None`: the other side has closed the connection.
+    /// Polls for the next message. Returns `None` if the peer closed the connection.
     fn poll_arrived(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<In, Status>>> {
         let mut has_read = false;
         loop {
@@ -130,16 +130,16 @@ where
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        // Who sends all the time gets answers, too.
-        let has_turn = this.unanswered >= ROOM;
-        if !has_turn && let Poll::Ready(arrived) = this.poll_arrived(cx) {
+        // A peer that sends continuously must not starve the replies to it.
+        let must_send = this.unanswered >= ROOM;
+        if !must_send && let Poll::Ready(arrived) = this.poll_arrived(cx) {
             return Poll::Ready(arrived);
         }
         this.unanswered = 0;
         if this.poll_send(cx)?.is_ready() {
             return Poll::Ready(None);
         }
-        if has_turn { this.poll_arrived(cx) } else { Poll::Pending }
+        if must_send { this.poll_arrived(cx) } else { Poll::Pending }
     }
 }
 

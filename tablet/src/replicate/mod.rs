@@ -1,10 +1,10 @@
-//! The streams between tablets. A leader opens one to each follower tablet (R4), and sends records as they are in its
-//! log.
+//! Replication streams between tablets. A leader opens one stream to each follower tablet (R4), and sends records
+//! exactly as they are stored in its log.
 //!
-//! From format level 3 on a stream is a link; with a tablet that is older it is a call of gRPC.
+//! From format level 3, a stream uses a dedicated connection (a link). Streams to older tablets use gRPC.
 //!
-//! All messages of the cores in one direction are collected and sent as one, so batches across partitions and writes
-//! form by themselves.
+//! All pending messages in one direction are sent together, so batching across partitions and writes happens
+//! automatically.
 
 mod frames;
 mod link;
@@ -20,11 +20,12 @@ use stela_shard::outbox::{FollowerBox, LeaderBox};
 
 use crate::batch_queue::Gather;
 
-/// The largest message between tablets, bytes; a run of records is much shorter.
+/// The maximum size of a message between tablets. A batch of records is much smaller.
 pub const MAX_MESSAGE: usize = 64 << 20;
-/// The most records in one message, bytes; the rest goes with the next.
+/// The maximum size of the records in one message. The rest is sent with the next message.
 pub const FRAME: usize = 1 << 20;
-/// A stream on which nothing arrives for this long is given up: a leader asks for permits all the time, and gets them.
+/// A stream that is silent for this long is closed. A healthy stream constantly carries read permit requests and
+/// grants.
 const SILENCE: Duration = Duration::from_secs(4);
 
 impl Gather for FollowerBox {

@@ -1,5 +1,5 @@
-//! The follower's side of a stream: each run of records is checked by its partition, all are appended with one
-//! `pwrite`, and acknowledged after the sync (R3, R5).
+//! The follower's side of a replication stream. Each run of records is checked by its partition; all runs are then
+//! appended with one `pwrite` and acknowledged after the sync (R3, R5).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,10 +28,10 @@ use crate::batch_queue::BatchQueue;
 use crate::node::{Incoming, Node, Received};
 use crate::store::entry::Entry;
 
-/// Serves the stream that a leader of an older version opened.
+/// Serves a gRPC stream opened by a leader of an older version.
 ///
 /// # Errors
-/// The first message is missing, or meant for another cluster, tablet or run (R3).
+/// Fails if the first message is missing, or is meant for another cluster, tablet or incarnation (R3).
 pub async fn serve(
     node: Arc<Node>,
     frames: Streaming<pb::ToFollower>,
@@ -72,24 +72,23 @@ struct Following<Frames> {
 }
 
 impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> Following<Frames> {
-    /// Greets the leader, and registers the stream. `queue` has what goes back.
+    /// Performs the handshake and registers the stream. `queue` carries the replies to the leader.
     async fn begin(
         node: Arc<Node>,
         mut frames: Frames,
         queue: BatchQueue<LeaderBox>,
     ) -> Result<Self, Status> {
         let first = timeout(SILENCE, frames.next()).await.ok().flatten().transpose()?;
-        let first = first.ok_or_else(|| Status::invalid_argument("no greeting"))?;
-        let open = first.open.as_ref().ok_or_else(|| Status::invalid_argument("no greeting"))?;
+        let first = first.ok_or_else(|| Status::invalid_argument("missing handshake"))?;
+        let open =
+            first.open.as_ref().ok_or_else(|| Status::invalid_argument("missing handshake"))?;
         let (tablet, cluster) = (node.tablet(), &node.config.cluster);
         if open.cluster != *cluster {
             return Err(Status::failed_precondition(format!("this is cluster {cluster}")));
         }
         if open.to_tablet != tablet.0 || open.to_incarnation != node.incarnation.0 || tablet.0 == 0
         {
-            return Err(Status::failed_precondition(
-                "meant for another tablet or another run of it",
-            ));
+            return Err(Status::failed_precondition("meant for another tablet or incarnation"));
         }
         let (peer, incarnation) = (TabletId(open.tablet), Incarnation(open.incarnation));
         let conn = node.conn();
@@ -107,23 +106,23 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> Following<Fr
         Ok(Self { open: Open { node, conn, peer }, frames, first })
     }
 
-    /// Handles what the leader sends until the stream ends.
+    /// Handles the leader's messages until the stream ends.
     async fn keep(mut self) {
         let Open { node, conn, peer } = &self.open;
-        let (mut rotten, mut next) = (BTreeSet::new(), self.first);
-        let mut looks = interval(SILENCE / 4);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut logged_corrupt, mut next) = (BTreeSet::new(), self.first);
+        let mut idle_timer = interval(SILENCE / 4);
+        idle_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stop = std::pin::pin!(node.stop.cancelled());
         loop {
             if let Err(e) = node.raise_level(Level::of_message(next.level)) {
                 tracing::error!(%peer, error = %e, "the stream is closed");
                 return;
             }
-            if let Err(e) = take(node, *conn, *peer, next, &mut rotten) {
+            if let Err(e) = take(node, *conn, *peer, next, &mut logged_corrupt) {
                 tracing::warn!(%peer, error = %e, "malformed frame: the stream is closed");
                 return;
             }
-            // Counted in ticks, so that a process that was suspended hears first what has arrived meanwhile.
+            // Count idle time in ticks, so that a process that was suspended first reads what arrived in the meantime.
             let mut quiet = Duration::ZERO;
             next = loop {
                 tokio::select! {
@@ -137,7 +136,7 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> Following<Fr
                         }
                         None => return,
                     },
-                    _ = looks.tick() => {
+                    _ = idle_timer.tick() => {
                         quiet += SILENCE / 4;
                         if quiet > SILENCE {
                             tracing::debug!(%peer, "a leader is silent: its stream is closed");
@@ -150,7 +149,7 @@ impl<Frames: Stream<Item = Result<pb::ToFollower, Status>> + Unpin> Following<Fr
     }
 }
 
-/// Unregisters a connection when its task ends, for whatever reason.
+/// Unregisters a connection when its task ends for any reason.
 struct Open {
     node: Arc<Node>,
     conn: Conn,
@@ -163,13 +162,13 @@ impl Drop for Open {
     }
 }
 
-/// Why a run of records is refused.
+/// The reason why a run of records is rejected.
 #[derive(Debug, thiserror::Error)]
 enum Bad {
-    /// It was corrupted on the way or in the leader's log. This concerns its partition only (R5).
+    /// The run was corrupted in transit or in the leader's log. Only its partition is affected (R5).
     #[error(transparent)]
     Rotten(log::Malformed),
-    /// No leader sends it: nothing on this stream can be trusted.
+    /// No correct leader would send this run, so the whole stream is untrustworthy.
     #[error(transparent)]
     Foreign(log::Malformed),
 }
@@ -199,18 +198,17 @@ fn take(
     conn: Conn,
     peer: TabletId,
     frame: pb::ToFollower,
-    rotten: &mut BTreeSet<PartitionKey>,
+    logged_corrupt: &mut BTreeSet<PartitionKey>,
 ) -> Result<(), log::Malformed> {
     let mut runs: Vec<(&pb::Run, Vec<Received>)> = Vec::new();
     for run in &frame.runs {
         let key = key(run.tid, run.pid);
         match records(run) {
             Ok(received) => runs.push((run, received)),
-            // Treated as if it had not arrived, while the others continue (R5). It will be sent again, so it is logged
-            // once for a stream.
+            // Drop the run and continue with the others (R5). It will be resent, so log it only once per stream.
             Err(Bad::Rotten(e)) => {
-                if rotten.insert(key) {
-                    tracing::error!(%key, %peer, error = %e, "records of a leader are damaged: they are refused");
+                if logged_corrupt.insert(key) {
+                    tracing::error!(%key, %peer, error = %e, "rejected corrupt records from a leader");
                 }
             }
             Err(Bad::Foreign(e)) => return Err(e),
@@ -233,8 +231,8 @@ fn take(
         }
     }
     if frame.asked_at != 0 {
-        // Granted after the cores have handled the message, and noted in every shard before it is sent: every `Left` is
-        // sent before or with this grant, or knows of it (R11).
+        // Grant the read permit only after the cores have handled the message, and record it in every shard before
+        // sending it. Every `Left` message is then either sent no later than this grant, or accounts for it (R11).
         let now = Millis::now();
         node.shards().for_each(|mut shard| shard.grants.grant(peer, now));
         if let Some(incoming) = node.shard_at(0).incoming.get(&conn) {

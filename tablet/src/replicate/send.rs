@@ -1,4 +1,4 @@
-//! The leader's side of a stream: one task for each tablet that follows a partition led here.
+//! The leader's side of the replication streams, with one task per follower tablet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,18 +26,16 @@ use super::{MAX_MESSAGE, SILENCE};
 use crate::batch_queue::BatchQueue;
 use crate::node::{Address, Node, Outgoing};
 
-/// The time limit for a connection.
 const CONNECT: Duration = Duration::from_millis(500);
-/// The time limit for a link to begin, with everything that both sides prove.
+/// The timeout for opening a link, including mutual authentication.
 const BEGIN: Duration = Duration::from_secs(1);
-/// The pause before the next attempt.
 const AGAIN: Duration = Duration::from_millis(50);
-/// The longest time for which a commit offset waits for records that it can go with.
+/// How long a commit offset may wait to be piggybacked on records.
 const RIDE: Duration = Duration::from_millis(5);
-/// From this level on, tablets replicate over links.
+/// The first format level at which tablets replicate over links.
 const LINKS: Level = Level(3);
 
-/// Keeps a stream to every tablet that follows a partition led here, until the node stops.
+/// Maintains a stream to every tablet that follows a partition led by this one, until the node stops.
 pub async fn keep_peers(node: Arc<Node>) {
     let mut tasks: BTreeMap<TabletId, tokio::task::JoinHandle<()>> = BTreeMap::new();
     loop {
@@ -84,7 +82,7 @@ async fn keep_peer(node: Arc<Node>, peer: TabletId) {
     }
 }
 
-/// Unregisters a connection when its task ends, for whatever reason.
+/// Unregisters a connection when its task ends for any reason.
 struct Open<'a> {
     node: &'a Node,
     conn: Conn,
@@ -100,7 +98,7 @@ impl Drop for Open<'_> {
     }
 }
 
-/// Opens a stream to a follower, and keeps it until it breaks.
+/// Opens a stream to a follower and runs it until it breaks.
 async fn stream(node: &Arc<Node>, peer: TabletId, address: &Address) -> Result<(), Status> {
     let wire = if node.level() >= LINKS {
         open_link(address).await?
@@ -139,7 +137,7 @@ async fn replicate(
     let conn = node.conn();
     let queues: Vec<BatchQueue<FollowerBox>> =
         (0..node.shard_count()).map(|_| BatchQueue::default()).collect();
-    // What concerns no partition goes with the first shard.
+    // Messages that belong to no partition use the first shard's queue.
     queues[0].fill(|b| {
         b.open = Some(pb::Open {
             cluster: node.config.cluster.clone(),
@@ -159,7 +157,7 @@ async fn replicate(
     }
 }
 
-/// The client for a follower of an older version.
+/// Connects a gRPC client to a follower of an older version.
 async fn client(endpoint: &str) -> Result<ReplicationClient<secure::Channel>, Status> {
     let endpoint = Endpoint::from_shared(format!("http://{endpoint}"))
         .map_err(|e| Status::invalid_argument(e.to_string()))?
@@ -187,7 +185,7 @@ struct Leading<'a> {
 }
 
 impl Leading<'_> {
-    /// Registers the stream, and handles what the follower answers until it ends.
+    /// Registers the stream and handles the follower's replies until it ends.
     async fn keep(
         &self,
         mut answers: impl Stream<Item = Result<pb::ToLeader, Status>> + Unpin,
@@ -195,12 +193,12 @@ impl Leading<'_> {
         let Self { node, conn, .. } = *self;
         let first = timeout(SILENCE, answers.next()).await;
         let first = first.map_err(|_| Status::deadline_exceeded("it does not answer"))?;
-        let first = first.ok_or_else(|| Status::unavailable("closed at once"))??;
-        let open = first.open.ok_or_else(|| Status::invalid_argument("no greeting"))?;
+        let first = first.ok_or_else(|| {
+            Status::unavailable("the follower closed the stream before the handshake")
+        })??;
+        let open = first.open.ok_or_else(|| Status::invalid_argument("missing handshake"))?;
         if (open.tablet, open.incarnation) != (self.peer.0, self.address.incarnation.0) {
-            return Err(Status::failed_precondition(
-                "another tablet or another run of it answered",
-            ));
+            return Err(Status::failed_precondition("a different tablet or incarnation answered"));
         }
         let _open = Open { node, conn };
         for (at, queue) in self.queues.iter().enumerate() {
@@ -212,23 +210,23 @@ impl Leading<'_> {
 
         let mut keep_alive = tokio::time::interval(node.config.keep_alive);
         keep_alive.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        // Counted in ticks, so that a process that was suspended hears first what has arrived meanwhile.
+        // Count idle time in ticks, so that a process that was suspended first reads what arrived in the meantime.
         let (mut quiet, mut commits_wait) = (Duration::ZERO, false);
-        let mut ride = std::pin::pin!(sleep(RIDE));
+        let mut piggyback_timer = std::pin::pin!(sleep(RIDE));
         let mut stop = std::pin::pin!(node.stop.cancelled());
         loop {
             tokio::select! {
-                // A follower that answers all the time must not keep this one from asking for permits.
+                // A follower that replies continuously must not starve the read permit requests.
                 biased;
                 () = &mut stop => return Ok(()),
                 _ = keep_alive.tick() => {
                     quiet += node.config.keep_alive;
                     if quiet > SILENCE {
-                        return Err(Status::deadline_exceeded("it is silent"));
+                        return Err(Status::deadline_exceeded("the follower stopped responding"));
                     }
                     self.queues[0].fill(|b| b.asked_at = Millis::now().0);
                 }
-                () = &mut ride, if commits_wait => {
+                () = &mut piggyback_timer, if commits_wait => {
                     commits_wait = false;
                     self.let_commits_wait(false);
                 }
@@ -237,7 +235,7 @@ impl Leading<'_> {
                     quiet = Duration::ZERO;
                     if !commits_wait && !answer.acks.is_empty() {
                         commits_wait = true;
-                        ride.as_mut().reset(Instant::now() + RIDE);
+                        piggyback_timer.as_mut().reset(Instant::now() + RIDE);
                         self.let_commits_wait(true);
                     }
                     take(node, conn, answer)?;
@@ -246,8 +244,8 @@ impl Leading<'_> {
         }
     }
 
-    /// What a follower acknowledges is committed next. Under load, more records follow at once, and the commit offsets go
-    /// with them.
+    /// Sets whether commit offsets wait for records. An acknowledgement advances the commit offset, and under load more
+    /// records follow immediately, so the offset can be sent with them.
     fn let_commits_wait(&self, wait: bool) {
         self.queues.iter().for_each(|queue| queue.fill(|b| b.commits_wait = wait));
     }
@@ -260,14 +258,14 @@ fn take(node: &Node, conn: Conn, message: pb::ToLeader) -> Result<(), Status> {
         node.act_on_all(|section| section.shard.permits.note_receiving(conn, Millis::now()));
         return Ok(());
     }
-    let said = wire::from_follower(&message);
-    let said = said.ok_or_else(|| Status::invalid_argument("malformed history"))?;
-    for (at, said) in node.by_shard(said.into_iter()).into_iter().enumerate() {
-        if said.is_empty() && message.granted == 0 {
+    let inputs = wire::from_follower(&message);
+    let inputs = inputs.ok_or_else(|| Status::invalid_argument("malformed history"))?;
+    for (at, inputs) in node.by_shard(inputs.into_iter()).into_iter().enumerate() {
+        if inputs.is_empty() && message.granted == 0 {
             continue;
         }
         node.act_at(at, |section| {
-            hear_follower(section, conn, said, message.granted);
+            hear_follower(section, conn, inputs, message.granted);
             if message.granted != 0 {
                 section.shard.permitted.notify_waiters();
             }

@@ -1,9 +1,9 @@
-//! The rows that are written to a partition, as they are committed: what clients watch.
+//! Serves watches: streams the rows of a partition to clients as they are committed.
 //!
-//! They are read from the log, in its order, from the offset that the last reply ended with. So a client that goes on
-//! there, also at another leader, gets each row once. If the log does not have these entries any more, the request is
-//! refused: rows must never be left out silently. Only a client that is behind the last snapshot may get a row twice, if
-//! it was put again with `if_absent`: which of the two requests stored it is not known then.
+//! Rows are read in log order, starting after the offset at which the previous reply ended. A client that resumes from
+//! there, even on another leader, gets each row once. If the log no longer has these entries, the request fails,
+//! because rows must never be skipped silently. Only a client that lags behind the last snapshot may get a row twice,
+//! if it was put again with `if_absent`: it is then unknown which of the two requests stored it.
 
 use std::collections::HashSet;
 use std::fmt::Display;
@@ -30,14 +30,12 @@ use crate::replica::LocalReplica;
 use crate::store::entry::{Content, Entry, Row, When};
 use crate::store::values::Damaged;
 
-/// The longest wait for a row.
 const LONGEST: Duration = Duration::from_secs(10);
-/// About how many bytes of the log are read at a time, under the lock of the shard.
+/// Approximate amount of log that is read at a time under the shard lock.
 const BYTES: usize = 256 << 10;
-/// The most keys of a request.
 const KEYS: usize = 10_000;
 
-/// Serves a request. If no row has come since, it waits for one.
+/// Serves a watch request, waiting for a row if none has been written since the client's offset.
 pub(super) async fn served(
     node: &Arc<Node>,
     mut request: pb::ChangesRequest,
@@ -46,7 +44,7 @@ pub(super) async fn served(
     let wait = Duration::from_millis(request.wait_ms.into()).min(LONGEST);
     let deadline = Instant::now() + wait;
     loop {
-        // Rows that come after this are noticed.
+        // Subscribe before reading, so that no row is missed.
         let next = next_rows(node, key_of(request.target()));
         let reply = read::served(node, &request, Millis::now(), account).await;
         let (Ok(()), Some(after)) = (wire::outcome(reply.status.as_ref()), request.after) else {
@@ -55,11 +53,11 @@ pub(super) async fn served(
         if !reply.rows.is_empty() || Instant::now() >= deadline {
             return reply;
         }
-        // What was read had no row for this client; if anything was read, there may be more. Others come first.
+        // The entries had no row for this client, but more may follow. Yield to other tasks first.
         request.after = Some(reply.offset);
         tokio::task::yield_now().await;
         if let Some(next) = next.filter(|_| reply.offset == after) {
-            // The end of the wait is noticed above.
+            // The deadline is checked above.
             let _ = tokio::time::timeout_at(deadline, next).await;
         }
     }
@@ -70,26 +68,26 @@ fn next_rows(node: &Node, key: PartitionKey) -> Option<OwnedNotified> {
     shard.partitions.get(&key).map(|p| p.watched.clone().notified_owned())
 }
 
-/// Entries of the log from which rows must still be read.
+/// The log entries from which a reply's rows will be decoded.
 pub(super) struct FoundChanges {
-    /// Each with the rows that were not stored, in order, as their condition was not met.
+    /// Each record, with the sorted positions of its rows that were skipped because their condition was not met.
     records: Vec<(RecordRef, Vec<usize>)>,
     index: usize,
-    /// None: all keys.
+    /// The watched keys; empty means all keys.
     keys: HashSet<Bytes>,
     filter: Option<RowFilter>,
     offset: Offset,
     uncleans: u64,
 }
 
-/// The key and the time of a row in an index, if it is there and this is one of the keys.
+/// Returns a row's key and timestamp in `index`, if the row is in that index and its key is watched.
 fn place<'a>(row: &Row<'a>, index: usize, keys: &HashSet<Bytes>) -> Option<(&'a [u8], u64)> {
-    let there = row.dimensions.clone().find(|d| d.index == index)?;
-    (keys.is_empty() || keys.contains(there.key)).then_some((there.key, there.ts))
+    let dimension = row.dimensions.clone().find(|d| d.index == index)?;
+    (keys.is_empty() || keys.contains(dimension.key)).then_some((dimension.key, dimension.ts))
 }
 
-/// The rows of a put whose condition was not met. If the replica does not remember that of the whole put, a row that was
-/// stored and deleted since counts as one of them.
+/// Returns the positions of a put's rows whose condition was not met. If the replica no longer knows the outcome, a row
+/// that was stored and later deleted also counts as skipped.
 fn refused(node: &Node, p: &LocalReplica, record: &RecordRef) -> Result<Vec<usize>, Refusal> {
     let damaged = |e: &dyn Display| Refusal::new(Code::Quarantined, e.to_string());
     let entry = Entry::parse(record.body()).map_err(|e| damaged(&e))?;
@@ -99,7 +97,7 @@ fn refused(node: &Node, p: &LocalReplica, record: &RecordRef) -> Result<Vec<usiz
     }
     match p.refused.look(record.offset()) {
         Some(true) => return Ok((0..rows.count()).collect()),
-        // Such a put is applied as a whole.
+        // A put-if-newest stores all of its rows or none.
         Some(false) if matches!(rows.when(), When::Newest(..)) => return Ok(Vec::new()),
         _ => {}
     }

@@ -1,14 +1,14 @@
-//! Fills an index that was added with the existing rows of a partition.
+//! Backfills a newly added index with the existing rows of a partition.
 //!
-//! The leader reads its rows by another index. Each row that is not in the new index yet is put there, and only there,
-//! by an ordinary write. **Invariants**
-//! * It begins when all entries are readable that were admitted before this replica knew of the index. From then on
-//!   clients must know the index when they write ([`Code::StaleTable`]), and add their rows to it. A leader that is
-//!   elected later knows the index from the start, since the decision contains the table. So no row is left out.
-//! * Rows with one key and time in both indexes keep their order: older inserts are put first.
-//! * Once the index is filled no row is put any more ([`Client::fill`]), not even by a call that began before: it would
-//!   bring back rows that were deleted since.
-//! * Any leader may begin it any number of times: existing rows are not put again.
+//! The leader reads its rows through another index. Each row that is missing from the new index is put into that index
+//! only, by an ordinary write. **Invariants**
+//! * The backfill starts once all entries admitted before this replica learned of the index have been applied. From
+//!   then on, writers must know the index ([`Code::StaleTable`]) and add their rows to it. A later leader knows the
+//!   index from the start, because its view contains the table. No row is therefore missed.
+//! * Rows with the same key and timestamp keep their order in the new index, because older inserts are put first.
+//! * Once the index is complete, backfill puts are rejected ([`Client::fill`]), even from a call that started earlier.
+//!   They would resurrect rows that have been deleted since.
+//! * Any leader may restart the backfill any number of times, because existing rows are not put again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,20 +26,20 @@ use stela_types::wire;
 use super::read;
 use crate::node::Node;
 
-/// How long a write is tried before the whole call fails and is repeated.
+/// How long a write is retried before the whole call fails and has to be retried.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
-/// About how many bytes go into one request.
+/// Approximate size of one put request.
 const REQUEST: usize = 4 << 20;
-/// About how many bytes a row takes beside its value.
+/// Approximate size of a row apart from its value.
 const ROW: usize = 64;
-/// How often it checks that the admitted entries are readable.
+/// How often to check whether the admitted entries have been applied.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// Fills the index that was added with a version of a table, in one partition that is led here.
+/// Backfills the index added in the given table version, for one partition that this tablet leads.
 ///
 /// # Errors
-/// The partition is not led here, this version of the table is not known, or a row could not be stored: repeat the
-/// call.
+/// Fails if this tablet is not the leader, the table version is unknown, or a row could not be stored. The call can be
+/// retried.
 pub(super) async fn fill(node: &Arc<Node>, request: pb::FillIndexRequest) -> Result<(), Refusal> {
     let key = PartitionKey::new(request.tid, request.pid);
     let (table, epoch, last) = begin(node, key, request.table_version)?;
@@ -93,7 +93,7 @@ pub(super) async fn fill(node: &Arc<Node>, request: pb::FillIndexRequest) -> Res
     }
 }
 
-/// The table as the leader of a partition knows it, its epoch, and the last entry that was admitted.
+/// Checks leadership and table version. Returns the table, the epoch and the last admitted offset.
 fn begin(
     node: &Node,
     key: PartitionKey,
@@ -110,7 +110,7 @@ fn begin(
     Ok((p.store.table().clone(), p.core.epoch(), p.last()))
 }
 
-/// The last readable entry, as long as the partition is led here in that epoch.
+/// Returns the last applied offset, or an error if this tablet no longer leads in `epoch`.
 fn applied(node: &Node, key: PartitionKey, epoch: Epoch) -> Result<Offset, Refusal> {
     let shard = node.shard(key);
     let p = shard.partitions.get(&key).ok_or(Code::TableNotFound)?;
@@ -120,16 +120,16 @@ fn applied(node: &Node, key: PartitionKey, epoch: Epoch) -> Result<Offset, Refus
     Ok(p.applied)
 }
 
-/// The index by which the rows are read. An index with a ts column is filled from the first one; one without is filled
-/// from another without, which has the times of the requests. There always is one: if all have a column, an added index
-/// gets that of the first.
+/// Chooses the index to read rows from. An index with a timestamp column is filled from the first index. One without is
+/// filled from another such index, which has the request times. That always exists: if all indexes have a timestamp
+/// column, a new index inherits the first one's.
 fn source(table: &Table, index: usize) -> usize {
     let timed = table.indexes[index].ts.is_some();
     let mut others = table.live_indexes().filter(|(at, _)| *at != index);
     others.find(|(_, i)| timed || i.ts.is_none()).map_or(0, |(at, _)| at)
 }
 
-/// How many rows, from the first on, are complete with all other rows of their key and time.
+/// Returns the number of leading rows that cannot have rows of the same key and timestamp on the next page.
 fn complete(rows: &[pb::TraverseRow]) -> usize {
     let Some(last) = rows.last() else { return 0 };
     let open = rows.iter().rev().take_while(|r| (r.ts, &r.key) == (last.ts, &last.key)).count();
@@ -153,7 +153,7 @@ fn some_at_a_time(rows: Vec<Row>) -> Vec<Vec<Row>> {
     requests
 }
 
-/// A row with its key in the new index only; `None`: it has no key or no time for that index.
+/// Builds a row that goes into the new index only. Returns `None` if it has no valid key or timestamp for that index.
 fn placed(table: &Table, index: usize, row: pb::TraverseRow) -> Result<Option<Row>, Refusal> {
     let unreadable = |e: row::RowError| Refusal::new(Code::AddIndexFailed, e.to_string());
     let values = row::decode(&table.columns, &row.value).map_err(unreadable)?;

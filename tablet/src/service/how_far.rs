@@ -1,4 +1,4 @@
-//! How far a partition can be read at its leader: everything that was acknowledged is up to there.
+//! Finds the leader's read position of a partition, which covers every acknowledged write.
 
 use std::sync::Arc;
 
@@ -14,10 +14,10 @@ use crate::read_latency::ReadKind;
 use crate::replica::LocalReplica;
 use crate::store::values::Damaged;
 
-/// The request, which may be about a dropped table.
+/// A request for the read position. It may refer to a dropped table.
 struct HowFar(pb::Target);
 
-/// Returns the last readable entry, and the number of unclean elections until then.
+/// Returns the last visible offset, and the number of unclean elections so far.
 pub(crate) async fn how_far(node: &Arc<Node>, target: pb::Target) -> Result<ReadPosition, Refusal> {
     read::served(node, &HowFar(target), Millis::now(), &Account::default()).await
 }

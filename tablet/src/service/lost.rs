@@ -1,4 +1,4 @@
-//! Lists the log tails in `lost+found`, reads one, and deletes one.
+//! Lists, reads and deletes the log tails in `lost+found`.
 
 use std::io;
 
@@ -10,10 +10,10 @@ use crate::disk::Files;
 use crate::lost::{Count, Ended, LostEntry, Name};
 use crate::store::entry::{Content, Which};
 
-/// The most files in one answer: each is read completely to count its entries.
+/// The page size of a listing. It is small because each file is read completely to count its entries.
 const FILES: usize = 100;
 
-/// The tails that were set aside: all, or those of a table or partition.
+/// Lists the saved tails, optionally filtered by table or partition.
 pub(super) fn list(files: &Files, request: &pb::LostListRequest) -> pb::LostListReply {
     let refuse = |refusal: &Refusal| pb::LostListReply {
         status: wire::refused(refusal),
@@ -68,7 +68,7 @@ fn file(files: &Files, name: Name) -> pb::LostFile {
     }
 }
 
-/// Reads some entries of one tail.
+/// Reads one page of entries from a tail.
 pub(super) fn read(files: &Files, request: &pb::LostReadRequest) -> pb::LostReadReply {
     let opened = named(&request.name).and_then(|name| {
         files.tail(name).map_err(|e| match e.kind() {
@@ -93,7 +93,7 @@ pub(super) fn read(files: &Files, request: &pb::LostReadRequest) -> pb::LostRead
     pb::LostReadReply { status: wire::ok(), entries, next, damage }
 }
 
-/// Deletes one, as an operator has asked.
+/// Deletes a tail at an operator's request.
 pub(super) fn remove(files: &Files, request: &pb::LostRemoveRequest) -> pb::ReplicaReply {
     let removed = named(&request.name).and_then(|name| {
         files.remove_tail(name).map_err(|e| match e.kind() {
@@ -145,7 +145,7 @@ fn entry((offset, epoch, entry): LostEntry<'_>) -> pb::LostEntry {
     pb::LostEntry { offset: offset.0, epoch: epoch.0, session, seq, rows, deletes }
 }
 
-/// It was two bytes long.
+/// Converts an index number, which is stored as 16 bits and therefore always fits.
 fn index(at: usize) -> u32 {
     u32::try_from(at).unwrap_or(u32::MAX)
 }

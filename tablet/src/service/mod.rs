@@ -43,19 +43,18 @@ use crate::removal;
 use crate::replicate;
 use crate::write::{self, Inbox};
 
-/// The largest message of a client, bytes: a request, and others that were sent with it.
+/// The maximum size of a client message: one request plus others batched with it.
 const MAX_REQUEST: usize = limits::REQUEST + (5 << 20);
-/// The largest answer, bytes.
 const MAX_ANSWER: usize = 64 << 20;
 /// An estimate of a page of saved entries, in bytes.
 const LOST_REPLY_BYTES: usize = 4 << 20;
-/// The most reads outside of sessions that wait for a permit.
+/// The maximum number of unary reads that may wait for a read permit.
 pub(crate) const PARKED: usize = 4096;
 
-/// The most requests that wait for new rows: outside of sessions, and in each of them.
+/// The maximum number of requests waiting for new rows. It applies to unary calls, and separately to each session.
 const WATCHING: usize = 16_384;
 
-/// Refuses a request for a table if its caller lacks a role. A table that is not here is refused elsewhere.
+/// Checks that the caller has `role` for the target table. Requests for unknown tables pass, and are rejected later.
 fn may(
     node: &Node,
     caller: Option<&guard::Caller>,
@@ -69,12 +68,12 @@ fn may(
     }
 }
 
-/// The account that a request draws from.
+/// Returns the memory account that a request is charged to.
 fn account(extensions: &tonic::Extensions) -> Account {
     extensions.get().cloned().unwrap_or_default()
 }
 
-/// Waits for new rows, which the caller must still be allowed to read when they come.
+/// Waits for new rows, and checks again that the caller may read them when they arrive.
 async fn new_rows(
     node: &Arc<Node>,
     caller: Option<&guard::Caller>,
@@ -102,8 +101,8 @@ impl Service {
     /// Serves `node`, whose writes go through `inbox`.
     #[must_use]
     pub fn new(node: Arc<Node>, inbox: Arc<Inbox>) -> Self {
-        let places = |most| Arc::new(Semaphore::new(most));
-        Self { node, inbox, parked: places(PARKED), watching: places(WATCHING) }
+        let semaphore = |permits| Arc::new(Semaphore::new(permits));
+        Self { node, inbox, parked: semaphore(PARKED), watching: semaphore(WATCHING) }
     }
 
     /// The service for clients.
@@ -122,12 +121,12 @@ impl Service {
             .max_encoding_message_size(replicate::MAX_MESSAGE)
     }
 
-    /// Writes what monitoring systems read.
+    /// Appends the tablet's metrics to `text`.
     pub(crate) fn metrics(&self, text: &mut Text) {
         self.node.metrics(text);
     }
 
-    /// Runs work that reads the disk, on a thread that may wait for it.
+    /// Runs disk I/O on a blocking thread.
     async fn with_files<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Files) -> T + Send + 'static,
@@ -141,20 +140,20 @@ impl Service {
 
     async fn read<R: Read>(&self, request: Request<R>) -> Result<Response<R::Reply>, Status> {
         let caller = request.extensions().get();
-        let may = may(&self.node, caller, request.get_ref().target(), Role::Reader);
-        if let Err(refusal) = may {
+        let authorized = may(&self.node, caller, request.get_ref().target(), Role::Reader);
+        if let Err(refusal) = authorized {
             return Ok(Response::new(R::reply(Err(refusal), About::default())));
         }
         let account = account(request.extensions());
-        let (request, since, begun) = (request.into_inner(), Millis::now(), Instant::now());
+        let (request, since, started) = (request.into_inner(), Millis::now(), Instant::now());
         let reply = match read::at_once(&self.node, &request, since, &account) {
             Some(reply) => reply,
             None => match self.parked.try_acquire_many(request.weight()) {
-                Ok(_place) => read::served(&self.node, &request, since, &account).await,
+                Ok(_permit) => read::served(&self.node, &request, since, &account).await,
                 Err(_) => R::reply(Err(Code::Busy.into()), About::default()),
             },
         };
-        self.node.reads.add(R::KIND, begun.elapsed(), 1);
+        self.node.reads.add(R::KIND, started.elapsed(), 1);
         Ok(Response::new(reply))
     }
 
@@ -295,7 +294,7 @@ impl Tablet for Service {
             let reply = pb::ChangesRequest::reply(Err(refusal), About::default());
             return Ok(Response::new(reply));
         }
-        let Ok(_place) = self.watching.try_acquire() else {
+        let Ok(_permit) = self.watching.try_acquire() else {
             let reply = pb::ChangesRequest::reply(Err(Code::Busy.into()), About::default());
             return Ok(Response::new(reply));
         };

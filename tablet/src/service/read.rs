@@ -1,9 +1,8 @@
-//! Reads. The leader checks its permit after it has found the rows (R11); without a permit the read waits for one.
-//! Other replicas serve a read only if the client asks for that. Their reply has the offset up to which they are
-//! readable.
+//! The read path. The leader checks its read permit after it has found the rows (R11), and waits if it has none.
+//! Followers serve a read only if the client allows it, and their reply includes the offset that they have applied.
 //!
-//! Rows are found under the lock of their shard, and their values are read without it, so that page faults delay only
-//! the read that causes them. Reads that may cause them run on a thread of their own.
+//! Rows are located under the shard lock, but their values are read without it, so a page fault delays only the read
+//! that caused it. Reads that are likely to fault run on a separate thread.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,19 +27,19 @@ use crate::store::values::Damaged;
 use crate::workers::Turn;
 use crate::write::code_of;
 
-/// How long a read waits for a permit, or for the leader to serve.
+/// How long a read waits for a read permit, or for the leader to start serving.
 const PARKED: Duration = Duration::from_secs(1);
 
 /// A query of at most this many rows neither queues behind long ones nor runs at their low priority.
 const SHORT_QUERY_ROWS: usize = 256;
 
-/// What a reply has besides its result.
+/// The replica state that accompanies a reply.
 #[derive(Default)]
 pub(super) struct About {
     pub(super) leader: String,
     pub(super) epoch: Epoch,
     pub(super) commit: Offset,
-    /// How often the replica had been rebuilt.
+    /// The replica's rebuild count at the time of the read.
     rebuilt: u64,
 }
 
@@ -50,7 +49,7 @@ pub(super) trait Read {
     type Reply: Send + 'static;
     /// The rows that were found, without their values.
     type Found: Send + 'static;
-    /// The name of such reads among the figures.
+    /// The kind under which these reads appear in the metrics.
     const KIND: ReadKind;
     /// An estimate of a large reply, in bytes.
     const REPLY_BYTES: usize = 4 << 20;
@@ -58,20 +57,21 @@ pub(super) trait Read {
     fn target(&self) -> pb::Target;
     fn find(&self, node: &Node, partition: &LocalReplica) -> Result<Self::Found, Refusal>;
     fn read(found: Self::Found) -> Result<Self::Reply, Damaged>;
-    fn reply(outcome: Result<Self::Reply, Refusal>, about: About) -> Self::Reply;
+    fn reply(outcome: Result<Self::Reply, Refusal>, metadata: About) -> Self::Reply;
 
-    /// If any replica may serve it: what that must show at least, if the offset is not 0. The offset comes with the number
-    /// of unclean elections that were known when the client received it (R35).
+    /// Returns `Some` if any replica may serve the read, with the minimum position that the replica must have applied:
+    /// the number of unclean elections known to the client, and an offset (0 for no minimum) (R35).
     fn at_any(&self) -> Option<(u64, Offset)> {
         None
     }
 
-    /// Whether it may be about a dropped table, which users do not see.
+    /// Returns whether the read may access a dropped table, which is hidden from users.
     fn sees_dropped(&self) -> bool {
         false
     }
 
-    /// Whether it examines many more rows than it returns. Then it runs on one of the [workers](crate::workers).
+    /// Returns whether the read examines many more rows than it returns, and so runs on one of the
+    /// [workers](crate::workers).
     fn is_long(&self) -> bool {
         false
     }
@@ -80,19 +80,20 @@ pub(super) trait Read {
     fn max_rows(&self, _partition: &LocalReplica) -> Option<usize> {
         None
     }
-    /// For how many reads it counts among those that wait. The reply to a long one may be large.
+    /// Returns how many slots of the wait queue the read takes. Long reads take more, because their replies may be
+    /// large.
     fn weight(&self) -> u32 {
         if self.is_long() { 16 } else { 1 }
     }
 }
 
-/// A read that a session can have.
+/// A read that can be sent within a session.
 pub(super) trait InSession: Read {
     /// Adds the reply to the answers of a session.
     fn answer(id: u64, reply: Self::Reply, to: &mut pb::SessionAnswer);
 }
 
-/// The replica that a read is about, if it may see it.
+/// Returns the target replica, if its table is visible to this request.
 fn seen<'a, R: Read>(request: &R, shard: &'a Shard, key: PartitionKey) -> Option<&'a LocalReplica> {
     let p = shard.partitions.get(&key)?;
     let dropped = || matches!(p.store.table().hidden, Some(schema::Hidden::Dropped(_)));
@@ -101,14 +102,14 @@ fn seen<'a, R: Read>(request: &R, shard: &'a Shard, key: PartitionKey) -> Option
 
 enum Look<R: Read> {
     Answer(R::Reply),
-    /// Wait until something has changed; a change after the look is noticed.
+    /// Wait for a notification. No change after the check is missed.
     Park(OwnedNotified, Refusal, About),
     /// Read the values without the lock. The epoch is set if only the leader of that epoch may answer.
     Read(R::Found, Option<Epoch>, About),
 }
 
-/// Serves a read that arrived at `since`, at once or when a permit has arrived. The reply is built only while the account has
-/// room, and the caller must charge it before it waits for anything.
+/// Serves a read that arrived at `since`, waiting for a read permit if necessary. The reply is built only while the
+/// account has capacity, and the caller must charge it before its next `await`.
 pub(super) async fn served<R: Read>(
     node: &Arc<Node>,
     request: &R,
@@ -120,33 +121,33 @@ pub(super) async fn served<R: Read>(
         if let Err(busy) = account.admit().await {
             return R::reply(Err(busy), About::default());
         }
-        let mut turn = if needs_worker(node, request) { Some(Turn::next().await) } else { None };
-        if turn.is_some() && !account.has_room(0) {
+        let mut worker = if needs_worker(node, request) { Some(Turn::next().await) } else { None };
+        if worker.is_some() && !account.has_room(0) {
             continue;
         }
-        let mut look = look(node, request, since);
-        if let Look::Read(found, epoch, about) = look {
+        let mut step = look(node, request, since);
+        if let Look::Read(found, epoch, about) = step {
             // Many reads can be on other threads at a time, so they are charged in advance.
             let is_deferred = request.is_long() || node.cold.load(Ordering::Relaxed);
             let _estimate = is_deferred.then(|| account.charge(R::REPLY_BYTES));
             let work = move || R::read(found);
-            let read = match turn.take() {
-                Some(turn) => turn.run(work).await,
+            let read = match worker.take() {
+                Some(worker) => worker.run(work).await,
                 None if is_deferred => tokio::task::spawn_blocking(work).await,
                 None => Ok(work()),
             };
             let read = read.unwrap_or_else(|e| std::panic::resume_unwind(e.into_panic()));
-            look = confirm::<R>(node, request, since, read, epoch, about);
+            step = confirm::<R>(node, request, since, read, epoch, about);
         }
-        drop(turn);
-        let (parked, refusal, about) = match look {
+        drop(worker);
+        let (parked, refusal, about) = match step {
             Look::Answer(reply) => return reply,
             Look::Park(parked, refusal, about) => (parked, refusal, about),
             Look::Read(..) => continue,
         };
-        // A change by the clock alone causes no notification: look again soon.
-        let again = (tokio::time::Instant::now() + Duration::from_millis(20)).min(deadline);
-        if tokio::time::timeout_at(again, parked).await.is_err()
+        // Changes caused only by the passing of time send no notification, so check again soon.
+        let recheck_at = (tokio::time::Instant::now() + Duration::from_millis(20)).min(deadline);
+        if tokio::time::timeout_at(recheck_at, parked).await.is_err()
             && tokio::time::Instant::now() >= deadline
         {
             return R::reply(Err(refusal), about);
@@ -160,7 +161,7 @@ fn needs_worker<R: Read>(node: &Node, request: &R) -> bool {
     request.is_long() && max_rows().is_none_or(|rows| rows > SHORT_QUERY_ROWS)
 }
 
-/// Serves a read that arrived at `since`, if that needs no waiting.
+/// Serves a read that arrived at `since` immediately. Returns `None` if it would have to wait.
 pub(super) fn at_once<R: Read>(
     node: &Node,
     request: &R,
@@ -170,14 +171,14 @@ pub(super) fn at_once<R: Read>(
     if request.is_long() || !account.has_room(0) {
         return None;
     }
-    let mut look = look(node, request, since);
-    if let Look::Read(found, epoch, about) = look {
+    let mut step = look(node, request, since);
+    if let Look::Read(found, epoch, about) = step {
         if node.cold.load(Ordering::Relaxed) {
             return None;
         }
-        look = confirm::<R>(node, request, since, R::read(found), epoch, about);
+        step = confirm::<R>(node, request, since, R::read(found), epoch, about);
     }
-    match look {
+    match step {
         Look::Answer(reply) => Some(reply),
         Look::Park(..) | Look::Read(..) => None,
     }
@@ -213,7 +214,7 @@ fn look<R: Read>(node: &Node, request: &R, since: Millis) -> Look<R> {
     }
     let find = |p: &LocalReplica, epoch: Option<Epoch>| match request.find(node, p) {
         Ok(found) => Look::Read(found, epoch, about(p, false)),
-        // This replica may not know yet of an index that others have, or that it is filled.
+        // This replica may not know yet that the index exists or has been backfilled.
         Err(refusal)
             if matches!(refusal.code, Code::IndexNotFound | Code::IndexFilling)
                 && !p.core.leads() =>
@@ -235,7 +236,8 @@ fn look<R: Read>(node: &Node, request: &R, since: Millis) -> Look<R> {
         if offset > Offset(0)
             && p.visible_position() < (ReadPosition { unclean_elections: uncleans, offset })
         {
-            // A leader has everything that there is. What it alone had acknowledged may be lost (R34).
+            // The leader has all data that still exists. Writes acknowledged with `ack=leader` may have been lost
+            // (R34).
             if p.core.leads() && p.shows_all() && permitted(&shard, p, since).is_ok() {
                 return find(p, Some(p.core.epoch()));
             }
@@ -258,14 +260,14 @@ fn look<R: Read>(node: &Node, request: &R, since: Millis) -> Look<R> {
         return Look::Answer(R::reply(Err(Code::TableIsFollower.into()), about(p, true)));
     }
     if !p.shows_all() {
-        // Earlier leaders have acknowledged these entries.
+        // Entries that earlier leaders acknowledged must be visible first.
         let parked = p.parked.clone().notified_owned();
         return Look::Park(parked, Code::NotServing.into(), about(p, false));
     }
     if target.epoch != 0 && target.epoch != p.core.epoch().0 {
         return Look::Answer(R::reply(Err(Code::StaleEpoch.into()), about(p, true)));
     }
-    // The permit after the work decides (R11). This check saves the work if there is none.
+    // Only the permit check after the read is decisive (R11). This early check avoids wasted work.
     match permitted(&shard, p, since) {
         // Errors such as an unknown key are answers, too, and need the permit.
         Ok(()) => find(p, Some(p.core.epoch())),
@@ -273,7 +275,7 @@ fn look<R: Read>(node: &Node, request: &R, since: Millis) -> Look<R> {
     }
 }
 
-/// Checks after the work whether the result may be returned.
+/// Checks, after the values have been read, whether the result may be returned.
 fn confirm<R: Read>(
     node: &Node,
     request: &R,
@@ -288,7 +290,7 @@ fn confirm<R: Read>(
         Err(damaged) => {
             let why = damaged.to_string();
             let refusal = quarantined(&why);
-            // The copy is damaged (R30), unless it has been replaced since.
+            // Quarantine the corrupt replica (R30), unless it has been replaced in the meantime.
             node.act(key, |section| {
                 let here = |p: &&LocalReplica| p.rebuilt == found.rebuilt && p.health.is_whole();
                 if section.shard.partitions.get(&key).filter(here).is_some() {
@@ -321,10 +323,10 @@ fn unpermitted<R: Read>(
 ) -> Look<R> {
     match refusal {
         message::Refusal::LeaseExpired | message::Refusal::NotServing => {
-            // A leader that serves waits for a permit.
-            let what =
+            // A serving leader waits for a permit; otherwise the read waits for the leader to serve.
+            let notify =
                 if refusal == message::Refusal::NotServing { &p.parked } else { &shard.permitted };
-            let parked = what.clone().notified_owned();
+            let parked = notify.clone().notified_owned();
             if p.store.table().options.read == schema::Read::Confirm {
                 ask(shard, p);
             }
@@ -342,7 +344,7 @@ fn permitted(shard: &Shard, p: &LocalReplica, since: Millis) -> Result<(), messa
     p.core.may_read(since, Millis::now(), &shard.env())
 }
 
-/// Asks all followers for a permit (R38). One request serves all reads that arrived before it.
+/// Requests a read permit from all followers (R38). One request serves all reads that arrived before it.
 fn ask(shard: &Shard, p: &LocalReplica) {
     let replicas = p.core.view().map_or(&[][..], |view| &view.replicas);
     for outgoing in shard.outgoing.values().filter(|o| replicas.contains(&o.peer)) {
@@ -350,7 +352,8 @@ fn ask(shard: &Shard, p: &LocalReplica) {
     }
 }
 
-/// Refuses a key of another partition, and one that no row can have: an answer from here would say that it has no rows.
+/// Rejects a key that belongs to another partition or that no row can have, because an empty result would be
+/// misleading.
 pub(super) fn check_key(
     p: &LocalReplica,
     target: pb::Target,

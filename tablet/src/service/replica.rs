@@ -1,9 +1,9 @@
-//! Operators' commands for one replica: its table, `loadtable`, `drop`, and `setexpire`.
+//! Operator commands for one replica: the schema query, `loadtable`, `drop` and `setexpire`.
 //!
 //! **Invariants**
-//! * Opening a copy gives it no role and creates none (R22). Copies that the catalog knows are open from the start on,
-//!   so the command only reports whether one is.
-//! * Nothing is removed here: a copy on this disk may be the last one, and only the catalog knows of others.
+//! * `loadtable` neither creates a replica nor assigns a role (R22). Replicas known to the catalog are opened at
+//!   startup, so the command only reports whether this one is open.
+//! * These commands delete nothing. The local replica may be the last one, and only the catalog knows about others.
 
 use stela_proto::tablet as pb;
 use stela_types::code::{Code, Refusal};
@@ -13,7 +13,7 @@ use stela_types::wire;
 use crate::node::{Node, Shard};
 use crate::replica::LocalReplica;
 
-/// The reply to most commands.
+/// Builds the status-only reply that most commands return.
 pub(super) fn reply(outcome: Result<(), Refusal>) -> pb::ReplicaReply {
     let status = match outcome {
         Ok(()) => wire::ok(),
@@ -22,12 +22,12 @@ pub(super) fn reply(outcome: Result<(), Refusal>) -> pb::ReplicaReply {
     pb::ReplicaReply { status }
 }
 
-/// A replica that is here.
+/// Returns the local replica, or `TableNotFound`.
 pub(super) fn find(shard: &mut Shard, key: PartitionKey) -> Result<&mut LocalReplica, Refusal> {
     shard.partitions.get_mut(&key).ok_or_else(|| Code::TableNotFound.into())
 }
 
-/// The table as a replica here knows it.
+/// Returns the table definition as the local replica knows it.
 pub(super) fn schema(node: &Node, request: pb::TableSchemaRequest) -> pb::TableSchemaReply {
     let key = PartitionKey::new(request.tid, request.pid);
     match find(&mut node.shard(key), key) {
@@ -39,7 +39,7 @@ pub(super) fn schema(node: &Node, request: pb::TableSchemaRequest) -> pb::TableS
     }
 }
 
-/// `loadtable`: operators may run it after a restart, any number of times.
+/// Handles `loadtable`, which is idempotent, so that operators can run it after any restart.
 pub(super) fn load(node: &Node, request: &pb::LoadTableRequest) -> pb::ReplicaReply {
     let key = PartitionKey::new(request.tid, request.pid);
     let shard = node.shard(key);
@@ -67,7 +67,7 @@ pub(super) fn load(node: &Node, request: &pb::LoadTableRequest) -> pb::ReplicaRe
     })
 }
 
-/// `drop`: succeeds only if there is no copy here.
+/// Handles `drop`, which succeeds only if the tablet has no such replica.
 pub(super) fn drop(node: &Node, request: pb::ReplicaRequest) -> pb::ReplicaReply {
     let key = PartitionKey::new(request.tid, request.pid);
     let shard = node.shard(key);
@@ -92,8 +92,8 @@ pub(super) fn drop(node: &Node, request: pb::ReplicaRequest) -> pb::ReplicaReply
     })
 }
 
-/// `setexpire`: whether rows expire, until the process ends. If off, expired rows are visible, stay in the indexes, and
-/// go into snapshots.
+/// Handles `setexpire`, which enables or disables expiry until the process exits. While it is disabled, expired rows
+/// are visible, stay in the indexes, and go into snapshots.
 pub(super) fn set_expire(node: &Node, request: pb::SetExpireRequest) -> pb::ReplicaReply {
     let key = PartitionKey::new(request.tid, request.pid);
     reply(find(&mut node.shard(key), key).map(|p| p.store.set_expires(request.on)))

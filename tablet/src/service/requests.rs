@@ -1,4 +1,5 @@
-//! What each kind of read finds, reads and replies. [`read`](super::read) decides who may answer, and when.
+//! Implements each kind of read: locating rows, reading values and building the reply. [`read`](super::read) decides
+//! which replica may answer, and when.
 
 use std::time::Instant;
 
@@ -18,7 +19,7 @@ use crate::store::traverse::{FoundPage, PageRow, Pages};
 use crate::store::values::Damaged;
 use crate::workers::with_pause;
 
-/// The most bytes in the reply to one scan; the client fetches the rest with the next.
+/// The maximum size of a scan reply. The client fetches the rest with further requests.
 const SCAN_BYTES: usize = 4 << 20;
 
 fn at_any(from: i32, at_least: u64, uncleans: u64) -> Option<(u64, Offset)> {
@@ -56,13 +57,13 @@ impl Read for pb::GetRequest {
         Ok(pb::GetReply { ts, value, ..Default::default() })
     }
 
-    fn reply(outcome: Result<pb::GetReply, Refusal>, about: About) -> pb::GetReply {
+    fn reply(outcome: Result<pb::GetReply, Refusal>, metadata: About) -> pb::GetReply {
         let (reply, status) = split(outcome);
         pb::GetReply {
             status,
-            leader: about.leader,
-            epoch: about.epoch.0,
-            commit: about.commit.0,
+            leader: metadata.leader,
+            epoch: metadata.epoch.0,
+            commit: metadata.commit.0,
             ..reply
         }
     }
@@ -92,7 +93,7 @@ impl From<Scanned> for pb::ScanReply {
 impl Read for pb::ScanRequest {
     const KIND: ReadKind = ReadKind::Scan;
     type Reply = Scanned;
-    /// With a filter, also the most rows that may pass it; 0: all.
+    /// The rows found, and an optional filter with the maximum number of matches (0 for no limit).
     type Found = (FoundRows, Option<(RowFilter, u32)>);
 
     fn target(&self) -> pb::Target {
@@ -126,7 +127,7 @@ impl Read for pb::ScanRequest {
         };
         let filter = p.store.filter(self.filter.as_deref())?;
         if filter.is_some() {
-            // It is not known yet which rows count.
+            // The limits apply to matching rows, which are not known yet.
             range.limit = 0;
             range.at_least = if self.et == 0 && self.min_rows > 0 { u32::MAX } else { 0 };
         }
@@ -158,10 +159,10 @@ impl Read for pb::ScanRequest {
         Ok(Scanned { reply, rows })
     }
 
-    fn reply(outcome: Result<Scanned, Refusal>, about: About) -> Scanned {
+    fn reply(outcome: Result<Scanned, Refusal>, metadata: About) -> Scanned {
         let (Scanned { reply, rows }, status) = split(outcome);
-        let (epoch, commit) = (about.epoch.0, about.commit.0);
-        let reply = pb::ScanReply { status, leader: about.leader, epoch, commit, ..reply };
+        let (epoch, commit) = (metadata.epoch.0, metadata.commit.0);
+        let reply = pb::ScanReply { status, leader: metadata.leader, epoch, commit, ..reply };
         Scanned { reply, rows }
     }
 }
@@ -207,9 +208,9 @@ impl Read for pb::CountRequest {
         Ok(pb::CountReply { count, ..Default::default() })
     }
 
-    fn reply(outcome: Result<pb::CountReply, Refusal>, about: About) -> pb::CountReply {
+    fn reply(outcome: Result<pb::CountReply, Refusal>, metadata: About) -> pb::CountReply {
         let (reply, status) = split(outcome);
-        pb::CountReply { status, leader: about.leader, epoch: about.epoch.0, ..reply }
+        pb::CountReply { status, leader: metadata.leader, epoch: metadata.epoch.0, ..reply }
     }
 }
 
@@ -254,13 +255,13 @@ impl Read for pb::TraverseRequest {
         })
     }
 
-    fn reply(outcome: Result<pb::TraverseReply, Refusal>, about: About) -> pb::TraverseReply {
+    fn reply(outcome: Result<pb::TraverseReply, Refusal>, metadata: About) -> pb::TraverseReply {
         let (reply, status) = split(outcome);
         pb::TraverseReply {
             status,
-            leader: about.leader,
-            epoch: about.epoch.0,
-            commit: about.commit.0,
+            leader: metadata.leader,
+            epoch: metadata.epoch.0,
+            commit: metadata.commit.0,
             ..reply
         }
     }
@@ -275,7 +276,7 @@ impl InSession for pb::TraverseRequest {
 impl Read for pb::AggregateRequest {
     const KIND: ReadKind = ReadKind::Aggregate;
     type Reply = pb::AggregateReply;
-    /// Also whether a pause follows: a question about a whole table would keep every processor busy.
+    /// The rows found, and whether to pause afterwards, so that a full-table query does not keep every core busy.
     type Found = (FoundForQuestion, bool);
 
     fn target(&self) -> pb::Target {
@@ -319,14 +320,14 @@ impl Read for pb::AggregateRequest {
         Ok(answer?.unwrap_or_else(refused))
     }
 
-    fn reply(outcome: Result<pb::AggregateReply, Refusal>, about: About) -> pb::AggregateReply {
+    fn reply(outcome: Result<pb::AggregateReply, Refusal>, metadata: About) -> pb::AggregateReply {
         let (reply, status) = split(outcome);
         pb::AggregateReply {
-            // It may be about a row.
+            // Keep an error that the query raised for a row.
             status: reply.status.or(status),
-            leader: about.leader,
-            epoch: about.epoch.0,
-            commit: about.commit.0,
+            leader: metadata.leader,
+            epoch: metadata.epoch.0,
+            commit: metadata.commit.0,
             ..reply
         }
     }
@@ -338,7 +339,7 @@ impl InSession for pb::AggregateRequest {
     }
 }
 
-/// How times are compared; `None`: the request does not say.
+/// Decodes a timestamp comparison. Returns `None` if the request leaves it at the default.
 fn kind_of(kind: i32) -> Result<Option<Match>, Refusal> {
     Ok(match pb::TimeMatch::try_from(kind) {
         Ok(pb::TimeMatch::Default) => None,

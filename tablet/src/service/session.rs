@@ -1,5 +1,5 @@
-//! The session stream: concurrent calls of one client arrive in frames. They are answered in the order in which they
-//! are done, again in frames.
+//! The session stream, which multiplexes the concurrent calls of one client. Calls arrive in frames, and replies are
+//! sent in frames in order of completion.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,11 +26,11 @@ use crate::write::{Inbox, Request};
 
 /// The memory that a waiting read takes besides its request.
 const TASK_BYTES: usize = 2 << 10;
-/// While a large frame is arriving, the client is told so at this interval, and keeps its calls waiting.
+/// While a large frame is arriving, progress is reported at this interval, so that the client's calls do not time out.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(400);
-/// Fewer bytes in that interval may be pings.
+/// Less traffic than this per interval may be just pings.
 const MIN_PROGRESS_BYTES: u64 = 512;
-/// The most reads of one session that wait for a permit.
+/// The maximum number of reads per session that may wait for a read permit.
 const PARKED: usize = 1024;
 
 /// Serves one session until the client or the node ends it.
@@ -52,7 +52,7 @@ pub(super) fn serve(
         let parked = Arc::new(Semaphore::new(PARKED));
         let watching = Arc::new(Semaphore::new(WATCHING));
         let caller = rights.as_ref().map(Rights::caller);
-        let mut out = std::pin::pin!(async {
+        let mut revoked = std::pin::pin!(async {
             match &caller {
                 Some(caller) => caller.is_out().await,
                 None => std::future::pending().await,
@@ -65,8 +65,8 @@ pub(super) fn serve(
         loop {
             let frame = tokio::select! {
                 () = node.stop.cancelled() => break,
-                () = &mut out => {
-                    // The client may come back with other credentials.
+                () = &mut revoked => {
+                    // The client may reconnect with other credentials.
                     let _ = end.send(Status::unauthenticated("the session has ended: log in again"));
                     break;
                 }
@@ -75,7 +75,7 @@ pub(super) fn serve(
                     let before = std::mem::replace(&mut received, account.received_bytes());
                     let is_within_frame = !std::mem::take(&mut has_frame);
                     if is_within_frame && received - before >= MIN_PROGRESS_BYTES && account.has_room(0) {
-                        // A client that asks for progress gives no call the id 0.
+                        // Call ID 0 is reserved for progress reports if the client asks for them.
                         queue.fill(|answers| answers.add(|to| to.push(&pb::Answer { id: 0, kind: None })));
                     }
                     continue;
@@ -84,16 +84,16 @@ pub(super) fn serve(
             has_frame = true;
             match frame {
                 Ok(Some(frame)) => {
-                    let (begun, mut counts) = (Instant::now(), [0; KINDS]);
+                    let (started, mut counts) = (Instant::now(), [0; KINDS]);
 
                     for call in frame.calls {
-                        // A client that does not read its answers is not served any more.
+                        // A client that does not read its replies is disconnected.
                         if let Err(busy) = account.admit().await {
                             let _ = end.send(Status::unavailable(busy.text));
                             return queue.close();
                         }
                         let refused =
-                            rights.as_mut().and_then(|r| may(&node, r, begun, &call).err());
+                            rights.as_mut().and_then(|r| may(&node, r, started, &call).err());
                         match refused {
                             None => {
                                 let reads = Reads {
@@ -110,10 +110,10 @@ pub(super) fn serve(
                             Some(refusal) => refuse(&queue, call, refusal),
                         }
                     }
-                    // They are too short to be measured one by one.
+                    // These reads are too short to time individually, so record the average.
                     let all: u32 = counts.iter().sum();
                     if all > 0 {
-                        node.reads.add_all(counts, begun.elapsed() / all);
+                        node.reads.add_all(counts, started.elapsed() / all);
                     }
                 }
                 Ok(None) => break,
@@ -130,7 +130,7 @@ pub(super) fn serve(
     Box::pin(answers)
 }
 
-/// Refuses a call for a table if the client lacks a role.
+/// Checks that the client has the role that a call requires for its table.
 fn may(node: &Node, rights: &mut Rights, now: Instant, call: &pb::Call) -> Result<(), Refusal> {
     let (role, target) = match &call.kind {
         Some(call::Kind::Put(r)) => (Role::Writer, r.target),
@@ -168,7 +168,7 @@ fn refuse(queue: &BatchQueue<Answers>, call: pb::Call, refusal: Refusal) {
     }
 }
 
-/// Returns the kind of a read that was answered at once.
+/// Dispatches one call. Returns the read kind if it was a read that was answered immediately.
 fn serve_call(
     reads: Reads<'_>,
     inbox: &Inbox,
@@ -201,7 +201,7 @@ fn serve_call(
     None
 }
 
-/// The reads of a session.
+/// The context for serving one read of a session.
 struct Reads<'a> {
     node: &'a Arc<Node>,
     queue: &'a BatchQueue<Answers>,
@@ -212,7 +212,7 @@ struct Reads<'a> {
 }
 
 impl Reads<'_> {
-    /// Serves a read at once, or in a task of its own if it has to wait for a permit. Returns its kind if that was at once.
+    /// Serves a read immediately and returns its kind, or spawns a task for it if it has to wait.
     fn serve<R>(self, request: R) -> Option<ReadKind>
     where
         R: InSession + Message + Send + Sync + 'static,
@@ -228,14 +228,14 @@ impl Reads<'_> {
             answer_read::<R>(self.queue, id, reply);
             return None;
         };
-        let (node, queue, begun) = (self.node.clone(), self.queue.clone(), Instant::now());
+        let (node, queue, started) = (self.node.clone(), self.queue.clone(), Instant::now());
         let charge = self.account.charge(TASK_BYTES + request.encoded_len());
         tokio::spawn(async move {
             tokio::select! {
                 biased;
                 () = queue.abandoned() => {}
                 reply = read::served(&node, &request, since, charge.account()) => {
-                    node.reads.add(R::KIND, begun.elapsed(), 1);
+                    node.reads.add(R::KIND, started.elapsed(), 1);
                     answer_read::<R>(&queue, id, reply);
                 }
             }

@@ -1,6 +1,6 @@
-//! Operators' commands for snapshots: making one, pausing them, and waiting until a follower has one.
+//! Operator commands for snapshots: making one, pausing and resuming them, and waiting until a follower has one.
 //!
-//! A pause ends with the process. While it lasts, the log is kept as far as only a snapshot could replace it.
+//! A pause is not persisted across restarts. While it lasts, the log entries after the last snapshot cannot be trimmed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,9 +14,8 @@ use tokio::time::Instant;
 use super::replica::{find, reply};
 use crate::node::Node;
 
-/// How long to wait for a follower, by default and at most.
+/// The default and maximum time to wait for a follower.
 const WAIT: Duration = Duration::from_secs(20);
-/// The interval of the checks.
 const LOOK: Duration = Duration::from_millis(20);
 
 pub(super) async fn make(
@@ -47,10 +46,11 @@ pub(super) fn recover(node: &Node, request: pb::ReplicaRequest) -> pb::ReplicaRe
     reply(find(&mut node.shard(key), key).map(|p| p.snapshots.paused = false))
 }
 
-/// Followers fetch snapshots by themselves, so this only waits until one has what the leader's last snapshot contains.
+/// Waits until a follower has all entries of the leader's last snapshot. Nothing is sent, because followers fetch
+/// snapshots automatically.
 pub(super) async fn send(node: &Node, request: pb::SendSnapshotRequest) -> pb::ReplicaReply {
-    let asked = Duration::from_millis(request.wait_ms.into());
-    let wait = if asked.is_zero() { WAIT } else { asked.min(WAIT) };
+    let requested = Duration::from_millis(request.wait_ms.into());
+    let wait = if requested.is_zero() { WAIT } else { requested.min(WAIT) };
     let deadline = Instant::now() + wait;
     let key = PartitionKey::new(request.tid, request.pid);
     reply(loop {
@@ -76,12 +76,12 @@ pub(super) async fn send(node: &Node, request: pb::SendSnapshotRequest) -> pb::R
     })
 }
 
-/// The last entry that a follower has acknowledged, and the last one in its leader's snapshot.
+/// Returns the last offset that a follower has acknowledged, and the last offset in the leader's snapshot.
 fn standing(node: &Node, key: PartitionKey, endpoint: &str) -> Result<(Offset, Offset), Refusal> {
     let at = |(id, address): (&TabletId, &crate::node::Address)| {
         (address.endpoint == endpoint).then_some(*id)
     };
-    let there = node.addresses.read().iter().find_map(at);
+    let peer = node.addresses.read().iter().find_map(at);
     let mut shard = node.shard(key);
     let p = find(&mut shard, key)?;
     if !p.core.leads() {
@@ -91,7 +91,7 @@ fn standing(node: &Node, key: PartitionKey, endpoint: &str) -> Result<(Offset, O
         return Err(Code::SnapshotNotPaused.into());
     }
     let replicas = p.core.view().map_or(&[][..], |view| &view.replicas);
-    let Some(follower) = there.filter(|t| *t != node.tablet() && replicas.contains(t)) else {
+    let Some(follower) = peer.filter(|t| *t != node.tablet() && replicas.contains(t)) else {
         let text = format!(
             "{endpoint} is not a follower of partition {key}: followers fetch snapshots themselves, add it with addreplica first"
         );

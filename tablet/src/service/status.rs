@@ -10,8 +10,8 @@ use crate::node::Node;
 use crate::replica::LocalReplica;
 use crate::transfer::TransferProgress;
 
-/// The replicas here: all of tables that users see, or those that the request names. A replica that is not here is left
-/// out.
+/// Returns the status of the local replicas that match the request. Hidden tables are included only if the request
+/// names their ID.
 pub(super) fn tables(node: &Node, request: &pb::GetTableStatusRequest) -> pb::GetTableStatusReply {
     let wanted = |key: &PartitionKey| {
         request.tid.is_none_or(|t| t == key.tid.0) && request.pid.is_none_or(|p| p == key.pid.0)
@@ -51,8 +51,8 @@ fn row(node: &Node, key: PartitionKey, p: &LocalReplica) -> pb::TableStatusRow {
     }
 }
 
-/// Whether its first copy is on the way. Without a leader that runs, nobody sends one: an operator who loads an empty copy
-/// by hand must not wait for that.
+/// Returns whether the replica's initial data is on its way. That requires a running leader: an operator who manually
+/// loads an empty replica must not wait for data that will never come.
 fn gets_copy(node: &Node, p: &LocalReplica) -> bool {
     let is_led = p.core.view().is_some_and(|view| {
         let leader = node.addresses.read().get(&view.leader).map(|address| address.incarnation);
@@ -61,7 +61,7 @@ fn gets_copy(node: &Node, p: &LocalReplica) -> bool {
     is_led && p.awaits_copy(node.tablet())
 }
 
-/// The progress of loading or rebuilding in percent; 0: neither is running, or it is unknown.
+/// Returns the progress of loading or rebuilding in percent, or 0 if neither is running or the progress is unknown.
 fn loaded(p: &LocalReplica, rebuild: Option<&TransferProgress>) -> u64 {
     match (rebuild, p.loading()) {
         (Some(rebuild), _) => (rebuild.done * 100).checked_div(rebuild.total).unwrap_or(0),
@@ -70,7 +70,7 @@ fn loaded(p: &LocalReplica, rebuild: Option<&TransferProgress>) -> u64 {
     }
 }
 
-/// The state of a replica; if there are several, the most important one.
+/// Returns the OpenMLDB state name of a replica. If several apply, the most important one wins.
 fn state(p: &LocalReplica, rebuilding: bool) -> &'static str {
     if rebuilding {
         "kTableLoading"
@@ -87,7 +87,7 @@ fn state(p: &LocalReplica, rebuilding: bool) -> &'static str {
     }
 }
 
-/// The followers of a partition that is led here, with the last entry that each has acknowledged.
+/// Lists the followers of a partition that this tablet leads, with their acknowledged offsets.
 pub(super) fn followers(node: &Node, request: &pb::GetFollowerRequest) -> pb::GetFollowerReply {
     let key = PartitionKey::new(request.tid, request.pid);
     let shard = node.shard(key);

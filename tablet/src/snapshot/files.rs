@@ -1,13 +1,13 @@
 //! The names of snapshot files, in one directory for each partition:
 //!
 //! ```text
-//! snapshots/<tid>_<pid>/<position>_<offset>.snap   made here: in force from its name on, the highest position first
-//! snapshots/<tid>_<pid>/<id>.installed             a leader's: in force where the log says so (`Installed`, R26)
-//! snapshots/<tid>_<pid>/*.tmp                      in the making: removed at the next start
+//! snapshots/<tid>_<pid>/<position>_<offset>.snap   made locally: active once renamed; the highest position wins
+//! snapshots/<tid>_<pid>/<id>.installed             from a leader: activated by an `Installed` log record (R26)
+//! snapshots/<tid>_<pid>/*.tmp                      being written: removed at the next start
 //! ```
 //!
-//! A file gets its name when it is completely on disk. It is removed when the one that replaces it has been verified
-//! and is in force. After a crash in between there are two, and each is right with the log behind it.
+//! A file gets its final name once it is durable, and is removed once its replacement has been verified and activated.
+//! A crash in between leaves two snapshots, each of which is valid together with the subsequent log.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,7 +23,7 @@ use super::Snapshot;
 const LOCAL: &str = "snap";
 const INSTALLED: &str = "installed";
 
-/// The path of a snapshot that is made here.
+/// Returns the path of a locally made snapshot.
 #[must_use]
 pub fn local(dir: &Path, replay_from: Position, offset: Offset) -> PathBuf {
     dir.join(format!("{:020}_{offset}.{LOCAL}", replay_from.0))
@@ -35,7 +35,7 @@ pub fn installed(dir: &Path, id: u64) -> PathBuf {
     dir.join(format!("{id:016x}.{INSTALLED}"))
 }
 
-/// The temporary path under which a file is written.
+/// Returns the temporary path under which a file is written.
 #[must_use]
 pub fn aside(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
@@ -43,10 +43,10 @@ pub fn aside(path: &Path) -> PathBuf {
     name.into()
 }
 
-/// Renames a file that is on disk, durably, and replaces what has that name.
+/// Durably renames a synced file, replacing any file at `to`.
 ///
 /// # Errors
-/// The disk refused.
+/// Fails on an I/O error.
 pub fn publish(disk: &Disk, from: &Path, to: &Path) -> io::Result<()> {
     disk.rename(from, to)?;
     match to.parent() {
@@ -74,15 +74,15 @@ pub enum OpenError {
 /// The snapshots of one partition that were found.
 #[derive(Debug, Default)]
 pub struct FoundSnapshots {
-    /// The newest undamaged one that was made here.
+    /// The newest intact snapshot that was made locally.
     pub local: Option<Arc<Snapshot>>,
     /// The leaders' snapshots, by id.
     pub installed: BTreeMap<u64, Result<Arc<Snapshot>, OpenError>>,
-    /// What is wrong with newer ones that were made here, or with all of them.
+    /// The error of the newest local snapshot, if it could not be used.
     pub wrong: Option<String>,
 }
 
-/// The files of each partition, by name.
+/// Lists the snapshot files of each partition, sorted by name.
 ///
 /// # Errors
 /// A directory cannot be read.
@@ -102,7 +102,7 @@ pub fn list(dir: &Path) -> io::Result<BTreeMap<PartitionKey, Vec<PathBuf>>> {
 }
 
 impl FoundSnapshots {
-    /// Opens those of a partition's files that are needed.
+    /// Opens a partition's newest usable local snapshot, and all installed ones.
     #[must_use]
     pub fn open(disk: &Disk, key: PartitionKey, files: &[PathBuf]) -> Self {
         let mut found = Self::default();
@@ -139,14 +139,14 @@ fn open(disk: &Disk, key: PartitionKey, path: &Path) -> Result<Arc<Snapshot>, Op
     }
 }
 
-/// Whether it is the name of a snapshot, or of one in the making.
+/// Returns whether the path names a finished or temporary snapshot file.
 fn is_ours(path: &Path) -> bool {
     let name = path.file_name().and_then(|n| n.to_str()).unwrap_or_default();
     let name = name.strip_suffix(".tmp").unwrap_or(name);
     name.rsplit_once('.').is_some_and(|(_, extension)| [LOCAL, INSTALLED].contains(&extension))
 }
 
-/// All snapshots in a partition's directory except `keep`, and remains of unfinished ones.
+/// Lists the finished and temporary snapshot files in a partition's directory, except `keep`.
 ///
 /// # Errors
 /// The directory cannot be read.

@@ -16,11 +16,11 @@ pub struct Header {
     pub id: u64,
     /// The partition.
     pub key: PartitionKey,
-    /// The Raft index that created the table; 0: unknown.
+    /// The Raft index at which the table was created, or 0 if unknown.
     pub created_index: u64,
-    /// The last entry in it, which was committed (R28).
+    /// The last entry in the snapshot, which is always committed (R28).
     pub offset: Offset,
-    /// That entry's epoch.
+    /// The epoch of the last entry.
     pub last_epoch: Epoch,
     /// The highest epoch that the replica had acted in.
     pub epoch: Epoch,
@@ -29,22 +29,23 @@ pub struct Header {
     pub epochs: Epochs,
     /// The request ids that are remembered at `offset` (R32).
     pub dedup: Remembered,
-    /// The position in the log of the tablet that made it: earlier records of the partition are dead (R26).
+    /// The replay position in the log of the tablet that made the snapshot. Earlier records of the partition are
+    /// obsolete (R26).
     pub replay_from: Position,
-    /// The number of unclean elections of the partition, as far as was known (R35).
+    /// The number of the partition's unclean elections known when the snapshot was made (R35).
     #[serde(default)]
     pub uncleans: u64,
-    /// Why it was made of a damaged copy: it is as incomplete as that was.
+    /// The replica's corruption, if the snapshot was made from a corrupt replica and is therefore incomplete.
     #[serde(default)]
     pub damaged: Option<String>,
-    /// Where the values end.
+    /// The file offset at which the values end.
     pub values_end: u64,
-    /// The place of each index, in the order of the table.
+    /// The location of each index, in the table's order.
     pub indexes: Vec<Section>,
 }
 
 impl Header {
-    /// Checks that it is consistent, and fits the file.
+    /// Checks that the header is consistent and matches the file's layout.
     pub(super) fn check(&self, header_at: u64) -> Result<(), &'static str> {
         let mut end = self.values_end;
         if end < HEAD as u64 {
@@ -62,13 +63,13 @@ impl Header {
         if self.epochs.last().is_some_and(|(_, first)| first > self.offset)
             || self.epoch < self.last_epoch
         {
-            return Err("the epochs go on behind the last entry");
+            return Err("the epoch history extends past the last entry");
         }
         self.dedup.check(self.offset)
     }
 }
 
-/// Epochs as pairs, which must ascend.
+/// Serializes the epoch history as ascending `(epoch, first offset)` pairs.
 pub(crate) mod starts {
     use serde::de::Error as _;
     use serde::{Deserialize as _, Deserializer, Serializer};

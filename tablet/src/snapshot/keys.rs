@@ -1,4 +1,4 @@
-//! An index in a file, in the order of its keys:
+//! The file encoding of an index, in key order:
 //!
 //! ```text
 //! key length u32, key, rows u32, rows x (time u64, place u64), newest first
@@ -14,37 +14,37 @@ use crate::checksummed_file::{Writer, span, u64_at};
 /// One row in an index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Point {
-    /// Its time.
+    /// The row's timestamp.
     pub ts: u64,
-    /// The place of its value.
+    /// The location of the row's value.
     pub place: u64,
 }
 
-/// The place of an index in the file.
+/// The location and size of an index in the file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Section {
-    /// Where it begins.
+    /// The file offset at which the index starts.
     pub from: u64,
-    /// Where it ends.
+    /// The file offset at which the index ends.
     pub to: u64,
-    /// How many keys it has.
+    /// The number of keys.
     pub keys: u64,
-    /// How many rows.
+    /// The number of rows.
     pub rows: u64,
 }
 
 impl Section {
-    /// An empty section at the end of the file.
+    /// Starts an empty section at the writer's position.
     #[must_use]
     pub fn begin(to: &Writer) -> Self {
         let at = to.position();
         Self { from: at, to: at, keys: 0, rows: 0 }
     }
 
-    /// Adds a key with `count` rows, at least one, newest first. Keys must come in their order.
+    /// Appends a key with `count` rows (at least one), newest first. Keys must be added in order.
     ///
     /// # Errors
-    /// The disk refused.
+    /// Fails on an I/O error.
     pub fn key(
         &mut self,
         to: &mut Writer,
@@ -66,23 +66,24 @@ impl Section {
         Ok(())
     }
 
-    /// Checks that the section begins at `begin` and fits its numbers. Returns where the next one begins.
+    /// Checks that the section starts at `begin` and is large enough for its counts. Returns the start of the next
+    /// section.
     ///
     /// # Errors
-    /// What is wrong.
+    /// Returns a description of the inconsistency.
     pub fn check(&self, begin: u64) -> Result<u64, &'static str> {
         if self.from != begin || self.to < begin {
             return Err("an index does not begin where the one before ends");
         }
-        // These numbers decide how much memory is reserved.
-        let least = self.keys.saturating_mul(8).saturating_add(self.rows.saturating_mul(16));
-        if least > self.to - self.from {
+        // The counts determine how much memory is reserved, so they must be plausible.
+        let min_bytes = self.keys.saturating_mul(8).saturating_add(self.rows.saturating_mul(16));
+        if min_bytes > self.to - self.from {
             return Err("an index is shorter than its keys and rows");
         }
         Ok(self.to)
     }
 
-    /// Its bytes in the file.
+    /// Returns the section's byte range in the file.
     #[must_use]
     pub fn range(&self) -> Range<usize> {
         span(self.from, self.to)
@@ -99,13 +100,13 @@ pub struct Keys<'a> {
 pub struct Rows<'a>(&'a [[u8; 16]]);
 
 impl<'a> Rows<'a> {
-    /// How many there are.
+    /// Returns the number of rows.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no rows.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -122,7 +123,7 @@ impl<'a> Rows<'a> {
 }
 
 impl<'a> Keys<'a> {
-    /// The keys in these bytes.
+    /// Creates an iterator over the encoded keys in `bytes`.
     #[must_use]
     pub fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes }

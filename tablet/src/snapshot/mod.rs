@@ -1,24 +1,24 @@
-//! Snapshots: the live rows of one partition up to an offset, in one file that is used only if it is undamaged.
+//! Snapshots: the live rows of one partition up to an offset, in one file that is used only if it is intact.
 //!
-//! A [`checksummed_file`] file, whose body is:
+//! A snapshot is a [`checksummed_file`] with this body:
 //!
 //! ```text
-//! values    each: length u32, crc32c u32 of the value, value               a place is where a length stands
+//! values    each: length u32, crc32c u32 of the value, value; addressed by the offset of the length
 //! indexes   see keys
 //! ```
 //!
-//! Its header is a [`Header`]. In version 1 values have no checksum of their own, and keys ascend. Since version 2 keys
-//! are in the order of [`Index::from`](crate::store::index::Index::from), in which they are also loaded. **Invariants**
+//! Its header is a [`Header`]. In version 1, values have no checksum of their own and keys are sorted bytewise. Since
+//! version 2, keys are in the order of [`Index::from`](crate::store::index::Index::from), in which they are also
+//! loaded. **Invariants**
 //! * A value is stored once, no matter how many keys refer to it; loading an index reads no value.
-//! * [`Snapshot::open`] verifies every checksum; the snapshot that it returns is read without further checks. No input
-//!   makes it panic.
-//! * A file is written under a temporary name, synced, read back from the disk and renamed, and the directory synced,
-//!   before anything relies on it (R28).
-//! * A snapshot names the position in the log from which its partition is replayed on top of it: earlier records of the
-//!   partition are dead (R26).
+//! * [`Snapshot::open`] verifies every checksum, so later reads need no further checks. No input makes it panic.
+//! * Before anything relies on a file, it is written under a temporary name, synced, read back from disk and renamed,
+//!   and the directory is synced (R28).
+//! * A snapshot records the log position from which its partition is replayed. Earlier records of the partition are
+//!   obsolete (R26).
 //!
-//! [`header`] describes a snapshot, [`keys`] are its indexes, [`write`](mod@write) writes one, [`files`] names the
-//! files.
+//! [`header`] describes a snapshot, [`keys`] encodes its indexes, [`write`](mod@write) writes one, and [`files`] names
+//! the files.
 
 pub mod files;
 pub mod header;
@@ -42,7 +42,7 @@ const MAGIC: [u8; 8] = *b"STELASNP";
 const FORMAT: u32 = 2;
 /// The first format: values without checksums of their own, keys in the order of their bytes.
 pub const PLAIN: u32 = 1;
-/// The chunks that are read from the disk at a time: 1 MiB.
+/// The number of checksum chunks that are read from disk at a time (1 MiB).
 pub const AT_ONCE: usize = (1 << 20) / CHUNK;
 
 /// An open snapshot: mapped, with every checksum verified.
@@ -57,34 +57,38 @@ impl Snapshot {
     /// Maps a file and verifies every checksum of it.
     ///
     /// # Errors
-    /// The disk refused, or the file is not a whole snapshot: the text names the file and the place.
+    /// Fails on an I/O error or if the file is corrupt. The message names the file and the position.
     pub fn open(disk: &Disk, path: &Path) -> io::Result<Self> {
         let named = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
         let map = disk.open(path).and_then(|file| Map::new(&file)).map_err(named)?;
         map.sequential(true);
-        let (header, format) = check(map.all()).map_err(|wrong| invalid(path, &wrong.of(&map)))?;
+        let (header, format) =
+            check(map.all()).map_err(|corruption| invalid(path, &corruption.of(&map)))?;
         map.sequential(false);
         Ok(Self { path: path.to_owned(), map, header, format })
     }
 
-    /// Verifies every checksum again: before data is copied that may have been corrupted since.
+    /// Verifies every checksum again. Call this before copying data, which may have been corrupted since the file was
+    /// opened.
     ///
     /// # Errors
-    /// Names the file and the place.
+    /// Returns `InvalidData` with the file name and the position of the corruption.
     pub fn verify(&self) -> io::Result<()> {
-        check(self.map.all()).map(drop).map_err(|wrong| self.invalid(&wrong.of(&self.map)))
+        check(self.map.all())
+            .map(drop)
+            .map_err(|corruption| self.invalid(&corruption.of(&self.map)))
     }
 
-    /// How many checksums there are.
+    /// Returns the number of checksummed chunks.
     #[must_use]
     pub fn chunks(&self) -> usize {
         checksummed_file::chunks(self.map.all())
     }
 
-    /// Verifies some of the checksums again, as the disk has the file and not the page cache.
+    /// Verifies a range of chunks by reading from disk instead of the page cache.
     ///
     /// # Errors
-    /// `InvalidData`, `NotFound`: the file is damaged or gone. The text names it and the place.
+    /// Returns `InvalidData` if the file is corrupt, and `NotFound` if it is gone. The message names the file.
     pub fn verify_on_disk(&self, disk: &Disk, chunks: Range<usize>) -> io::Result<()> {
         let verified = disk
             .open(&self.path)
@@ -92,22 +96,23 @@ impl Snapshot {
         verified.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", self.path.display())))
     }
 
-    /// Some chunks of the file, verified. What stands behind the last one comes with it.
+    /// Verifies a range of chunks and returns their bytes. If the range includes the last chunk, the checksums and
+    /// footer are returned too.
     ///
     /// # Errors
-    /// `InvalidData`: they are damaged. The text names the file and the place.
+    /// Returns `InvalidData` with the file name and the position of the corruption.
     pub fn verified(&self, chunks: Range<usize>) -> io::Result<&[u8]> {
         checksummed_file::verified(self.map.all(), chunks)
-            .map_err(|wrong| self.invalid(&wrong.of(&self.map)))
+            .map_err(|corruption| self.invalid(&corruption.of(&self.map)))
     }
 
-    /// Where its header begins, behind values and indexes.
+    /// Returns the file offset at which the values and indexes end and the header starts.
     #[must_use]
     pub fn body(&self) -> u64 {
         self.header.indexes.last().map_or(self.header.values_end, |section| section.to)
     }
 
-    /// Reads back from the disk what was written.
+    /// Verifies the entire file by reading it from disk.
     ///
     /// # Errors
     /// See [`verify_on_disk`](Self::verify_on_disk).
@@ -129,7 +134,7 @@ impl Snapshot {
         &self.path
     }
 
-    /// The file was renamed.
+    /// Updates the path after the file has been renamed.
     pub(crate) fn renamed(&mut self, path: PathBuf) {
         self.path = path;
     }
@@ -140,13 +145,13 @@ impl Snapshot {
         self.map.len() as u64
     }
 
-    /// Its format: 1, or 2.
+    /// Returns the format version, 1 or 2.
     #[must_use]
     pub fn format(&self) -> u32 {
         self.format
     }
 
-    /// The values from a place on.
+    /// Returns the value section from file offset `place` onwards.
     #[must_use]
     pub fn from(&self, place: u64) -> Option<&[u8]> {
         let at = usize::try_from(place).ok()?;
@@ -154,16 +159,16 @@ impl Snapshot {
         values.get(at.checked_sub(HEAD)?..)
     }
 
-    /// All values, and the place of the first.
+    /// Returns the file offset and the bytes of the entire value section.
     #[must_use]
     pub fn whole(&self) -> Option<(u64, &[u8])> {
         Some((HEAD as u64, self.from(HEAD as u64)?))
     }
 
-    /// Whether the disk could not read bytes there. To be asked after they were read.
+    /// Returns whether a disk error occurred in this range of the mapping. Call this after reading the bytes.
     #[must_use]
     pub fn is_unreadable(&self, place: u64, len: usize) -> bool {
-        // It was a place in the map: no truncation.
+        // The offset came from the mapping, so the cast cannot truncate.
         self.map.is_unreadable(place as usize..(place as usize).saturating_add(len))
     }
 
@@ -174,7 +179,7 @@ impl Snapshot {
         Keys::new(section.and_then(|s| self.map.get(s.range())).unwrap_or_default())
     }
 
-    /// An error with what is wrong with this file.
+    /// Builds an error that describes why this file is invalid.
     pub(crate) fn invalid(&self, what: &str) -> io::Error {
         invalid(&self.path, what)
     }
@@ -193,12 +198,13 @@ fn invalid(path: &Path, what: &str) -> io::Error {
     )
 }
 
-/// Verifies a whole file.
+/// Verifies an entire file, and returns its header and format version.
 fn check(file: &[u8]) -> Result<(Header, u32), Wrong> {
     let Checked { version, header, header_at } = checksummed_file::check(file, MAGIC, FORMAT)?;
-    let wrong = |e: &dyn std::fmt::Display| Wrong(format!("the header at byte {header_at}: {e}"));
-    let header: Header = serde_json::from_slice(header).map_err(|e| wrong(&e))?;
-    header.check(header_at as u64).map_err(|e| wrong(&e))?;
+    let invalid_header =
+        |e: &dyn std::fmt::Display| Wrong(format!("the header at byte {header_at}: {e}"));
+    let header: Header = serde_json::from_slice(header).map_err(|e| invalid_header(&e))?;
+    header.check(header_at as u64).map_err(|e| invalid_header(&e))?;
     Ok((header, version))
 }
 

@@ -1,4 +1,4 @@
-//! The format: what is written can be read, and nothing else is accepted as a snapshot.
+//! Tests of the snapshot format: written files can be read, and nothing else is accepted.
 
 use proptest::prelude::*;
 use stela_common::log::Position;
@@ -86,7 +86,7 @@ fn refused(path: &Path, bytes: &[u8]) -> String {
     text
 }
 
-/// The value at a place.
+/// Returns the value at a file offset.
 fn value(snapshot: &Snapshot, place: u64) -> Option<&[u8]> {
     checked(snapshot.from(place), place | IN_SNAPSHOT).ok()
 }
@@ -115,7 +115,7 @@ proptest! {
         snapshot.verify().unwrap();
     }
 
-    /// Flips bits, zeroes pages and cuts the file, at any place.
+    /// Flips bits, zeroes pages and truncates the file at arbitrary positions.
     #[test]
     fn what_is_damaged_is_refused_with_its_place(
         made in made(), at in any::<prop::sample::Index>(), bit in 0u8..8, more in prop::collection::vec(any::<u8>(), 1..50),
@@ -126,7 +126,7 @@ proptest! {
         let at = at.index(good.len());
         let mut flipped = good.clone();
         flipped[at] ^= 1 << bit;
-        // What is mapped stays as it was, like the page cache when the disk loses something.
+        // The mapping keeps the old content, like the page cache after the disk loses data.
         let open = Snapshot::open(&Disk::real(), &path).unwrap();
         open.read_back(&Disk::real()).unwrap();
         stela_common::fs::remove_file(&path).unwrap();
@@ -147,7 +147,7 @@ proptest! {
         }
         refused(&path, &[&good[..], &more].concat());
         refused(&path, &more);
-        // A piece in the middle is missing, or is there twice.
+        // A range in the middle is missing or duplicated.
         refused(&path, &[&good[..at], &good[(at + 1).min(good.len())..]].concat());
         if at > 0 {
             refused(&path, &[&good[..at], &good[at / 2..]].concat());
@@ -204,7 +204,7 @@ fn seal_as(format: u32, body: &[u8], header: &Header) -> Vec<u8> {
     [file, sums, foot.to_vec()].concat()
 }
 
-/// The result for a valid header with one change.
+/// Returns the error for a valid header with one field changed.
 fn refused_header(change: impl FnOnce(&mut serde_json::Value)) -> String {
     let (_dir, path) = path();
     let good = Header { values_end: HEAD as u64, ..header() };

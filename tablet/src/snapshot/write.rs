@@ -1,4 +1,4 @@
-//! Writes a snapshot from front to back.
+//! Writes a snapshot file sequentially.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -11,14 +11,13 @@ use super::{FORMAT, MAGIC, PLAIN};
 use crate::checksummed_file::{self, HEAD};
 use crate::config::Format;
 
-/// The bytes that are copied at a time.
 const COPIED: usize = 1 << 20;
 
-/// Writes a snapshot with the rows of another one, which arrives from its beginning, and a header of its own. `body` says
-/// where the header begins there. The whole is synced.
+/// Copies the snapshot read from `from` to a new, synced file, transforming its header with `header`. `body` is the
+/// offset at which the source's header starts.
 ///
 /// # Errors
-/// The disk refused, or what arrives is no snapshot that this version reads.
+/// Fails on an I/O error, or if the input is not a snapshot that this version can read.
 pub fn copy(
     disk: &Disk,
     path: &Path,
@@ -31,7 +30,7 @@ pub fn copy(
     from.read_exact(&mut head)?;
     let version = head[8..12].try_into().map(u32::from_le_bytes).unwrap_or_default();
     if head[..8] != MAGIC || !(PLAIN..=FORMAT).contains(&version) {
-        return Err(foreign("it is not a snapshot that this version knows"));
+        return Err(foreign("the data is not a snapshot in a format that this version supports"));
     }
     let mut file = checksummed_file::Writer::create(disk, path, MAGIC, version)?;
     let mut left = body.checked_sub(HEAD as u64).ok_or_else(|| foreign("it has no body"))?;
@@ -58,10 +57,10 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Begins a file, which must not exist.
+    /// Creates the file, which must not exist yet.
     ///
     /// # Errors
-    /// The disk refused.
+    /// Fails if the file cannot be created.
     pub fn create(disk: &Disk, path: &Path, format: Format) -> io::Result<Self> {
         let number = match format {
             Format::Plain => PLAIN,
@@ -77,10 +76,10 @@ impl Writer {
         self.format
     }
 
-    /// Adds a value. Returns its place.
+    /// Appends a value and returns its file offset.
     ///
     /// # Errors
-    /// The disk refused.
+    /// Fails on an I/O error.
     pub fn value(&mut self, value: &[u8]) -> io::Result<u64> {
         let place = self.file.position();
         let len = u32::try_from(value.len()).map_err(io::Error::other)?;
@@ -93,17 +92,17 @@ impl Writer {
         Ok(place)
     }
 
-    /// Begins the next index.
+    /// Starts the next index.
     pub fn index(&mut self) {
         let section = Section::begin(&self.file);
         self.values_end.get_or_insert(section.from);
         self.indexes.push(section);
     }
 
-    /// Adds a key with `count` rows, at least one, newest first. Keys must come in their order.
+    /// Appends a key with `count` rows (at least one), newest first. Keys must be added in order.
     ///
     /// # Errors
-    /// The disk refused.
+    /// Fails on an I/O error.
     pub fn key(
         &mut self,
         key: &[u8],
@@ -112,14 +111,14 @@ impl Writer {
     ) -> io::Result<()> {
         match self.indexes.last_mut() {
             Some(section) => section.key(&mut self.file, key, count, rows),
-            None => Err(io::Error::other("a key of no index")),
+            None => Err(io::Error::other("a key was added before any index was started")),
         }
     }
 
-    /// Completes the file, synced. Fills in the places in the header.
+    /// Fills in the header's section offsets, completes the file and syncs it.
     ///
     /// # Errors
-    /// The disk refused.
+    /// Fails on an I/O error.
     pub fn finish(mut self, header: Header) -> io::Result<()> {
         let values_end = self.values_end.unwrap_or(self.file.position());
         let header = Header { values_end, indexes: std::mem::take(&mut self.indexes), ..header };

@@ -1,5 +1,5 @@
-//! Computes aggregates of rows, some of them at a time. A client goes on with the next ones, so a question about many rows
-//! delays nobody for long, and ends when its client is gone.
+//! Computes partial aggregates, one page of rows per request. The client requests the next page with a cursor, so a
+//! large query never blocks other work for long, and stops when its client disappears.
 
 use std::sync::Arc;
 
@@ -15,40 +15,41 @@ use super::list::Point;
 use super::traverse::{Cursor, VISITS};
 use super::values::{Damaged, Values};
 
-/// The most aggregates and comparisons that are computed for one request, of all its rows together.
+/// The maximum number of aggregate and comparison evaluations per request, over all its rows.
 const STEPS: usize = 65_536;
-/// The same beside writes, which wait while the rows are found.
+/// The lower limit that applies during concurrent writes, which wait while the rows are located.
 const STEPS_BESIDE_WRITES: usize = 2048;
-/// A request goes on to the last row with the same time, so that it names no place among rows that may be deleted or
-/// replaced meanwhile. For this it takes at most so many more rows, and reads at most so many times the bytes.
+/// A page is extended to the last row with the same timestamp, so that the cursor does not point between rows that may
+/// be deleted or replaced. These constants limit the extension: in additional rows, and as a multiple of the byte
+/// limits.
 const MORE_ROWS: usize = 65_536;
 const MORE_BYTES: usize = 4;
-/// About how many bytes a reply has, and how many bytes of rows are read for it.
+/// The approximate limits for the size of a reply and for the row bytes read to compute it.
 const REPLY_BYTES: usize = 4 << 20;
 const READ_BYTES: usize = 16 << 20;
 
-/// The rows that a question is about.
+/// The range of rows that a query covers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Asked<'a> {
-    /// Their key; `None`: all of them.
+    /// The key, or `None` for all keys.
     pub key: Option<&'a [u8]>,
-    /// The oldest time.
+    /// The oldest timestamp, inclusive.
     pub start: u64,
-    /// Only rows that are older.
+    /// The newest timestamp, exclusive.
     pub end: Option<u64>,
-    /// Where to go on; empty: at the first one.
+    /// The cursor at which to continue. It is empty for the first page.
     pub cursor: &'a [u8],
-    /// The tablet is being written to.
+    /// Whether the tablet is serving concurrent writes.
     pub beside_writes: bool,
 }
 
-/// Some of the rows that a question is about.
+/// One page of the rows that a query covers, located but not yet read.
 #[derive(Debug)]
 pub struct FoundForQuestion {
     question: Question,
     table: Arc<Table>,
     points: Vec<Point>,
-    /// Each key with the number of points up to its last one.
+    /// Each key with the end index of its rows in `points`.
     keys: Vec<(Bytes, usize)>,
     next: Option<Cursor>,
     values: Values,
@@ -58,15 +59,15 @@ impl Store {
     /// Checks that this replica knows as many columns as the sender of a request.
     ///
     /// # Errors
-    /// [`Code::Behind`]: it has not heard of an added column yet.
+    /// Returns [`Code::Behind`] if the replica has not learned of an added column yet.
     pub fn knows_columns(&self, columns: u32) -> Result<(), Refusal> {
         if self.table.columns.len() < columns as usize { Err(Code::Behind.into()) } else { Ok(()) }
     }
 
-    /// The filter of a request, if it has one.
+    /// Parses the row filter of a request, if it has one.
     ///
     /// # Errors
-    /// It does not fit the table.
+    /// Fails if the filter does not match the table's schema.
     pub fn filter(&self, sent: Option<&pb::RowFilter>) -> Result<Option<RowFilter>, Refusal> {
         let Some(sent) = sent else { return Ok(None) };
         self.knows_columns(sent.columns)?;
@@ -88,82 +89,82 @@ impl Store {
         Some(list.not_older_than(start).saturating_sub(newer))
     }
 
-    /// Finds some of the rows that a question is about.
+    /// Locates the next page of rows for a query.
     ///
     /// # Errors
-    /// There is no such index, the question does not fit the table, or the cursor is invalid.
+    /// Fails if the index does not exist, the query does not match the table's schema, or the cursor is invalid.
     pub fn find_for_question(
         &self,
         log: &Log,
         index: u32,
-        question: &pb::Question,
-        asked: Asked<'_>,
+        query: &pb::Question,
+        range: Asked<'_>,
         now: u64,
     ) -> Result<FoundForQuestion, Refusal> {
         let table = self.table.clone();
         let (definition, (index, ttl)) = (table.indexes.get(index as usize), self.index(index)?);
-        let question = Question::read(question, &table.columns)?.in_unit(ttl.unit);
+        let query = Question::read(query, &table.columns)?.in_unit(ttl.unit);
         let needs_unit =
-            definition.filter(|index| question.has_buckets() && table.has_unknown_unit(index));
-        let begin = Cursor::parse(asked.cursor)?;
-        let lists: Box<dyn Iterator<Item = (&[u8], _)>> = match asked.key {
+            definition.filter(|index| query.has_buckets() && table.has_unknown_unit(index));
+        let begin = Cursor::parse(range.cursor)?;
+        let lists: Box<dyn Iterator<Item = (&[u8], _)>> = match range.key {
             Some(key) => Box::new(index.get(key).map(|list| (key, list)).into_iter()),
             None => Box::new(index.from(&begin.key)),
         };
-        let steps = if asked.beside_writes { STEPS_BESIDE_WRITES } else { STEPS };
-        let most_rows = steps / question.steps_per_row();
+        let steps = if range.beside_writes { STEPS_BESIDE_WRITES } else { STEPS };
+        let max_rows = steps / query.steps_per_row();
         let (mut points, mut keys, mut next) = (Vec::new(), Vec::new(), None);
         for (visit, (key, list)) in lists.enumerate() {
-            if visit == VISITS || points.len() >= most_rows {
+            if visit == VISITS || points.len() >= max_rows {
                 next = Some(Cursor::first(key));
                 break;
             }
             if let Some(definition) = needs_unit {
                 table.check_millis(definition, list.newest().ts, "a query with 'every'")?;
             }
-            let newest = asked.end.map_or(0, |end| list.not_older_than(end));
+            let newest = range.end.map_or(0, |end| list.not_older_than(end));
             let from = if *key == *begin.key { begin.position(list) } else { 0 }.max(newest);
-            let to = list.not_older_than(asked.start).min(self.live(list, ttl, now));
-            let mut room = most_rows - points.len();
-            if from + room < to
-                && let Some(last) = list.from(from + room - 1).next()
+            let to = list.not_older_than(range.start).min(self.live(list, ttl, now));
+            let mut budget = max_rows - points.len();
+            if from + budget < to
+                && let Some(last) = list.from(from + budget - 1).next()
             {
-                room += (list.not_older_than(last.ts) - (from + room)).min(MORE_ROWS);
+                budget += (list.not_older_than(last.ts) - (from + budget)).min(MORE_ROWS);
             }
             let mut rows = list.from(from).take(to.saturating_sub(from));
             let before = points.len();
-            points.reserve(room.min(to.saturating_sub(from)));
-            points.extend(rows.by_ref().take(room));
+            points.reserve(budget.min(to.saturating_sub(from)));
+            points.extend(rows.by_ref().take(budget));
             if points.len() == before {
                 continue;
             }
             let key = Bytes::copy_from_slice(key);
             if let Some(point) = rows.next() {
-                next = Some(Cursor::of(&key, list, from + room, point.ts));
+                next = Some(Cursor::of(&key, list, from + budget, point.ts));
             }
             keys.push((key, points.len()));
             if next.is_some() {
                 break;
             }
         }
-        let read = if question.is_about_times() { &[] } else { &points[..] };
+        let read = if query.is_about_times() { &[] } else { &points[..] };
         let values = Values::new(log, self.snapshot.as_ref(), read.iter().map(|p| p.place));
-        Ok(FoundForQuestion { question, table, points, keys, next, values })
+        Ok(FoundForQuestion { question: query, table, points, keys, next, values })
     }
 }
 
 impl FoundForQuestion {
-    /// Answers the question for these rows, or for as many as fit into a reply.
+    /// Computes the partial aggregates of these rows, or of as many as fit into one reply.
     ///
     /// # Errors
-    /// A value is damaged.
+    /// The outer error means that a value is corrupt. The inner error means that the query failed.
     pub fn answer(self) -> Result<Result<pb::AggregateReply, Refusal>, Damaged> {
-        let mut gathering = Gathering::new(&self.question, &self.table.columns);
+        let mut accumulator = Gathering::new(&self.question, &self.table.columns);
         let (mut next, mut read_bytes) = (self.next.clone(), 0);
         let (mut values, mut at) = (self.values.reader(), 0);
         while let Some(point) = self.points.get(at) {
             let is_over = |factor: usize| {
-                gathering.bytes() > factor * REPLY_BYTES || read_bytes > factor * READ_BYTES
+                accumulator.bytes() > factor * REPLY_BYTES || read_bytes > factor * READ_BYTES
             };
             let is_full = is_over(1);
             if is_full && (self.points[at - 1].ts != point.ts || is_over(MORE_BYTES)) {
@@ -171,7 +172,7 @@ impl FoundForQuestion {
                 break;
             }
             if self.question.is_about_times() {
-                gathering.add_time(point.ts);
+                accumulator.add_time(point.ts);
                 at += 1;
                 continue;
             }
@@ -179,25 +180,25 @@ impl FoundForQuestion {
             let added = values.see_some(points, |rows| {
                 at += rows.len();
                 read_bytes += rows.iter().map(|(_, value)| value.len()).sum::<usize>();
-                gathering.add(rows)
+                accumulator.add(rows)
             })?;
             if let Err(e) = added {
                 let text = format!("a row at time {}, or one after it: {e}", point.ts);
                 return Ok(Err(Refusal::new(Code::InvalidParameter, text)));
             }
         }
-        let buckets = gathering.parts().and_then(|parts| Ok(Question::write_parts(parts)?));
+        let buckets = accumulator.parts().and_then(|parts| Ok(Question::write_parts(parts)?));
         let cursor = next.as_ref().map(Cursor::bytes).unwrap_or_default();
         let reply = |buckets| pb::AggregateReply { buckets, cursor, ..Default::default() };
         Ok(buckets.map(reply))
     }
 
-    /// The cursor for one of the rows.
+    /// Returns the cursor that continues at `points[at]`.
     fn from(&self, at: usize) -> Option<Cursor> {
         let (key, end) = self.keys.iter().find(|(_, end)| *end > at)?;
         let ts = self.points[at].ts;
-        let here = self.points[at..*end].iter().take_while(|point| point.ts == ts).count();
-        let behind = self.next.as_ref().filter(|_| *end == self.points.len());
-        Some(Cursor::before(key, (ts, here), behind))
+        let same_ts_rows = self.points[at..*end].iter().take_while(|point| point.ts == ts).count();
+        let following = self.next.as_ref().filter(|_| *end == self.points.len());
+        Some(Cursor::before(key, (ts, same_ts_rows), following))
     }
 }

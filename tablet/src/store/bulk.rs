@@ -1,10 +1,10 @@
-//! Adds many rows at a time, when a store is built from its log.
+//! Batched index inserts, used when a store is rebuilt from its log.
 //!
-//! Rows that are added one by one wait for memory nearly every time, as the index is larger than the cache. So rows are
-//! collected and added in the order of their hashes, which is that of the buckets.
+//! The index is larger than the CPU cache, so almost every individual insert is a cache miss. Rows are therefore
+//! collected and inserted in hash order, which is also the order of the buckets.
 //!
-//! **Invariant**: rows of one key are added in the order of the log. Before the store is read, all collected rows are
-//! added.
+//! **Invariant**: the rows of one key are inserted in log order. All collected rows are inserted before the store is
+//! read.
 
 use stela_common::log::{Log, Position, RECORD_HEADER};
 
@@ -14,7 +14,7 @@ use super::list::Point;
 use super::values::PLAIN;
 use super::{Applied, Store, Unapplied};
 
-/// How many rows are added at a time: they fit into the cache.
+/// The number of rows per batch, chosen so that a batch fits into the CPU cache.
 const AT_ONCE: usize = 1 << 15;
 /// Rows are grouped by the first bits of their hash.
 const GROUP_BITS: u32 = 12;
@@ -28,11 +28,11 @@ pub struct Bulk {
 }
 
 impl Store {
-    /// Applies an entry that the store [knows](Self::knows), whose record is at `at` in the log. Its rows are in the
-    /// indexes after [`bring_in`](Self::bring_in).
+    /// Applies an entry whose indexes the store [knows](Self::knows), and whose record is at `at` in the log. Its rows
+    /// may only reach the indexes with the next [`bring_in`](Self::bring_in).
     ///
     /// # Errors
-    /// As [`apply`](Self::apply).
+    /// Fails for the same reasons as [`apply`](Self::apply).
     pub fn gather(
         &mut self,
         log: &Log,
@@ -68,7 +68,7 @@ impl Store {
         }
     }
 
-    /// Adds the collected rows to the indexes.
+    /// Inserts the collected rows into the indexes.
     pub fn bring_in(&mut self, bulk: &mut Bulk) {
         for (at, rows) in bulk.rows.iter_mut().enumerate() {
             if let Some(index) = self.indexes.get_mut(at) {
@@ -87,20 +87,20 @@ fn bring(index: &mut Index, rows: &[Gathered], order: &[u32]) {
     }
 }
 
-/// The order in which rows are added: by groups of hashes, and within a group in the order of the log.
+/// Computes the insertion order with a counting sort: by hash prefix, and within a prefix in log order.
 fn order(rows: &[Gathered], order: &mut Vec<u32>) {
     let group = |row: &Gathered| (row.hash() >> (u64::BITS - GROUP_BITS)) as usize;
-    let mut begins = vec![0u32; (1 << GROUP_BITS) + 1];
+    let mut starts = vec![0u32; (1 << GROUP_BITS) + 1];
     for row in rows {
-        begins[group(row) + 1] += 1;
+        starts[group(row) + 1] += 1;
     }
-    for at in 1..begins.len() {
-        begins[at] += begins[at - 1];
+    for at in 1..starts.len() {
+        starts[at] += starts[at - 1];
     }
     order.clear();
     order.resize(rows.len(), 0);
     for (at, row) in (0..).zip(rows) {
-        let next = &mut begins[group(row)];
+        let next = &mut starts[group(row)];
         order[*next as usize] = at;
         *next += 1;
     }

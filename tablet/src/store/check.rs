@@ -1,4 +1,4 @@
-//! Validates writes. A write is checked completely before anything changes, and becomes the body of an entry.
+//! Validates a write completely before anything changes, and encodes it as the body of a log entry.
 
 use std::borrow::Cow;
 
@@ -12,12 +12,13 @@ use stela_types::wire::Malformed;
 use super::entry::{Expected, When, Which, Writer, hash};
 use crate::config::Format;
 
-/// The entry of a put that is admitted at wall time `now` (ms). `times` has the time column of each index. With
-/// `expected`, it is applied only if that is the newest row of its first key. `timed`: it contains `now` in any case; the
-/// first release cannot read that.
+/// Validates and encodes a put that is admitted at the wall-clock time `now` (ms).
+///
+/// `times` holds the timestamp column of each index. With `expected`, the put is applied only if that is the newest row
+/// of its first key. With `timed`, the entry always records `now`, which the first release cannot read.
 ///
 /// # Errors
-/// What is wrong with the request.
+/// Fails if the request is invalid.
 pub fn put(
     table: &Table,
     times: &[Option<usize>],
@@ -76,12 +77,12 @@ pub fn put(
             if row.dimensions.is_empty() {
                 return Err(Code::InvalidDimension.into());
             }
-            // It was for deleted indexes only.
+            // The row only had keys for deleted indexes.
             continue;
         };
         if !request.escapes {
-            let there = |at| row.dimensions.iter().any(|d| d.index as usize == at);
-            let mut others = table.live_indexes().filter(|(at, _)| !there(*at));
+            let has_key = |at| row.dimensions.iter().any(|d| d.index as usize == at);
+            let mut others = table.live_indexes().filter(|(at, _)| !has_key(*at));
             if let Some((_, index)) = others.find(|(_, index)| table.needs_escapes(index, &values))
             {
                 return Err(without_escapes(index));
@@ -116,11 +117,11 @@ pub fn put(
     Ok(writer.finish())
 }
 
-/// The entry of a deletion that is admitted at wall time `now` (ms). `ttls`: it contains the time to live of every index
-/// from which it removes rows; the first release cannot read that.
+/// Validates and encodes a deletion that is admitted at the wall-clock time `now` (ms). With `ttls`, the entry records
+/// the TTL of every affected index, which the first release cannot read.
 ///
 /// # Errors
-/// What is wrong with the request.
+/// Fails if the request is invalid.
 pub fn delete(
     table: &Table,
     request: &pb::DeleteRequest,
@@ -206,7 +207,8 @@ pub fn delete(
     Ok(writer.finish())
 }
 
-/// Refuses the key of a row from a client that does not know the escapes of the index. An ordinary key is not compared.
+/// Rejects a row key from a client that does not escape keys as the index requires. Keys that cannot need escapes are
+/// not compared.
 fn check_escapes(
     table: &Table,
     dimension: &pb::Dimension,
@@ -231,8 +233,8 @@ fn without_escapes(index: &Index) -> Refusal {
     Refusal::new(Code::InvalidDimension, text)
 }
 
-/// The keys of a row in all indexes, if they are all here. A client may send the key in an index that is being filled on
-/// its own: then the row could be replaced in between.
+/// Completes a row's keys for all indexes, if the table has only one partition. A client may send the key for a
+/// backfilling index in a separate put, and the row could be replaced in between.
 fn complete(table: &Table, row: &pb::Row, values: &[Value]) -> Vec<pb::Dimension> {
     let mut all = row.dimensions.clone();
     let named = |at: u32| row.dimensions.iter().any(|d| d.index == at);
@@ -261,7 +263,7 @@ fn which(key: Option<&[u8]>, times: Option<(u64, Option<u64>)>) -> Which<'_> {
     }
 }
 
-/// About how many bytes a row or a dimension takes beside its content.
+/// The approximate size of a row or dimension, excluding its content.
 const OVERHEAD: usize = 16;
 
 fn size(request: &pb::PutRequest) -> Result<usize, Refusal> {
@@ -275,7 +277,7 @@ fn size(request: &pb::PutRequest) -> Result<usize, Refusal> {
     Ok(size + request.rows.len() * OVERHEAD)
 }
 
-/// The numbers of a session start at 1 (R32).
+/// Validates a request ID. Sequence numbers start at 1, except in a single-request session, which uses 0 (R32).
 fn check_id(session: u64, seq: u64, once: bool) -> Result<(), Refusal> {
     match once {
         true if session == 0 || seq != 0 => Err(Malformed("session").into()),
@@ -284,11 +286,11 @@ fn check_id(session: u64, seq: u64, once: bool) -> Result<(), Refusal> {
     }
 }
 
-fn too_large(what: &str, len: usize, most: usize) -> Refusal {
-    Refusal::new(Code::TooLarge, format!("{what} of {len} bytes is too large: at most {most}"))
+fn too_large(what: &str, len: usize, limit: usize) -> Refusal {
+    Refusal::new(Code::TooLarge, format!("{what} of {len} bytes is too large: at most {limit}"))
 }
 
-/// Whether a dimension is for a deleted index: clients that do not know of the deletion still send one.
+/// Returns whether a dimension belongs to a deleted index. Clients with an outdated schema still send these.
 fn deleted(table: &Table, dimension: &pb::Dimension) -> bool {
     table.indexes.get(dimension.index as usize).is_some_and(|i| i.deleted)
 }
@@ -427,8 +429,8 @@ mod tests {
         };
         let indexes: Vec<_> = rows.next().unwrap().dimensions.map(|d| d.index).collect();
         assert_eq!(indexes, [0]);
-        // A part of a row for another partition may have had no other dimension: if that was refused, the outcome of
-        // the whole row was unknown.
+        // This partition's share of a row may have no other dimension. Rejecting it would leave the outcome of the
+        // entire row unknown.
         let only = request(vec![dimension(1, b"b")], row().unwrap());
         let body = put(&table, &times, &only, None, Format::Summed, 0, false).unwrap();
         let Content::Rows(rows) = Entry::parse(&body).unwrap().content() else {

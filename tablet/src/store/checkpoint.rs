@@ -1,16 +1,19 @@
-//! The index checkpoint: the state of a tablet that was stopped cleanly, so that the next start need not read its log.
+//! The index checkpoint. A tablet writes it at a clean shutdown, so that the next start need not replay the log.
 //!
 //! ```text
 //! index.checkpoint   the state of each replica except its values, with the indexes as they were in memory
 //! ```
 //!
-//! A [`checksummed_file`] file. The body has the indexes, as in a snapshot, but with places in the log and in the
-//! snapshot. The header is JSON. **Invariants**
-//! * It is written when the log is closed, and is valid only for a log that ends exactly there: any later append makes
-//!   it invalid. So nothing relies on it, an old one does no harm, and the log is never deleted because of it.
-//! * It is used for all replicas or none. If one has no table here, or does not match the end of the log (R30) or its
-//!   snapshot, all are loaded from the log.
-//! * A tablet with a damaged or unloaded copy writes none: its copies are checked again at the next start.
+//! The file is a [`checksummed_file`] with a JSON header. Its body holds the indexes in the snapshot format, except
+//! that value positions refer to both the log and the snapshot.
+//!
+//! **Invariants**
+//! * The checkpoint is written when the log is closed, and is valid only for a log that ends exactly there. Any later
+//!   append invalidates it. Nothing depends on it, a stale one is harmless, and it never allows deleting the log.
+//! * It is used for all replicas or for none. If any replica has no table here, or does not match the end of the log
+//!   (R30) or its snapshot, all are loaded from the log.
+//! * A tablet with a corrupt or unloaded replica writes no checkpoint, so that its replicas are verified again at the
+//!   next start.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -48,13 +51,13 @@ enum CheckpointError {
     InvalidHeader(#[from] serde_json::Error),
     #[error("{0}")]
     InvalidSection(&'static str),
-    #[error("the indexes do not fill it")]
+    #[error("the index sections do not match the file length")]
     LengthMismatch,
     #[error("it belongs to another log, or the log has continued since")]
     Stale,
     #[error("no table here names {0}")]
     UnknownTable(PartitionKey),
-    #[error("it does not have partition {0}")]
+    #[error("partition {0} is missing from the checkpoint")]
     MissingPartition(PartitionKey),
     #[error("{key}: {cause}")]
     Replica { key: PartitionKey, cause: ReplicaError },
@@ -69,15 +72,15 @@ enum ReplicaError {
     MissingEntries,
     #[error("entries are not in order")]
     UnorderedEntries,
-    #[error("its snapshot is not there")]
+    #[error("its snapshot is missing")]
     MissingSnapshot,
-    #[error("the log does not have all that it needs")]
+    #[error("required log entries have been deleted")]
     LogPurged,
-    #[error("it ends where the log does not")]
+    #[error("its last entry does not match the log")]
     EndMismatch,
 }
 
-/// The log that it belongs to, and the replicas.
+/// Identifies the log that the checkpoint belongs to, and describes the replicas.
 #[derive(PartialEq, Debug, Serialize, Deserialize)]
 struct Header {
     /// The id of the log.
@@ -87,7 +90,7 @@ struct Header {
     replicas: Vec<Replica>,
 }
 
-/// One replica.
+/// The saved state of one replica.
 #[derive(PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct Replica {
     pub(crate) key: PartitionKey,
@@ -98,22 +101,22 @@ pub(crate) struct Replica {
     pub(crate) epoch: Epoch,
     #[serde(with = "starts")]
     pub(crate) epochs: Epochs,
-    /// The last entry.
+    /// The offset of the last entry.
     pub(crate) last: Offset,
-    /// The last entry in the indexes.
+    /// The offset of the last entry in the indexes.
     pub(crate) applied: Offset,
     pub(crate) commit: Offset,
     /// The request ids at `applied`.
     pub(crate) dedup: Remembered,
     pub(crate) places: Places,
-    /// The entries behind `applied`.
+    /// The entries after `applied`.
     pub(crate) tail: Vec<Loading>,
-    /// Bytes of the entries since the snapshot.
+    /// The size of the entries applied since the snapshot.
     pub(crate) grown: u64,
     pub(crate) indexes: Vec<Section>,
 }
 
-/// The indexes of one replica.
+/// The indexes of one replica in a checkpoint.
 #[derive(Clone)]
 pub struct Saved {
     file: Arc<File>,
@@ -130,25 +133,25 @@ impl Saved {
         &self.file.header.replicas[self.at]
     }
 
-    /// The last entry in the indexes.
+    /// Returns the offset of the last entry in the indexes.
     #[must_use]
     pub fn applied(&self) -> Offset {
         self.replica().applied
     }
 
-    /// Bytes of the entries that are in the indexes and not in the snapshot.
+    /// Returns the size of the entries that are in the indexes but not in the snapshot.
     #[must_use]
     pub fn grown(&self) -> u64 {
         self.replica().grown
     }
 
-    /// The rows in all indexes.
+    /// Returns the total number of rows in all indexes.
     #[must_use]
     pub fn rows(&self) -> u64 {
         self.replica().indexes.iter().map(|i| i.rows).sum()
     }
 
-    /// The indexes in the order of the table, each with the number of its rows.
+    /// Returns the indexes in table order, each with its row count.
     pub fn indexes(&self) -> impl Iterator<Item = (Keys<'_>, u64)> {
         let keys = |s: &Section| Keys::new(self.file.map.get(s.range()).unwrap_or_default());
         self.replica().indexes.iter().map(move |s| (keys(s), s.rows))
@@ -165,11 +168,11 @@ fn path(dir: &Path) -> PathBuf {
     dir.join(NAME)
 }
 
-/// Writes the checkpoint, and then gives the file its name. `replicas` writes the indexes and returns the state of each
-/// replica. Returns the number of rows.
+/// Writes the checkpoint under a temporary name and renames it. `replicas` writes the indexes and returns the state of
+/// each replica. Returns the number of rows.
 ///
 /// # Errors
-/// The disk refused; nothing is left behind.
+/// Fails on an I/O error, after removing the temporary file.
 pub(crate) fn write(
     disk: &Disk,
     dir: &Path,
@@ -196,22 +199,22 @@ pub(crate) fn write(
     written
 }
 
-/// Removes the file, if there is one.
+/// Removes the checkpoint, if there is one.
 ///
 /// # Errors
-/// The disk refused.
+/// Fails on an I/O error.
 pub(crate) fn remove(disk: &Disk, dir: &Path) -> io::Result<()> {
     let path = path(dir);
     if fs::exists(&path) { disk.remove_file(&path) } else { Ok(()) }
 }
 
-/// The replicas as the checkpoint has them, if it is valid for this log and these snapshots, and `is_here` is true for
-/// all of them.
+/// Loads the replicas from the checkpoint. Returns `None` unless it is valid for this log and these snapshots, and
+/// `has_table` is true for every replica.
 #[must_use]
 pub(crate) fn restore(
     disk: &Disk,
     dir: &Path,
-    is_here: impl Fn(PartitionKey) -> bool,
+    has_table: impl Fn(PartitionKey) -> bool,
     log: &Log,
     recovery: &Recovery,
     found: &BTreeMap<PartitionKey, FoundSnapshots>,
@@ -221,23 +224,23 @@ pub(crate) fn restore(
         return None;
     }
     let restored = open(disk, &path).and_then(|file| {
-        match file.header.replicas.iter().find(|r| !is_here(r.key)) {
+        match file.header.replicas.iter().find(|r| !has_table(r.key)) {
             Some(orphan) => Err(CheckpointError::UnknownTable(orphan.key)),
             None => file.loaded(log, recovery, found),
         }
     });
     restored
         .inspect_err(
-            |why| tracing::info!(%why, "the index checkpoint is not valid: the log is read"),
+            |why| tracing::info!(%why, "the index checkpoint is not valid; replaying the log"),
         )
         .ok()
 }
 
-/// The checkpoint in a tablet's directory, and a description of it.
+/// Returns the path and a description of the checkpoint in a tablet's directory, if there is one.
 pub(crate) fn look(disk: &Disk, dir: &Path) -> Option<(PathBuf, io::Result<String>)> {
     let path = path(dir);
     fs::exists(&path).then(|| {
-        let said = open(disk, &path).map_err(io::Error::other).map(|file| {
+        let description = open(disk, &path).map_err(io::Error::other).map(|file| {
             let Header { end, replicas, .. } = &file.header;
             let rows: u64 = replicas.iter().flat_map(|r| &r.indexes).map(|i| i.rows).sum();
             format!(
@@ -245,7 +248,7 @@ pub(crate) fn look(disk: &Disk, dir: &Path) -> Option<(PathBuf, io::Result<Strin
                 replicas.len()
             )
         });
-        (path, said)
+        (path, description)
     })
 }
 
@@ -277,8 +280,10 @@ impl File {
         if !same || log.walk(end).next().is_some() {
             return Err(CheckpointError::Stale);
         }
-        let here: BTreeMap<_, _> = self.header.replicas.iter().map(|r| (r.key, r)).collect();
-        let unknown = recovery.ends.keys().chain(found.keys()).find(|key| !here.contains_key(key));
+        let saved_replicas: BTreeMap<_, _> =
+            self.header.replicas.iter().map(|r| (r.key, r)).collect();
+        let unknown =
+            recovery.ends.keys().chain(found.keys()).find(|key| !saved_replicas.contains_key(key));
         if let Some(key) = unknown {
             return Err(CheckpointError::MissingPartition(*key));
         }
@@ -338,7 +343,7 @@ impl Saved {
     }
 }
 
-/// The snapshot with that id, if it is in force.
+/// Returns the local or installed snapshot with this ID.
 fn named(found: Option<&FoundSnapshots>, id: u64) -> Option<Arc<Snapshot>> {
     let found = found?;
     let installed = || found.installed.get(&id)?.as_ref().ok();
@@ -353,7 +358,7 @@ mod tests {
     use crate::released::requests;
     use crate::store::list::Point;
 
-    /// Nothing relies on the file, but after a downgrade the old version should start as fast as before.
+    /// Nothing depends on the file, but after a downgrade the old version should start as fast as before.
     #[test]
     fn the_checkpoint_of_a_release() {
         let dir = tempfile::tempdir().unwrap();

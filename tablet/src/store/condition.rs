@@ -1,6 +1,6 @@
-//! The conditions of puts: that a row is absent, or which row is the newest.
+//! Evaluates conditional puts, which require that a row is absent or that a given row is the newest.
 //!
-//! The wall time and the time to live are those that the leader wrote down, so that all replicas decide alike.
+//! The wall-clock time and the TTL come from the log entry, so that all replicas reach the same result.
 
 use stela_common::log::{Log, Position, RECORD_HEADER};
 use stela_types::time_unit::Retention;
@@ -11,10 +11,10 @@ use super::list::{List, Point};
 use super::values::{Damaged, IN_SNAPSHOT};
 
 impl Store {
-    /// Whether the newest row of the first key of a put is the expected one, at wall time `now`.
+    /// Returns whether the newest row of a put's first key is the expected one at the wall-clock time `now`.
     ///
     /// # Errors
-    /// Its value cannot be read.
+    /// Fails if the value of that row cannot be read.
     pub(super) fn has_newest(
         &mut self,
         log: &Log,
@@ -24,8 +24,8 @@ impl Store {
     ) -> Result<bool, Damaged> {
         let Some(row) = rows.next() else { return Ok(true) };
         let Some(first) = row.dimensions.clone().next() else { return Ok(true) };
-        let some = self.settle(first.index, first.key, &row.ttl.unwrap_or_default(), now);
-        let newest = self.indexes[first.index].get(first.key).filter(|_| some);
+        let has_live_rows = self.settle(first.index, first.key, &row.ttl.unwrap_or_default(), now);
+        let newest = self.indexes[first.index].get(first.key).filter(|_| has_live_rows);
         match (newest.map(List::newest), expected) {
             (None, Expected::Nothing) => Ok(true),
             (Some(newest), Expected::Row { ts, hash }) if newest.ts == *ts => {
@@ -35,10 +35,10 @@ impl Store {
         }
     }
 
-    /// Whether the row exists and has not expired at wall time `now`.
+    /// Returns whether the row exists and has not expired at the wall-clock time `now`.
     ///
     /// # Errors
-    /// A value that has to be compared cannot be read.
+    /// Fails if a value that must be compared cannot be read.
     pub(super) fn is_there(
         &mut self,
         log: &Log,
@@ -51,17 +51,17 @@ impl Store {
             && self.has(log, dimension, value)?)
     }
 
-    /// Whether a row with this key, time and value is stored, expired or not.
+    /// Returns whether a row with this key, timestamp and value is stored, even if it has expired.
     ///
     /// # Errors
-    /// A value that has to be compared cannot be read.
+    /// Fails if a value that must be compared cannot be read.
     pub(super) fn has(
         &self,
         log: &Log,
-        there: &Dimension<'_>,
+        dimension: &Dimension<'_>,
         value: &[u8],
     ) -> Result<bool, Damaged> {
-        for point in self.at(there) {
+        for point in self.at(dimension) {
             if self.see(log, point, |stored| stored == value)? {
                 return Ok(true);
             }
@@ -69,35 +69,37 @@ impl Store {
         Ok(false)
     }
 
-    /// Whether a row of the record at `record` was stored, and is not deleted since.
+    /// Returns whether a row of the log record at `record` was stored and has not been deleted since.
     ///
     /// # Errors
-    /// A value that has to be compared cannot be read.
+    /// Fails if a value that must be compared cannot be read.
     pub fn has_stored(
         &self,
         log: &Log,
         record: Position,
-        there: &Dimension<'_>,
+        dimension: &Dimension<'_>,
         row: &Row<'_>,
     ) -> Result<bool, Damaged> {
-        // Where a row was before it came into the snapshot is not known any more.
-        let in_snapshot = || self.at(there).iter().any(|point| point.place & IN_SNAPSHOT != 0);
-        Ok(self.has_from(record, there, row)
-            || (in_snapshot() && self.has(log, there, row.value)?))
+        // A row in the snapshot has lost its log position, so compare its value instead.
+        let in_snapshot = || self.at(dimension).iter().any(|point| point.place & IN_SNAPSHOT != 0);
+        Ok(self.has_from(record, dimension, row)
+            || (in_snapshot() && self.has(log, dimension, row.value)?))
     }
 
-    /// Whether a row of the record at `record` is there, and not in the snapshot.
+    /// Returns whether an index entry still points to this row of the log record at `record`.
     #[must_use]
-    pub fn has_from(&self, record: Position, there: &Dimension<'_>, row: &Row<'_>) -> bool {
+    pub fn has_from(&self, record: Position, dimension: &Dimension<'_>, row: &Row<'_>) -> bool {
         let place = record.0 + (RECORD_HEADER + row.place) as u64;
-        self.at(there).iter().any(|point| point.place == place)
+        self.at(dimension).iter().any(|point| point.place == place)
     }
 
-    /// The rows with this key and time.
-    pub(super) fn at(&self, there: &Dimension<'_>) -> Vec<Point> {
-        let index = self.indexes.get(there.index);
-        let Some(list) = index.and_then(|index| index.get(there.key)) else { return Vec::new() };
-        let first = list.newer_than(there.ts);
-        list.from(first).take_while(|point| point.ts == there.ts).collect()
+    /// Returns the rows with the key and timestamp of `dimension`.
+    pub(super) fn at(&self, dimension: &Dimension<'_>) -> Vec<Point> {
+        let index = self.indexes.get(dimension.index);
+        let Some(list) = index.and_then(|index| index.get(dimension.key)) else {
+            return Vec::new();
+        };
+        let first = list.newer_than(dimension.ts);
+        list.from(first).take_while(|point| point.ts == dimension.ts).collect()
     }
 }

@@ -1,16 +1,16 @@
 //! Applies deletions.
 //!
-//! A deletion names rows by one index. If it says so, these rows are also removed from the other indexes: each row is
-//! decoded to get its keys there, and found under them by its place, or by its bytes if one of the two indexes was
-//! added and filled.
+//! A deletion selects rows by one index, and may also remove them from the other indexes. For that, each row is decoded
+//! to compute its other keys. Under these keys it is identified by its value position, or by its value hash if one of
+//! the two indexes was backfilled.
 //!
 //! **Invariants**
-//! * A deletion finds only rows that had not expired by the time, and the time to live, that the leader wrote down.
-//!   Expired rows are removed first. So a replica that has removed expired rows before and one that has not end with
-//!   the same rows, and a row beyond a limit does not come back when rows before it are deleted.
-//! * A row that is missing in an index is no error: it has expired there, or is stored in another partition.
-//! * A deletion of many rows is applied in steps. If it is begun again, also on a copy of which a part is deleted
-//!   already, it ends with the same rows.
+//! * A deletion only matches rows that had not expired according to the time and TTL in its log entry, and it removes
+//!   expired rows first. Replicas therefore end up with the same rows whether or not they have swept before, and a row
+//!   beyond the row limit does not reappear when newer rows are deleted.
+//! * A row that is missing from an index is not an error: it has expired there, or is stored in another partition.
+//! * A large deletion is applied in steps. It is idempotent: restarting it on a partly processed replica gives the same
+//!   result.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -26,21 +26,21 @@ use super::ttl;
 use super::values::{Damaged, Values};
 use super::{EntryProgress, Store};
 
-/// How many rows are looked up in the other indexes in one step.
+/// The number of rows that are looked up in the other indexes in one step.
 const AT_ONCE: usize = 256;
-/// How many keys are handled in one step.
+/// The number of keys that are processed in one step.
 const KEYS: usize = 256;
 
-/// How a row is recognized in another index.
+/// Identifies a row in another index.
 struct Twin {
     place: u64,
-    /// Its time there; `None`: unknown.
+    /// The row's timestamp in that index, if known.
     ts: Option<u64>,
-    /// The hash of its value.
+    /// The hash of the row's value.
     hash: u64,
 }
 
-/// The positions in a list of the rows that a deletion names.
+/// Returns the range of list positions that a deletion selects.
 fn positions(list: &List, which: &Which<'_>) -> std::ops::Range<usize> {
     match which {
         Which::Key(_) => 0..list.len(),
@@ -57,10 +57,10 @@ fn positions(list: &List, which: &Which<'_>) -> std::ops::Range<usize> {
     }
 }
 
-/// An index, a key there, and a time; `None`: any time.
+/// An index, a key and a timestamp, where `None` matches any timestamp.
 type Named<'a> = (usize, &'a [u8], Option<u64>);
 
-/// If a deletion names a single row: where it is, and the hash of its value.
+/// Returns the target and the value hash of a deletion that selects a single row.
 fn named<'a>(delete: &Delete<'a>) -> Option<(Named<'a>, u64)> {
     match delete.which {
         Which::Row { key, ts, hash } => Some(((delete.index, key, ts), hash)),
@@ -69,28 +69,30 @@ fn named<'a>(delete: &Delete<'a>) -> Option<(Named<'a>, u64)> {
 }
 
 impl Store {
-    /// Applies the next step of a deletion. Returns whether it was the last one.
+    /// Applies the next step of a deletion. Returns whether the deletion is complete.
     ///
     /// # Errors
-    /// A value that it depends on cannot be read.
+    /// Fails if a value that it depends on cannot be read.
     pub(super) fn delete_rows(&mut self, log: &Log, deletes: Deletes<'_>) -> Result<bool, Damaged> {
         let (now, everywhere) = (deletes.now, deletes.everywhere);
-        // Entries of the first release name no times to live of other indexes: there, those that this replica knows count.
-        let mut beside: Vec<Retention> =
+        // Entries of the first release do not record the TTLs of other indexes, so default to this replica's TTLs.
+        let mut other_ttls: Vec<Retention> =
             self.table.indexes.iter().map(|index| index.retention()).collect();
         for delete in deletes.filter(|d| d.which == Which::Nothing) {
-            beside[delete.index] = delete.ttl;
+            other_ttls[delete.index] = delete.ttl;
         }
-        let beside = everywhere.then_some(&beside[..]);
+        let other_ttls = everywhere.then_some(&other_ttls[..]);
         let mut progress = std::mem::take(&mut self.progress);
         let first = progress.parts;
-        let mut left = deletes.filter(|d| d.which != Which::Nothing).skip(first).peekable();
-        while let Some(delete) = left.next() {
+        let mut remaining = deletes.filter(|d| d.which != Which::Nothing).skip(first).peekable();
+        while let Some(delete) = remaining.next() {
             if let Some((place, hash)) = named(&delete).filter(|_| progress.parts - first < KEYS) {
-                // A key may have many rows with one time. They are read once for all that are named together.
+                // A key may have many rows with the same timestamp. Read them only once for consecutive deletions with
+                // the same target.
                 let mut hashes = HashSet::from([hash]);
-                let is_beside = |next: &Delete<'_>| named(next).is_some_and(|(at, _)| at == place);
-                while let Some(next) = left.next_if(is_beside) {
+                let has_same_target =
+                    |next: &Delete<'_>| named(next).is_some_and(|(at, _)| at == place);
+                while let Some(next) = remaining.next_if(has_same_target) {
                     hashes.extend(named(&next).map(|(_, hash)| hash));
                     progress.parts += 1;
                 }
@@ -100,12 +102,14 @@ impl Store {
             }
             let done = match delete.which.key() {
                 _ if progress.parts - first >= KEYS => false,
-                Some(key) => self.delete_key(log, &delete, key, now, beside, &mut progress.rows)?,
+                Some(key) => {
+                    self.delete_key(log, &delete, key, now, other_ttls, &mut progress.rows)?
+                }
                 None if delete.which == Which::ALL && !everywhere => {
                     self.indexes[delete.index] = Index::default();
                     true
                 }
-                None => self.delete_keys(log, &delete, now, beside, &mut progress)?,
+                None => self.delete_keys(log, &delete, now, other_ttls, &mut progress)?,
             };
             if !done {
                 self.progress = progress;
@@ -116,13 +120,13 @@ impl Store {
         Ok(true)
     }
 
-    /// Deletes rows of some of the keys. Returns whether no key is left.
+    /// Deletes rows from the next batch of keys. Returns whether all keys are done.
     fn delete_keys(
         &mut self,
         log: &Log,
         delete: &Delete<'_>,
         now: u64,
-        beside: Option<&[Retention]>,
+        other_ttls: Option<&[Retention]>,
         progress: &mut EntryProgress,
     ) -> Result<bool, Damaged> {
         let last = progress.key.as_deref();
@@ -131,7 +135,7 @@ impl Store {
         let keys: Vec<Vec<u8>> = left.take(KEYS).map(<[u8]>::to_vec).collect();
         let none_left = keys.len() < KEYS;
         for key in keys {
-            if !self.delete_key(log, delete, &key, now, beside, &mut progress.rows)? {
+            if !self.delete_key(log, delete, &key, now, other_ttls, &mut progress.rows)? {
                 return Ok(false);
             }
             (progress.key, progress.rows) = (Some(key), 0);
@@ -139,15 +143,15 @@ impl Store {
         Ok(none_left)
     }
 
-    /// Deletes rows of a key. Returns `false` if some are left, and adds to `done` how many were looked up in the other
-    /// indexes.
+    /// Deletes the selected rows of a key. Returns `false` if another step is needed, in which case `done` counts the
+    /// rows already removed from the other indexes.
     fn delete_key(
         &mut self,
         log: &Log,
         delete: &Delete<'_>,
         key: &[u8],
         now: u64,
-        beside: Option<&[Retention]>,
+        other_ttls: Option<&[Retention]>,
         done: &mut usize,
     ) -> Result<bool, Damaged> {
         if !self.settle(delete.index, key, &delete.ttl, now) {
@@ -155,7 +159,8 @@ impl Store {
         }
         let Some(list) = self.indexes[delete.index].get(key) else { return Ok(true) };
         let range = positions(list, &delete.which);
-        if let Some(ttls) = beside.filter(|_| self.table.has_schema() && self.indexes.len() > 1) {
+        if let Some(ttls) = other_ttls.filter(|_| self.table.has_schema() && self.indexes.len() > 1)
+        {
             let left = range.len().saturating_sub(*done);
             let points = list.from(range.start + *done).take(left.min(AT_ONCE));
             let points: Vec<Point> = points.collect();
@@ -170,7 +175,7 @@ impl Store {
         Ok(true)
     }
 
-    /// Deletes the rows of a key and time whose values have these hashes.
+    /// Deletes the rows of a key and timestamp whose values have one of these hashes.
     fn delete_named(
         &mut self,
         log: &Log,
@@ -195,7 +200,7 @@ impl Store {
         Ok(())
     }
 
-    /// Removes the rows of a key that have expired at wall time `now`. Returns whether some are left.
+    /// Removes the rows of a key that have expired at the wall-clock time `now`. Returns whether any rows remain.
     pub(super) fn settle(&mut self, index: usize, key: &[u8], ttl: &Retention, now: u64) -> bool {
         let Some(list) = self.indexes[index].get(key) else { return false };
         let live = ttl::live(list, ttl, now);
@@ -205,54 +210,55 @@ impl Store {
         live > 0
     }
 
-    /// Removes rows from the other indexes, also from deleted ones that still have some.
+    /// Removes rows from all indexes except `source_index`, including deleted indexes that still have rows.
     pub(super) fn delete_elsewhere(
         &mut self,
         log: &Log,
-        not: usize,
+        source_index: usize,
         points: &[Point],
         ttls: &[Retention],
         now: u64,
     ) -> Result<(), Damaged> {
         let table = self.table.clone();
-        let others = (0..self.indexes.len()).filter(|at| *at != not);
+        let others = (0..self.indexes.len()).filter(|at| *at != source_index);
         let others: Vec<usize> = others.filter(|at| self.indexes[*at].rows() > 0).collect();
-        let mut twins: BTreeMap<(usize, Bytes), Vec<Twin>> = BTreeMap::new();
-        let seen =
+        let mut identities: BTreeMap<(usize, Bytes), Vec<Twin>> = BTreeMap::new();
+        let decode =
             |value: &[u8]| Some((row::decode(&table.columns, value).ok()?, entry::hash(value)));
         for point in points {
             // A value that is not a row is in no other index.
-            let Some((values, hash)) = self.see(log, *point, seen)? else { continue };
+            let Some((values, hash)) = self.see(log, *point, decode)? else { continue };
             for at in &others {
                 let index = &table.indexes[*at];
-                let ts = table.time_beside(index, &values, (&table.indexes[not], point.ts));
+                let ts =
+                    table.time_beside(index, &values, (&table.indexes[source_index], point.ts));
                 let twin = Twin { place: point.place, ts, hash };
-                twins.entry((*at, table.key(index, &values))).or_default().push(twin);
+                identities.entry((*at, table.key(index, &values))).or_default().push(twin);
             }
         }
-        for ((at, key), twins) in twins {
+        for ((at, key), identities) in identities {
             let index = &table.indexes[at];
             if self.settle(at, &key, &ttls[at], now) {
-                let added = index.added.version.max(table.indexes[not].added.version) > 0;
-                let brought = added || !table.options.replace.is_nothing();
-                self.take_twins(log, at, &key, &twins, brought)?;
+                let added = index.added.version.max(table.indexes[source_index].added.version) > 0;
+                let may_be_copied = added || !table.options.replace.is_nothing();
+                self.take_twins(log, at, &key, &identities, may_be_copied)?;
             }
         }
         Ok(())
     }
 
-    /// Removes rows of a key. `brought` rows, which were filled into an added index or came after their first entry, are
-    /// stored at a place of their own.
+    /// Removes the identified rows from a key. With `may_be_copied`, rows are also matched by value hash, because a row
+    /// that was backfilled or that arrived in a later entry has its own copy of the value.
     fn take_twins(
         &mut self,
         log: &Log,
         at: usize,
         key: &[u8],
-        twins: &[Twin],
-        brought: bool,
+        identities: &[Twin],
+        may_be_copied: bool,
     ) -> Result<(), Damaged> {
         let Some(list) = self.indexes[at].get(key) else { return Ok(()) };
-        let times: Option<BTreeSet<u64>> = twins.iter().map(|twin| twin.ts).collect();
+        let times: Option<BTreeSet<u64>> = identities.iter().map(|twin| twin.ts).collect();
         let candidates: Vec<Point> = match times {
             Some(times) => {
                 let of = |ts| list.from(list.newer_than(ts)).take_while(move |p| p.ts == ts);
@@ -260,12 +266,12 @@ impl Store {
             }
             None => list.from(0).collect(),
         };
-        let places: HashSet<u64> = twins.iter().map(|twin| twin.place).collect();
+        let places: HashSet<u64> = identities.iter().map(|twin| twin.place).collect();
         let (mut gone, others): (Vec<_>, Vec<_>) =
             candidates.into_iter().partition(|point| places.contains(&point.place));
-        if brought && gone.len() < twins.len() {
+        if may_be_copied && gone.len() < identities.len() {
             let found: HashSet<u64> = gone.iter().map(|point| point.place).collect();
-            let missing = twins.iter().filter(|twin| !found.contains(&twin.place));
+            let missing = identities.iter().filter(|twin| !found.contains(&twin.place));
             let alike: HashSet<(Option<u64>, u64)> = missing.map(|t| (t.ts, t.hash)).collect();
             for point in others {
                 let hash = self.see(log, point, entry::hash)?;

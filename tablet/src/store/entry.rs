@@ -1,4 +1,4 @@
-//! The body of an entry: one request to one partition, which is applied as a whole (R32, R33).
+//! The body of a log entry: one request to one partition, which is applied atomically (R32, R33).
 //!
 //! ```text
 //! kind u8 | session u64 | seq u64 | count u32 | count items
@@ -10,21 +10,22 @@
 //! put if newest (kind 7): now u64, expected u8, ts u64, hash u64 | as kind 5
 //! expiry (kind 6): now u64 | an item is: index u16, from u64, to u64, time to live as above
 //! put (kind 8): now u64 | as kind 3
-//! put of rows that take the place of earlier ones (kind 9): see `replacing`
+//! put of rows that replace earlier ones (kind 9): see `replacing`
 //! put (kind 1): as kind 3, without checksums. delete (kind 2), an item is: index u16, key length u32, key
 //! ```
 //!
-//! Little endian. Kinds 1 and 2 are from earlier versions and can still be read. **Invariants**
-//! * From level 2 on every entry contains the time at which its leader admitted it. So a backup can be restored to any
-//!   moment.
-//! * A dimension contains its time, so that a put is applied without a schema, and no row is decoded.
-//! * A deletion, and a put of absent rows, contains the leader's wall time and the time to live, so that every replica
-//!   finds the same rows.
-//! * Expired rows are removed by an expiry alone, which covers a part of an index in the order of its keys: so every
+//! Integers are little endian. Kinds 1 and 2 come from earlier versions and can still be read.
+//!
+//! **Invariants**
+//! * From format level 2, every entry records when its leader admitted it, which enables point-in-time restore.
+//! * Each dimension contains its timestamp, so a put can be applied without a schema and without decoding rows.
+//! * Deletions and conditional puts record the leader's wall-clock time and the TTL, so that every replica matches the
+//!   same rows.
+//! * Expired rows are removed by expiry entries, each of which covers a range of key hashes in an index, so that every
 //!   replica removes the same rows.
 //! * A value keeps its checksum from the leader that admitted it to the client that reads it.
-//! * [`Entry::parse`] checks every length once; reading the result cannot fail. No input makes a function here panic.
-//! * A value is found by the place of its length alone ([`Row::place`]), which is what an index entry has.
+//! * [`Entry::parse`] validates every length once, so reading the result cannot fail. No input causes a panic.
+//! * An index entry needs only the position of a value's length field ([`Row::place`]) to read the value.
 
 mod replacing;
 
@@ -53,18 +54,18 @@ const TIMES: u8 = 1;
 const ALL_TIMES: u8 = 2;
 const ROW: u8 = 3;
 const NOTHING: u8 = 4;
-/// Stands for "no time": no row is newer, and no column has this value.
+/// Encodes an absent timestamp. No timestamp column can have this value.
 const NONE: u64 = u64::MAX;
 
-/// The bytes before a value: its length and its checksum.
+/// The size of the length and checksum that precede a value.
 pub const VALUE_HEADER: usize = 8;
 
-/// Bytes that are not an entry.
+/// The error for bytes that are not a valid entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("malformed entry: {0}")]
 pub struct Malformed(pub &'static str);
 
-/// The body of an entry that is being written.
+/// Encodes the body of an entry.
 pub struct Writer {
     bytes: Vec<u8>,
     count: u32,
@@ -72,13 +73,13 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// A put without rows yet. `bytes` is its expected size.
+    /// Starts a put. `bytes` is its expected size.
     #[must_use]
     pub fn put(session: u64, seq: u64, bytes: usize) -> Self {
         Self::new(PUT, session, seq, bytes)
     }
 
-    /// A put without rows yet, at wall time `now` (ms).
+    /// Starts a put that records the wall-clock time `now` (ms).
     #[must_use]
     pub fn put_at(session: u64, seq: u64, bytes: usize, now: u64) -> Self {
         let mut writer = Self::new(PUT_AT, session, seq, bytes + size_of::<u64>());
@@ -86,13 +87,13 @@ impl Writer {
         writer
     }
 
-    /// A put in the format of earlier versions.
+    /// Starts a put in the format of earlier versions, without checksums.
     #[must_use]
     pub fn plain_put(session: u64, seq: u64, bytes: usize) -> Self {
         Self::new(PLAIN_PUT, session, seq, bytes)
     }
 
-    /// A put, at wall time `now` (ms), that stores only absent rows.
+    /// Starts a put that stores only the rows that are absent at the wall-clock time `now` (ms).
     #[must_use]
     pub fn put_if_absent(session: u64, seq: u64, bytes: usize, now: u64) -> Self {
         let mut writer = Self::new(PUT_IF_ABSENT, session, seq, bytes);
@@ -100,7 +101,8 @@ impl Writer {
         writer
     }
 
-    /// A put, at wall time `now` (ms), that is applied only if the newest row of its first key is the expected one.
+    /// Starts a put that is applied only if the newest row of its first key is `expected` at the wall-clock time `now`
+    /// (ms).
     #[must_use]
     pub fn put_if_newest(
         session: u64,
@@ -121,7 +123,7 @@ impl Writer {
         writer
     }
 
-    /// An empty deletion at wall time `now` (ms). `everywhere`: rows are removed from all indexes.
+    /// Starts a deletion at the wall-clock time `now` (ms). With `everywhere`, rows are removed from all indexes.
     #[must_use]
     pub fn delete(session: u64, seq: u64, now: u64, everywhere: bool) -> Self {
         let mut writer = Self::new(DELETE, session, seq, 0);
@@ -130,13 +132,13 @@ impl Writer {
         writer
     }
 
-    /// An empty deletion in the format of earlier versions: whole keys, each in one index.
+    /// Starts a deletion in the format of earlier versions, which can only remove entire keys from one index.
     #[must_use]
     pub fn plain_delete(session: u64, seq: u64) -> Self {
         Self::new(PLAIN_DELETE, session, seq, 0)
     }
 
-    /// An expiry of nothing yet, at wall time `now` (ms).
+    /// Starts an expiry entry at the wall-clock time `now` (ms).
     #[must_use]
     pub fn expiry(now: u64) -> Self {
         let mut writer = Self::new(EXPIRY, 0, 0, 0);
@@ -153,8 +155,8 @@ impl Writer {
         Self { bytes, count: 0, kind }
     }
 
-    /// Begins a row. As many calls of [`dimension`](Self::dimension) as it has dimensions, and one of
-    /// [`value`](Self::value), must follow. The time to live is that of the first dimension's index.
+    /// Starts a row. The caller must then call [`dimension`](Self::dimension) `dimensions` times, and
+    /// [`value`](Self::value) once. `ttl` belongs to the index of the first dimension.
     pub fn row(&mut self, dimensions: u16, ttl: &Retention) {
         self.count += 1;
         if matches!(self.kind, PUT_IF_ABSENT | PUT_IF_NEWEST) {
@@ -179,7 +181,7 @@ impl Writer {
         self.bytes.extend_from_slice(value);
     }
 
-    /// Adds rows to delete; in the format of earlier versions, all of a key.
+    /// Adds a selection of rows to delete. The format of earlier versions always deletes the entire key.
     pub fn deletion(&mut self, index: u16, which: Which<'_>, ttl: &Retention) {
         self.count += 1;
         let (what, key, a, b) = match which {
@@ -205,7 +207,7 @@ impl Writer {
         self.ttl(ttl);
     }
 
-    /// A part of an index from which expired rows are removed.
+    /// Adds a key range from which expired rows are removed.
     pub fn expired(&mut self, part: &Part) {
         self.count += 1;
         self.bytes.extend(part.index.to_le_bytes());
@@ -221,7 +223,7 @@ impl Writer {
             TtlKind::AbsAndLat => 2,
             TtlKind::AbsOrLat => 3,
         };
-        // The unit is in the entry because a follower may apply it before it has heard of the index (level 4).
+        // The entry includes the unit, because a follower may apply it before it learns of the index (format level 4).
         let unit = match unit {
             TimeUnit::Milliseconds => 0,
             TimeUnit::Seconds => 1,
@@ -239,11 +241,11 @@ impl Writer {
     }
 
     fn length(&mut self, bytes: &[u8]) {
-        // `check` has limited the size: no request is near 4 GiB.
+        // `check` limits requests to far less than 4 GiB.
         self.bytes.extend(u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes());
     }
 
-    /// The body.
+    /// Returns the encoded body.
     #[must_use]
     pub fn finish(mut self) -> Bytes {
         self.bytes[HEAD - 4..HEAD].copy_from_slice(&self.count.to_le_bytes());
@@ -251,7 +253,7 @@ impl Writer {
     }
 }
 
-/// When a leader admitted an entry with this body, wall time in ms; 0: not known.
+/// Returns the wall-clock time (ms) at which the leader admitted an entry, or 0 if the entry does not record it.
 #[must_use]
 pub fn admitted_at(body: &[u8]) -> u64 {
     let time = body.get(HEAD..).and_then(|rest| rest.first_chunk());
@@ -265,7 +267,7 @@ fn is_timed(kind: u8) -> bool {
     matches!(kind, DELETE | PUT_IF_ABSENT | EXPIRY | PUT_IF_NEWEST | PUT_AT | REPLACING)
 }
 
-/// The same entry without the id of its request.
+/// Returns a copy of the entry without its request ID.
 #[must_use]
 pub fn anonymous(body: &[u8]) -> Bytes {
     let mut body = body.to_vec();
@@ -275,7 +277,7 @@ pub fn anonymous(body: &[u8]) -> Bytes {
     body.into()
 }
 
-/// The body of an entry, with valid lengths.
+/// A parsed entry body whose lengths have been validated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Entry<'a> {
     session: u64,
@@ -296,26 +298,26 @@ pub enum Content<'a> {
     Expiry(Expiry<'a>),
 }
 
-/// The parts of an expiry, in order.
+/// An iterator over the key ranges of an expiry entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Expiry<'a> {
     cursor: Cursor<'a>,
-    /// When it was admitted, wall time in ms.
+    /// The wall-clock time of admission, in milliseconds.
     pub now: u64,
 }
 
-/// A part of an index from which expired rows are removed.
+/// A key range of an index from which expired rows are removed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Part {
     /// The index.
     pub index: u16,
-    /// The keys, by their hashes.
+    /// The range of key hashes.
     pub keys: RangeInclusive<u64>,
     /// The time to live.
     pub ttl: Retention,
 }
 
-/// The rows of a put, in order.
+/// An iterator over the rows of a put.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Rows<'a> {
     cursor: Cursor<'a>,
@@ -324,77 +326,77 @@ pub struct Rows<'a> {
     terms: Option<Terms<'a>>,
 }
 
-/// When the rows of a put are stored. The time is that at which the put was admitted, wall time in ms.
+/// The condition under which a put stores its rows. The `u64` is the wall-clock time of admission, in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum When {
-    /// Always.
+    /// All rows are stored unconditionally.
     Always,
-    /// Each row that is absent.
+    /// Each row is stored if it is absent.
     Absent(u64),
-    /// All of them, if the newest row of the first key is the expected one.
+    /// All rows are stored if the newest row of the first key is the expected one.
     Newest(u64, Expected),
 }
 
 /// The newest row that a key must have.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Expected {
-    /// It must have none.
+    /// The key must have no rows.
     Nothing,
-    /// A row with this time and this [`hash`] of its value.
+    /// The newest row must have this timestamp and this value [`hash`].
     Row {
-        /// The time.
+        /// The timestamp of the row.
         ts: u64,
-        /// The hash.
+        /// The hash of the row's value.
         hash: u64,
     },
 }
 
-/// The parts of a deletion, in order.
+/// An iterator over the items of a deletion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Deletes<'a> {
     cursor: Cursor<'a>,
     plain: bool,
-    /// When it was admitted, wall time in ms; 0: not known.
+    /// The wall-clock time of admission in milliseconds, or 0 if unknown.
     pub now: u64,
     /// Whether the rows are removed from all indexes.
     pub everywhere: bool,
 }
 
-/// One part of a deletion.
+/// One item of a deletion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Delete<'a> {
     /// The index.
     pub index: usize,
-    /// The rows.
+    /// The rows to delete.
     pub which: Which<'a>,
-    /// The index's time to live, as the leader knew it: expired rows are not found.
+    /// The index's TTL as the leader knew it. Expired rows are not matched.
     pub ttl: Retention,
 }
 
-/// The rows of an index that a deletion names.
+/// The rows of an index that a deletion selects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Which<'a> {
     /// All rows of a key.
     Key(&'a [u8]),
-    /// The rows in a range of time.
+    /// The rows in a time range.
     Times {
-        /// The key; `None`: all keys.
+        /// The key, or `None` for all keys.
         key: Option<&'a [u8]>,
-        /// The newest time; newer rows stay.
+        /// The newest timestamp to delete, inclusive.
         newest: u64,
-        /// Rows of this time and older ones stay; `None`: none stay.
+        /// The exclusive lower bound, or `None` for no lower bound.
         oldest: Option<u64>,
     },
-    /// The rows of a key and time with a certain value.
+    /// The rows with a given key, timestamp and value.
     Row {
         /// The key.
         key: &'a [u8],
-        /// The time; `None`: any.
+        /// The timestamp, or `None` for any.
         ts: Option<u64>,
         /// The [`hash`] of the value.
         hash: u64,
     },
-    /// None: the item only has the time to live of an index from which the others remove rows.
+    /// No rows. The item only records the TTL of an index from which other items remove rows.
     Nothing,
 }
 
@@ -402,7 +404,7 @@ impl<'a> Which<'a> {
     /// All rows of all keys.
     pub const ALL: Self = Self::Times { key: None, newest: u64::MAX, oldest: None };
 
-    /// The key, if it is about a single one.
+    /// Returns the key, if the selector is limited to one.
     #[must_use]
     pub fn key(&self) -> Option<&'a [u8]> {
         match self {
@@ -419,33 +421,33 @@ pub fn hash(value: &[u8]) -> u64 {
     murmur64(value, 0x0076_a1ce)
 }
 
-/// The dimensions of a row, in order.
+/// An iterator over the dimensions of a row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Dimensions<'a>(Cursor<'a>);
 
-/// A row.
+/// A row of a put.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Row<'a> {
-    /// Its keys in the indexes.
+    /// The row's keys in the indexes.
     pub dimensions: Dimensions<'a>,
-    /// Its value.
+    /// The encoded value.
     pub value: &'a [u8],
-    /// The place of the value's length in the body.
+    /// The byte offset of the value's length field within the body.
     pub place: usize,
     /// Whether the checksum of the value follows the length.
     pub summed: bool,
-    /// The time to live of its first dimension's index, if the row is stored on a condition.
+    /// The TTL of the first dimension's index, if the put is conditional or replaces rows.
     pub ttl: Option<Retention>,
 }
 
 /// The key of a row in one index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Dimension<'a> {
-    /// Which index.
+    /// The number of the index.
     pub index: usize,
-    /// Its time there.
+    /// The row's timestamp in this index.
     pub ts: u64,
-    /// Its key there.
+    /// The row's key in this index.
     pub key: &'a [u8],
 }
 
@@ -453,46 +455,46 @@ impl<'a> Entry<'a> {
     /// Parses a body.
     ///
     /// # Errors
-    /// The bytes are not an entry that this version knows.
+    /// Fails if the bytes are malformed or have a kind that this version does not know.
     pub fn parse(body: &'a [u8]) -> Result<Self, Malformed> {
         let mut cursor = Cursor { body, at: 0, left: 0 };
-        let cut = Malformed("shorter than it says");
-        let [kind] = cursor.array().ok_or(cut)?;
-        let session = cursor.u64().ok_or(cut)?;
-        let seq = cursor.u64().ok_or(cut)?;
-        cursor.left = cursor.u32().ok_or(cut)?;
+        let truncated = Malformed("shorter than it says");
+        let [kind] = cursor.array().ok_or(truncated)?;
+        let session = cursor.u64().ok_or(truncated)?;
+        let seq = cursor.u64().ok_or(truncated)?;
+        cursor.left = cursor.u32().ok_or(truncated)?;
         let plain = matches!(kind, PLAIN_PUT | PLAIN_DELETE);
         let content = match kind {
             PUT | PLAIN_PUT => Content::Rows(Rows::new(cursor, !plain, When::Always)),
             PUT_AT => {
-                cursor.u64().ok_or(cut)?;
+                cursor.u64().ok_or(truncated)?;
                 Content::Rows(Rows::new(cursor, true, When::Always))
             }
             PUT_IF_ABSENT => {
-                let now = cursor.u64().ok_or(cut)?;
+                let now = cursor.u64().ok_or(truncated)?;
                 Content::Rows(Rows::new(cursor, true, When::Absent(now)))
             }
             PUT_IF_NEWEST => {
-                let now = cursor.u64().ok_or(cut)?;
-                let [some] = cursor.array().ok_or(cut)?;
-                let (ts, hash) = (cursor.u64().ok_or(cut)?, cursor.u64().ok_or(cut)?);
+                let now = cursor.u64().ok_or(truncated)?;
+                let [some] = cursor.array().ok_or(truncated)?;
+                let (ts, hash) = (cursor.u64().ok_or(truncated)?, cursor.u64().ok_or(truncated)?);
                 let expected = match some {
                     0 => Expected::Nothing,
                     _ => Expected::Row { ts, hash },
                 };
                 Content::Rows(Rows::new(cursor, true, When::Newest(now, expected)))
             }
-            REPLACING => Content::Rows(replacing::parse(cursor).ok_or(cut)?),
+            REPLACING => Content::Rows(replacing::parse(cursor).ok_or(truncated)?),
             DELETE | PLAIN_DELETE => {
                 let (mut now, mut everywhere) = (0, false);
                 if !plain {
-                    now = cursor.u64().ok_or(cut)?;
-                    everywhere = cursor.array().ok_or(cut)? == [1];
+                    now = cursor.u64().ok_or(truncated)?;
+                    everywhere = cursor.array().ok_or(truncated)? == [1];
                 }
                 Content::Deletes(Deletes { cursor, plain, now, everywhere })
             }
             EXPIRY => {
-                let now = cursor.u64().ok_or(cut)?;
+                let now = cursor.u64().ok_or(truncated)?;
                 Content::Expiry(Expiry { cursor, now })
             }
             _ => return Err(Malformed("of a kind that this version does not know")),
@@ -522,7 +524,7 @@ impl<'a> Entry<'a> {
             }
         };
         if count != cursor.left {
-            return Err(cut);
+            return Err(truncated);
         }
         if indexes > limits::INDEXES {
             return Err(Malformed("of an index that no table can have"));
@@ -533,25 +535,25 @@ impl<'a> Entry<'a> {
         Ok(Self { session, seq, bytes: body.len(), indexes, content })
     }
 
-    /// The session of the request; 0: none.
+    /// Returns the session of the request, or 0 if it has none.
     #[must_use]
     pub fn session(&self) -> u64 {
         self.session
     }
 
-    /// The number of the request in its session.
+    /// Returns the sequence number of the request within its session.
     #[must_use]
     pub fn seq(&self) -> u64 {
         self.seq
     }
 
-    /// Its length in bytes.
+    /// Returns the length of the body.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// One more than the highest index that it names.
+    /// Returns one more than the highest index number that the entry refers to.
     #[must_use]
     pub fn indexes(&self) -> usize {
         self.indexes
@@ -569,7 +571,7 @@ impl<'a> Rows<'a> {
         Self { cursor, summed, when, terms: None }
     }
 
-    /// When the rows are stored.
+    /// Returns the condition under which the rows are stored.
     #[must_use]
     pub fn when(&self) -> When {
         self.when
@@ -654,7 +656,7 @@ impl<'a> Iterator for Deletes<'a> {
     }
 }
 
-/// The position in the body, and the number of items left.
+/// A read position in the body, with the number of remaining items.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Cursor<'a> {
     body: &'a [u8],
@@ -663,7 +665,7 @@ struct Cursor<'a> {
 }
 
 impl<'a> Cursor<'a> {
-    /// The cursor behind the next item, if the item is complete.
+    /// Returns a copy of the cursor for reading the next item, or `None` if no items remain.
     fn item(&self) -> Option<Self> {
         Some(Self { left: self.left.checked_sub(1)?, ..*self })
     }

@@ -1,11 +1,10 @@
-//! Loads a store from a snapshot or from saved indexes, and saves it.
+//! Loads a store from a snapshot or an index checkpoint, and writes it to either.
 //!
 //! **Invariants**
-//! * Loading reads indexes only. It checks everything that a checksum does not guarantee: keys or rows in the wrong
-//!   order are an error.
-//! * Saving writes all rows, also expired ones: these are removed by entries of the log, on every replica alike. It
-//!   writes each value once, next to those of its key in the
-//!   first index that names it. The places of one index ascend, so that a scan reads the file forward.
+//! * Loading reads only the indexes. It validates what a checksum cannot, such as the order of keys and rows.
+//! * A snapshot includes expired rows, because only log entries may remove them, identically on every replica. Each
+//!   value is written once, next to the other values of its key in the first index that refers to it. Value positions
+//!   therefore ascend within an index, and a scan reads the file sequentially.
 
 use std::io;
 use std::sync::Arc;
@@ -24,7 +23,7 @@ use crate::snapshot::Snapshot;
 use crate::snapshot::keys::{Keys, Section};
 use crate::snapshot::write::Writer;
 
-/// How many keys are written between two checks of `go_on`.
+/// The number of keys written between two checks for cancellation.
 const STRIDE: usize = 256;
 
 /// An index in the checkpoint that cannot be loaded.
@@ -40,7 +39,7 @@ impl Store {
     /// Loads the store from a snapshot.
     ///
     /// # Errors
-    /// Its indexes are not in order.
+    /// Fails if the snapshot's indexes are inconsistent.
     pub fn load(table: Arc<Table>, snapshot: Arc<Snapshot>) -> io::Result<Self> {
         let mut store = Self::new(table);
         let header = snapshot.header();
@@ -57,10 +56,10 @@ impl Store {
         Ok(store)
     }
 
-    /// Loads the store from saved indexes (see [`freeze`](Self::freeze)) and the snapshot of that time.
+    /// Loads the store from checkpointed indexes (see [`freeze`](Self::freeze)) and the snapshot that they refer to.
     ///
     /// # Errors
-    /// Its indexes are not in order.
+    /// Fails if the saved indexes are inconsistent.
     pub fn thaw(
         table: Arc<Table>,
         snapshot: Option<Arc<Snapshot>>,
@@ -77,7 +76,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Fills an index with the keys of a file.
+    /// Loads one index from the keys of a file.
     fn fill(
         &mut self,
         at: usize,
@@ -105,10 +104,10 @@ impl Store {
         Ok(())
     }
 
-    /// Writes the indexes as they are, with the present places of their rows.
+    /// Writes the indexes to a checkpoint, with the current positions of their values.
     ///
     /// # Errors
-    /// The disk refused.
+    /// Fails on an I/O error.
     pub fn freeze(&self, to: &mut checksummed_file::Writer) -> io::Result<Vec<Section>> {
         let section = |index: &Index| {
             let mut section = Section::begin(to);
@@ -120,11 +119,16 @@ impl Store {
         self.indexes.iter().map(section).collect()
     }
 
-    /// Writes the rows, as long as `go_on` allows it.
+    /// Writes all rows to a snapshot, unless `keep_going` returns `false` in the meantime.
     ///
     /// # Errors
-    /// The disk refused, a value cannot be read, or `go_on` ended it.
-    pub fn save(&self, log: &Log, to: &mut Writer, go_on: &dyn Fn() -> bool) -> io::Result<()> {
+    /// Fails on an I/O error, if a value cannot be read, or if the write is cancelled.
+    pub fn save(
+        &self,
+        log: &Log,
+        to: &mut Writer,
+        keep_going: &dyn Fn() -> bool,
+    ) -> io::Result<()> {
         let indexes: Vec<Vec<(&[u8], &List)>> = self
             .indexes
             .iter()
@@ -143,7 +147,7 @@ impl Store {
         let values = Values::new(log, self.snapshot.as_ref(), places());
         let mut moved = Moved::new(places());
         for (at, keys) in indexes.iter().flat_map(|keys| keys.iter().enumerate()) {
-            if at.is_multiple_of(STRIDE) && !go_on() {
+            if at.is_multiple_of(STRIDE) && !keep_going() {
                 return Err(io::ErrorKind::Interrupted.into());
             }
             let (_, list) = keys;
@@ -168,11 +172,11 @@ impl Store {
     }
 }
 
-/// The new places of values.
+/// Maps the old positions of values to their positions in the new snapshot.
 struct Moved {
-    /// The old places, ascending. Empty if no two rows have the same value: the new ones are in the order of use then.
+    /// The old positions, ascending. This is empty if no two rows share a value, in which case `to` is in write order.
     from: Vec<u64>,
-    /// The new places; 0: not written yet.
+    /// The new positions, with 0 for a value that has not been written yet.
     to: Vec<u64>,
 }
 
@@ -188,7 +192,7 @@ impl Moved {
         Self { to: vec![0; from.len()], from }
     }
 
-    /// Writes the value at a place, unless it was written before.
+    /// Writes the value at the old position `from`, unless it has been written already.
     fn value(&mut self, from: u64, write: impl FnOnce() -> io::Result<u64>) -> io::Result<()> {
         match self.from.binary_search(&from) {
             Ok(at) if self.to[at] != 0 => {}
@@ -198,12 +202,12 @@ impl Moved {
         Ok(())
     }
 
-    /// Returns the new places when the rows are read a second time.
+    /// Returns a function that maps old positions to new ones. It must be called for the rows in write order.
     fn walk(&self) -> impl FnMut(u64) -> u64 + '_ {
-        let mut met = self.to.iter();
+        let mut in_write_order = self.to.iter();
         move |from| {
             let at = self.from.binary_search(&from).ok();
-            at.map(|at| self.to[at]).or_else(|| met.next().copied()).unwrap_or_default()
+            at.map(|at| self.to[at]).or_else(|| in_write_order.next().copied()).unwrap_or_default()
         }
     }
 }

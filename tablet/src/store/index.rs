@@ -1,13 +1,14 @@
 //! One index of one partition: a hash table from keys to rows, which grows one bucket at a time.
 //!
-//! Extendible hashing (Fagin et al., *ACM TODS* 4(3), 1979): a directory over the first bits of the key's hash leads to
-//! buckets of at most `BUCKET` keys, and a full bucket is split in two. So no operation takes long: there is no rehash,
-//! expired rows are removed bucket by bucket, and keys can be read in the order of their hashes. That order is the same
-//! on every replica, and does not change when keys are added or removed. Only committed rows are here (R28), so nothing
-//! has to be taken back.
+//! The table uses extendible hashing (Fagin et al., *ACM TODS* 4(3), 1979). A directory indexed by the leading bits of
+//! the key's hash points to buckets of at most `BUCKET_CAPACITY` keys, and a full bucket is split in two. No operation
+//! takes long: there is no global rehash, and expired rows are removed bucket by bucket.
 //!
-//! **Invariants**: the directory has two to the power of `depth` entries, and the depth of a bucket says how many lead
-//! to it; every key is in the bucket of its hash; `tags` and `slots` of a bucket correspond.
+//! Keys can be iterated in hash order, which is the same on every replica and is stable under inserts and removals. The
+//! index holds only committed rows (R28), so it needs no rollback.
+//!
+//! **Invariants**: the directory has `2^depth` entries, of which `2^(depth - bucket.depth)` point to each bucket. Every
+//! key is in the bucket of its hash. A bucket's `tags` and `slots` are parallel arrays.
 
 use std::ops::RangeInclusive;
 
@@ -19,34 +20,34 @@ use super::list::{List, Point};
 use super::ttl;
 use crate::reaper;
 
-/// The most keys in a bucket.
+/// The maximum number of keys in a bucket.
 const BUCKET: usize = 128;
-/// The most bits of a hash that the directory uses. If more are equal the keys are chosen to collide, and stay in one
-/// bucket.
+/// The maximum number of hash bits that the directory uses. Keys that share more bits must have been chosen to collide,
+/// and stay in one oversized bucket.
 const DEPTH: u32 = 28;
-/// How many surplus rows a key may have before they are removed, so that this is not done row by row.
+/// The number of surplus rows that a key may accumulate, so that it is not trimmed on every insert.
 const SLACK: usize = 8;
-/// What has more bytes is freed in the background.
+/// Allocations above this size are freed in the background.
 const LARGE: usize = 1 << 20;
-/// The most rows of a key of which even a single expired one is removed.
+/// A list of up to this many rows is trimmed as soon as one row has expired.
 const SHORT: usize = 256;
-/// Differs from the seed that chooses the partition, which would leave some buckets empty. Part of the format of
-/// snapshots and cursors.
+/// The hash seed, which is part of the snapshot and cursor formats. It differs from the partitioning seed, which would
+/// leave some buckets empty.
 const SEED: u64 = 0x5e11_a5ed;
 
-/// A key; a short one needs no allocation.
+/// A key. Short keys are stored inline.
 type Key = SmallVec<[u8; 16]>;
 
-/// One index.
+/// A hash table from keys to their rows.
 #[derive(Debug, Default)]
 pub struct Index {
-    /// Empty until there is a key.
+    /// Maps hash prefixes to buckets. It is empty until the first insert.
     directory: Vec<u32>,
     depth: u32,
     buckets: Vec<Bucket>,
     keys: u64,
     rows: u64,
-    /// Bytes behind the buckets.
+    /// The heap bytes owned by the buckets.
     heap: usize,
 }
 
@@ -61,7 +62,7 @@ impl Drop for Index {
 #[derive(Debug, Default)]
 struct Bucket {
     depth: u32,
-    /// The last bits of each key's hash.
+    /// The low 32 bits of each key's hash.
     tags: Vec<u32>,
     slots: Vec<Slot>,
 }
@@ -72,7 +73,7 @@ struct Slot {
     list: List,
 }
 
-/// A row that will be added to an index.
+/// A row that is waiting for a batched insert.
 #[derive(Debug)]
 pub struct Gathered {
     hash: u64,
@@ -81,30 +82,30 @@ pub struct Gathered {
 }
 
 impl Gathered {
-    /// A row with its key.
+    /// Creates a pending row and hashes its key.
     #[must_use]
     pub fn new(key: &[u8], point: Point) -> Self {
         Self { hash: hash(key), key: Key::from_slice(key), point }
     }
 
-    /// The hash of its key, which is the order of keys.
+    /// Returns the hash of the row's key.
     #[must_use]
     pub fn hash(&self) -> u64 {
         self.hash
     }
 }
 
-/// The hash of a key, which is the order of keys.
+/// Returns the hash of a key, which defines the key order.
 fn hash(key: &[u8]) -> u64 {
     murmur64(key, SEED)
 }
 
-#[allow(clippy::cast_possible_truncation)] // that is what it is for
+#[allow(clippy::cast_possible_truncation)] // the truncation is intended
 fn tag(hash: u64) -> u32 {
     hash as u32
 }
 
-/// Makes room for one more item: grows by an eighth.
+/// Reserves capacity for one more item, growing by an eighth to limit unused memory.
 fn grow<T>(items: &mut Vec<T>) {
     if items.len() == items.capacity() {
         items.reserve_exact((items.len() / 8).max(2));
@@ -135,7 +136,7 @@ impl Bucket {
         None
     }
 
-    /// The bytes of its arrays.
+    /// Returns the heap size of the bucket's arrays.
     fn heap(&self) -> usize {
         self.tags.capacity() * size_of::<u32>() + self.slots.capacity() * size_of::<Slot>()
     }
@@ -150,7 +151,7 @@ impl Bucket {
     fn remove(&mut self, at: usize) -> Slot {
         self.tags.swap_remove(at);
         let slot = self.slots.swap_remove(at);
-        // Not done for each key that is removed.
+        // Shrink only at half capacity, to amortize the reallocation.
         if self.slots.len() < self.slots.capacity() / 2 {
             self.tags.shrink_to_fit();
             self.slots.shrink_to_fit();
@@ -158,7 +159,7 @@ impl Bucket {
         slot
     }
 
-    /// Its slots in the order of keys.
+    /// Returns the slots in key order, with their hashes.
     fn ordered(&self) -> Vec<(u64, &Slot)> {
         let mut slots: Vec<(u64, &Slot)> = self.slots.iter().map(|s| (hash(&s.key), s)).collect();
         slots.sort_unstable_by(|(a, x), (b, y)| a.cmp(b).then_with(|| x.key.cmp(&y.key)));
@@ -169,7 +170,7 @@ impl Bucket {
 impl Index {
     /// The directory entry of a hash.
     fn entry(&self, hash: u64) -> usize {
-        // Below two to the power of `DEPTH`.
+        // The result is below `2^MAX_DEPTH`, so the cast is lossless.
         hash.checked_shr(u64::BITS - self.depth).unwrap_or(0) as usize
     }
 
@@ -177,7 +178,8 @@ impl Index {
         self.directory.get(self.entry(hash)).and_then(|at| self.buckets.get(*at as usize))
     }
 
-    /// The bucket of a hash, to be changed; its arrays are no longer counted in `heap`.
+    /// Returns the bucket of a hash for modification. Its arrays are subtracted from `heap`, so the caller must add
+    /// them back.
     fn open(&mut self, hash: u64) -> Option<&mut Bucket> {
         let at = self.entry(hash);
         let at = *self.directory.get(at)?;
@@ -186,20 +188,20 @@ impl Index {
         Some(bucket)
     }
 
-    /// Adds a collected row.
+    /// Inserts a row of a batch.
     pub fn insert_gathered(&mut self, row: &Gathered) {
         self.insert_hashed(row.hash, &row.key, row.point);
     }
 
-    /// Adds a row. If its key then has many more than `most` rows, returns the hash of the key: its surplus should be
-    /// removed before the next periodic removal.
-    pub fn insert(&mut self, key: &[u8], point: Point, most: usize) -> Option<u64> {
+    /// Inserts a row. Returns the key's hash if the key now has clearly more than `row_limit` rows, and should be
+    /// trimmed before the next periodic sweep.
+    pub fn insert(&mut self, key: &[u8], point: Point, row_limit: usize) -> Option<u64> {
         let hash = hash(key);
         let rows = self.insert_hashed(hash, key, point);
-        (rows == most.saturating_add(most / 8 + SLACK)).then_some(hash)
+        (rows == row_limit.saturating_add(row_limit / 8 + SLACK)).then_some(hash)
     }
 
-    /// Returns the rows that the key then has.
+    /// Inserts a row and returns the key's new row count.
     fn insert_hashed(&mut self, hash: u64, key: &[u8], point: Point) -> usize {
         self.rows += 1;
         let Some(at) = self.bucket(hash).and_then(|b| b.find(tag(hash), key)) else {
@@ -214,7 +216,7 @@ impl Index {
         list.len()
     }
 
-    /// Adds a key with all its rows; it must not exist.
+    /// Adds a key with all its rows. The key must not exist yet.
     pub fn load(&mut self, key: &[u8], list: List) {
         self.rows += list.len() as u64;
         self.add(hash(key), Slot { key: Key::from_slice(key), list });
@@ -264,7 +266,7 @@ impl Index {
         }
         grow(&mut self.buckets);
         self.buckets.push(right);
-        // Of the directory entries with its prefix, the upper half leads to the new bucket.
+        // The upper half of the old bucket's directory entries now points to the new bucket.
         let span = 1usize << (self.depth - depth);
         let begin = ((hash >> (u64::BITS - depth)) as usize | 1) * span;
         self.directory[begin..begin + span].fill(new);
@@ -316,8 +318,8 @@ impl Index {
         kept
     }
 
-    /// The keys with their rows, in the order of keys, starting with `key` or where it would be; from the first on if
-    /// it is empty.
+    /// Iterates over the keys and their rows in key order, starting at `key` or its successor. An empty `key` starts at
+    /// the first key.
     pub fn from(&self, key: &[u8]) -> impl Iterator<Item = (&[u8], &List)> {
         let first = if key.is_empty() { 0 } else { hash(key) };
         let key = key.to_vec();
@@ -334,25 +336,25 @@ impl Index {
             .map(|(_, slot)| (slot.key.as_slice(), &slot.list))
     }
 
-    /// Whether the first of two keys comes before the second.
+    /// Returns whether `one` precedes `other` in key order.
     #[must_use]
     pub fn before(one: &[u8], other: &[u8]) -> bool {
         (hash(one), one) < (hash(other), other)
     }
 
-    /// The rows of all keys.
+    /// Returns the total number of rows.
     #[must_use]
     pub fn rows(&self) -> u64 {
         self.rows
     }
 
-    /// How many keys there are.
+    /// Returns the number of keys.
     #[must_use]
     pub fn keys(&self) -> u64 {
         self.keys
     }
 
-    /// The bytes that the index takes.
+    /// Returns the heap usage of the index in bytes.
     #[must_use]
     pub fn heap(&self) -> usize {
         self.heap
@@ -360,15 +362,15 @@ impl Index {
             + self.buckets.capacity() * size_of::<Bucket>()
     }
 
-    /// The bucket of a hash, and the last hash that leads to it.
+    /// Returns the bucket of a hash, and the highest hash that maps to it.
     fn covering(&self, hash: u64) -> Option<(usize, u64)> {
         let at = *self.directory.get(self.entry(hash))? as usize;
         let rest = u64::MAX.checked_shr(self.buckets.get(at)?.depth).unwrap_or(0);
         Some((at, hash | rest))
     }
 
-    /// Looks for expired rows in `count` buckets, from the one of the hash `from` on. Returns the hashes of the buckets
-    /// that have some, and the hash to go on with, or `None` at the end.
+    /// Scans `count` buckets for expired rows, starting at the hash `from`. Returns the hash range of the buckets that
+    /// have some, and the hash at which to continue, which is `None` at the end.
     #[must_use]
     pub fn expired(
         &self,
@@ -391,8 +393,8 @@ impl Index {
         (found, next)
     }
 
-    /// Removes expired rows of the keys with these hashes. This depends on nothing but the rows and the arguments.
-    /// Readers see no change, since they skip expired rows.
+    /// Removes the expired rows of the keys in a hash range. The result depends only on the rows and the arguments.
+    /// Readers see no change, because they skip expired rows.
     pub fn expire(&mut self, keys: &RangeInclusive<u64>, ttl: &Retention, now: u64) {
         let mut next = Some(*keys.start());
         while let Some((bucket, last)) =
@@ -412,7 +414,8 @@ impl Index {
     }
 }
 
-/// How many rows stay if the expired ones are removed; `None`: that is not worth a copy yet.
+/// Returns the number of rows that remain after removing the expired ones, or `None` if too few have expired to justify
+/// a copy.
 fn removable(list: &List, ttl: &Retention, now: u64) -> Option<usize> {
     let (live, len) = (ttl::live(list, ttl, now), list.len());
     let few = len > SHORT && live > 0 && len - live <= live / 8;
@@ -518,7 +521,7 @@ mod tests {
                         naive.retain(|_, points| !points.is_empty());
                     }
                     Do::Take(..) => {}
-                    // The removal may leave expired rows; the others must stay.
+                    // The sweep may leave expired rows, but must keep all others.
                     Do::Sweep(now) => {
                         sweep(&mut index, &ttl, now);
                         swept = true;

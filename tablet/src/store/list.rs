@@ -1,7 +1,8 @@
-//! The rows of one key: points (time, place), ordered by time, newest first, equal times newest insert first.
+//! The rows of one key, as points (timestamp and value position). They are ordered newest first, and for equal
+//! timestamps the latest insert comes first.
 //!
-//! The newest point is in the slot of the key itself, so a key with one row needs no allocation. Older ones are in a
-//! [`Tree`], which is a single array until there are many. Positions count from the newest row, which has 0.
+//! The newest point is stored inline, so a key with one row needs no allocation. Older points are in a [`Tree`], which
+//! is a single array until it grows large. List positions count from the newest row, which has position 0.
 //!
 //! **Invariant**: no point in the tree is newer than `newest`.
 
@@ -10,7 +11,7 @@ use std::ops::Range;
 use super::tree::Tree;
 pub use crate::snapshot::keys::Point;
 
-/// The rows of one key; at least one.
+/// The rows of one key. A list is never empty.
 #[derive(Debug)]
 pub struct List {
     newest: Point,
@@ -18,14 +19,14 @@ pub struct List {
 }
 
 impl List {
-    /// A key with one row.
+    /// Creates a list with one row.
     #[must_use]
     pub fn new(point: Point) -> Self {
         Self { newest: point, older: Tree::default() }
     }
 
-    /// A key with these rows, newest first, in arrays of the exact size; `None`: there are none, or they are not in
-    /// order.
+    /// Builds a list, without spare capacity, from rows ordered newest first. Returns `None` if `rows` is empty or out
+    /// of order.
     #[must_use]
     pub fn ordered(
         mut rows: impl DoubleEndedIterator<Item = Point> + ExactSizeIterator,
@@ -50,7 +51,7 @@ impl List {
         self.older.insert(older);
     }
 
-    /// How many rows there are.
+    /// Returns the number of rows.
     #[must_use]
     #[allow(clippy::len_without_is_empty)] // never empty
     pub fn len(&self) -> usize {
@@ -63,7 +64,7 @@ impl List {
         self.newest
     }
 
-    /// How many rows are newer than that, which is the position of the first that is not.
+    /// Returns the number of rows newer than `ts`, which is also the position of the first other row.
     #[must_use]
     pub fn newer_than(&self, ts: u64) -> usize {
         if self.newest.ts <= ts {
@@ -72,13 +73,13 @@ impl List {
         1 + self.older.len() - self.older.not_newer(ts)
     }
 
-    /// How many rows are not older than that.
+    /// Returns the number of rows with a timestamp of at least `ts`.
     #[must_use]
     pub fn not_older_than(&self, ts: u64) -> usize {
         ts.checked_sub(1).map_or(self.len(), |before| self.newer_than(before))
     }
 
-    /// The rows from a position on, newest first.
+    /// Iterates from `position` to the oldest row.
     pub fn from(&self, position: usize) -> impl Iterator<Item = Point> + '_ {
         let newest = (position == 0).then_some(self.newest);
         let skip = position.saturating_sub(1);
@@ -92,7 +93,7 @@ impl List {
         gone
     }
 
-    /// Removes the rows at these positions. If these are all rows, nothing is removed, and it returns `false`.
+    /// Removes the rows at these positions. If that would empty the list, it removes nothing and returns `false`.
     pub fn remove(&mut self, positions: Range<usize>) -> bool {
         let positions = positions.start..positions.end.min(self.len());
         if positions.len() == self.len() {
@@ -109,7 +110,7 @@ impl List {
         true
     }
 
-    /// The bytes on the heap.
+    /// Returns the heap usage in bytes.
     #[must_use]
     pub fn heap(&self) -> usize {
         self.older.heap()
@@ -122,7 +123,7 @@ mod tests {
 
     use super::*;
 
-    /// The definition: a stable sort by descending time, with the last insert first.
+    /// The reference model: a stable sort by descending timestamp, with the latest insert first.
     #[derive(Default)]
     struct Naive(Vec<Point>);
 
@@ -175,7 +176,7 @@ mod tests {
         fn long_lists_agree_with_the_definition(
             times in prop::collection::vec(0u64..500, 1..200), span in 1u64..4000, at in 0usize..4000, keep in 0usize..4000,
         ) {
-            // A long ascending sequence, then some at random places.
+            // Insert a long ascending sequence, followed by some random timestamps.
             let (mut list, mut naive) = inserted((0..3000).map(|i| i * span / 3000));
             for (place, ts) in (10_000..).zip(times) {
                 let point = Point { ts: ts * span / 400, place };

@@ -1,29 +1,30 @@
-//! What can be read of a replica: its indexes over the log.
+//! The readable state of a replica: in-memory indexes over its log and snapshot.
 //!
-//! The log stores the values, and the snapshot the older ones: an index entry is a time and the place of a value in one
-//! of them, from which the value is read.
+//! Values stay on disk: recent ones in the log, older ones in the snapshot. An index entry consists of a timestamp and
+//! the position of the value in one of these files.
 //!
 //! **Invariants**
-//! * Only committed entries are applied, in the order of their offsets. So readers need no filter, a truncation needs
-//!   no undo, and every replica has the same rows in the same order (R28).
-//! * Expired rows are skipped when rows are read; the periodic removal only frees memory. A changed time to live
-//!   applies at once. While expiry is off ([`Store::set_expires`]) rows neither expire nor are removed.
-//! * A deleted index keeps its place, but cannot be read. Its rows stay until an entry of the log removes them
-//!   ([`emptying`](Store::emptying)): deletions that used the index must find the same rows on every replica, and
-//!   whenever the log is read again. An added index is empty until it is filled.
-//! * A replica may learn of an added index after entries that name it have arrived. It does not apply these, nor any
-//!   behind them, until then ([`Applied::NotYet`]): rows that it left out would be missing for good.
-//! * A deletion removes what is stored under the keys of the indexes that it names, at its place in the log.
+//! * Only committed entries are applied, in offset order. Readers therefore need no visibility filter, a truncation
+//!   needs no undo, and all replicas have the same rows in the same order (R28).
+//! * Reads skip expired rows, so the periodic sweep only frees memory and a TTL change takes effect immediately. While
+//!   expiry is disabled ([`Store::set_expires`]), rows neither expire nor are removed.
+//! * A deleted index keeps its number but cannot be read. Its rows stay until a log entry removes them
+//!   ([`emptying`](Store::emptying)), because deletions that used the index must find the same rows on every replica
+//!   and on every replay. An added index is empty until it is backfilled.
+//! * Entries that refer to a new index may arrive before its definition. The replica applies neither these nor any
+//!   later entries until it has the definition ([`Applied::NotYet`]), because skipped rows would be lost permanently.
+//! * A deletion removes the rows that its keys match at its point in the log.
 //!
 //! **Modules**
-//! * Entries: [`entry`] is their format, [`check`] validates a write and creates its entry, `condition` decides when one applies, `delete` applies
-//!   deletions, `replace` removes rows that others take the place of, [`places`] finds entries in the log.
+//! * Entries: [`entry`] defines their format, [`check`] validates a write and encodes it, `condition` evaluates
+//!   conditional puts, `delete` applies deletions, `replace` removes replaced rows, and [`places`] locates entries in
+//!   the log.
 //! * Indexes: [`index`], [`list`] and [`tree`]; [`values`] reads the values.
 //! * Reads: [`query`] and [`traverse`].
-//! * Starts and snapshots: [`recover`] reads the log, [`checkpoint`] what a clean stop saved, [`image`] converts
-//!   snapshots, [`replay`] applies entries again, [`bulk`] many rows at a time.
+//! * Startup and snapshots: [`recover`] scans the log, [`checkpoint`] saves the indexes at a clean shutdown, [`image`]
+//!   converts to and from snapshots, [`replay`] reapplies entries, and [`bulk`] inserts rows in batches.
 //!
-//! The node calls it under its lock. Snapshots are made with a store of their own.
+//! The node calls the store under its lock. Snapshots are built from a separate store.
 
 pub mod aggregate;
 pub mod bulk;
@@ -74,37 +75,37 @@ pub struct ExpiryCursor {
     pub key_hash: u64,
 }
 
-/// What can be read of one replica.
+/// The indexes of one replica.
 #[derive(Debug)]
 pub struct Store {
     table: Arc<Table>,
-    /// The column with the time, for each index.
+    /// The timestamp column of each index.
     times: Vec<Option<usize>>,
     indexes: Vec<Index>,
-    /// The committed entries before those that were applied.
+    /// The snapshot with the entries that precede those applied from the log.
     snapshot: Option<Arc<Snapshot>>,
-    /// Bytes of the entries that were applied.
+    /// The size of the entries applied since the snapshot.
     grown: u64,
     /// Whether rows expire.
     expires: bool,
-    /// For each index, how many rows of a key do not expire.
+    /// For each index, the number of rows per key that its TTL retains.
     most: Vec<usize>,
-    /// Keys with a surplus that should be removed soon: index and hash.
+    /// The keys that exceed their row limit and should be trimmed soon, as `(index, key hash)`.
     crowded: Vec<(usize, u64)>,
-    /// Of the entry that is being applied in steps.
+    /// The progress of a partly applied entry.
     progress: EntryProgress,
 }
 
-/// What is done of an entry that is applied in steps.
+/// The progress of an entry that is applied in several steps.
 #[derive(Debug, Default)]
 struct EntryProgress {
-    /// Rows of a put, or parts of a deletion.
+    /// The number of finished rows of a put, or items of a deletion.
     parts: usize,
-    /// Whether one of these rows was stored.
+    /// Whether any of these rows was stored.
     stored: bool,
-    /// Of the next part, the last key that is done.
+    /// The last finished key of the current deletion item.
     key: Option<Vec<u8>>,
-    /// Of the next key, how many rows are done.
+    /// The number of finished rows of the current key.
     rows: usize,
 }
 
@@ -127,13 +128,13 @@ impl Store {
         store
     }
 
-    /// The table as this replica knows it.
+    /// Returns the table definition known to this replica.
     #[must_use]
     pub fn table(&self) -> &Arc<Table> {
         &self.table
     }
 
-    /// The table has changed: columns or indexes were added at the end, or an index was deleted.
+    /// Updates the table definition. Columns and indexes can only be appended, and a deleted index keeps its number.
     pub fn set_table(&mut self, table: Arc<Table>) {
         self.times =
             table.indexes.iter().map(|i| i.ts.as_ref().and_then(|ts| table.column(ts))).collect();
@@ -142,15 +143,15 @@ impl Store {
         self.limit();
     }
 
-    /// Learns from how many rows of a key on the surplus is removed soon, without waiting for the periodic removal.
+    /// Recomputes the row limits, above which a key is trimmed without waiting for the periodic sweep.
     fn limit(&mut self) {
-        let most = |ttl: &Ttl| match ttl.kind {
+        let row_limit = |ttl: &Ttl| match ttl.kind {
             TtlKind::Latest | TtlKind::AbsOrLat if ttl.lat != 0 && self.expires => {
                 usize::try_from(ttl.lat).unwrap_or(usize::MAX)
             }
             _ => usize::MAX,
         };
-        self.most = self.table.indexes.iter().map(|i| most(&i.ttl)).collect();
+        self.most = self.table.indexes.iter().map(|i| row_limit(&i.ttl)).collect();
     }
 
     /// Whether rows expire.
@@ -165,7 +166,7 @@ impl Store {
         self.limit();
     }
 
-    /// The table with the times to live by which an entry decides: none while expiry is off.
+    /// Returns the table definition whose TTLs go into new entries. It has no TTLs while expiry is disabled.
     fn decides(&self) -> Cow<'_, Table> {
         if self.expires {
             return Cow::Borrowed(&self.table);
@@ -175,10 +176,10 @@ impl Store {
         Cow::Owned(table)
     }
 
-    /// Checks a put, and returns its entry.
+    /// Validates a put and returns its encoded entry.
     ///
     /// # Errors
-    /// What is wrong with the request.
+    /// Fails if the request is invalid.
     pub fn put(
         &self,
         request: &pb::PutRequest,
@@ -191,10 +192,10 @@ impl Store {
         check::put(&self.decides(), &self.times, request, expected, format, now, timed)
     }
 
-    /// Checks a deletion, and returns its entry.
+    /// Validates a deletion and returns its encoded entry.
     ///
     /// # Errors
-    /// What is wrong with the request.
+    /// Fails if the request is invalid or an index is being backfilled.
     pub fn delete(
         &self,
         request: &pb::DeleteRequest,
@@ -202,14 +203,15 @@ impl Store {
         now: u64,
         level: Level,
     ) -> Result<Bytes, Refusal> {
-        // The index that is being filled could bring back what is deleted.
+        // A running backfill could bring back the deleted rows.
         if self.table.filling().is_some() {
             return Err(Code::IndexFilling.into());
         }
         check::delete(&self.decides(), request, format, now, level >= EXPIRY)
     }
 
-    /// The entry, admitted at wall time `now` (ms), that removes the rows of deleted indexes; `None`: they have none.
+    /// Returns an entry with the wall-clock time `now` (ms) that removes the rows of deleted indexes, or `None` if they
+    /// are all empty.
     #[must_use]
     pub fn emptying(&self, now: u64) -> Option<Bytes> {
         let indexes = self.indexes.iter().zip(&self.table.indexes);
@@ -224,7 +226,8 @@ impl Store {
     /// Applies the entry whose record is at `at` in the log.
     ///
     /// # Errors
-    /// The body is not an entry, or data that it depends on cannot be read: the replica cannot go on behind it.
+    /// Fails if the body is malformed or data that it depends on cannot be read. The replica cannot proceed past such
+    /// an entry.
     pub fn apply(&mut self, log: &Log, at: Position, body: &[u8]) -> Result<Applied, Unapplied> {
         loop {
             match self.apply_step(log, at, body)? {
@@ -234,10 +237,10 @@ impl Store {
         }
     }
 
-    /// Applies the next step of an entry. None takes long, no matter how many rows the entry concerns.
+    /// Applies the next step of an entry. Each step is short, however many rows the entry affects.
     ///
     /// # Errors
-    /// As [`apply`](Self::apply).
+    /// Fails for the same reasons as [`apply`](Self::apply).
     pub fn apply_step(
         &mut self,
         log: &Log,
@@ -248,14 +251,14 @@ impl Store {
         if self.knows(&entry) { self.apply_entry(log, at, &entry) } else { Ok(Applied::NotYet) }
     }
 
-    /// Whether only a part of an entry is applied so far.
+    /// Returns whether an entry is only partly applied.
     #[must_use]
     pub fn is_partly_applied(&self) -> bool {
         let EntryProgress { parts, key, rows, .. } = &self.progress;
         *parts > 0 || *rows > 0 || key.is_some()
     }
 
-    /// Whether this replica knows every index that an entry names.
+    /// Returns whether this replica knows every index that `entry` refers to.
     #[must_use]
     pub fn knows(&self, entry: &Entry<'_>) -> bool {
         entry.indexes() <= self.indexes.len()
@@ -271,7 +274,7 @@ impl Store {
         let applied = match entry.content() {
             Content::Rows(rows) => {
                 let EntryProgress { parts, stored, .. } = std::mem::take(&mut self.progress);
-                // Whether it is applied at all is decided once, before its first step.
+                // The condition is evaluated only once, before the first step.
                 if let When::Newest(now, expected) = rows.when()
                     && parts == 0
                     && !self.has_newest(log, rows, &expected, now)?
@@ -330,8 +333,8 @@ impl Store {
         Ok(applied)
     }
 
-    /// Looks for expired rows in a part of the replica: of which index, from which hash on. Returns a part from which rows
-    /// can be removed at wall time `now` (ms), and where to go on.
+    /// Scans a few buckets, starting at `cursor`, for rows that have expired at the wall-clock time `now` (ms). Returns
+    /// the key range that has such rows, if any, and the cursor at which to continue.
     #[must_use]
     pub fn expired(&self, cursor: ExpiryCursor, now: u64) -> (Option<Part>, Option<ExpiryCursor>) {
         let ExpiryCursor { index: at, key_hash: hash } = cursor;
@@ -348,7 +351,7 @@ impl Store {
         (part, Some(next.map_or(next_index, |key_hash| ExpiryCursor { index: at, key_hash })))
     }
 
-    /// The keys that have a surplus of rows since the last call.
+    /// Removes and returns the keys that have exceeded their row limit since the last call.
     pub fn crowded(&mut self) -> Vec<Part> {
         let crowded = std::mem::take(&mut self.crowded);
         let part = |(at, hash): (usize, u64)| {
@@ -358,58 +361,58 @@ impl Store {
         crowded.into_iter().filter(|_| self.expires).filter_map(part).collect()
     }
 
-    /// Removes the rows of a part that have expired at wall time `now` (ms).
+    /// Removes the rows in a key range that have expired at the wall-clock time `now` (ms).
     pub fn expire(&mut self, part: &Part, now: u64) {
         if let Some(index) = self.indexes.get_mut(usize::from(part.index)) {
             index.expire(&part.keys, &part.ttl, now);
         }
     }
 
-    /// The rows in the first index that is not deleted.
+    /// Returns the number of rows in the first index that is not deleted.
     #[must_use]
     pub fn records(&self) -> u64 {
         let first = self.table.first_index();
         first.and_then(|at| self.indexes.get(at)).map_or(0, Index::rows)
     }
 
-    /// The keys in that index.
+    /// Returns the number of keys in the first index that is not deleted.
     #[must_use]
     pub fn keys(&self) -> u64 {
         let first = self.table.first_index();
         first.and_then(|at| self.indexes.get(at)).map_or(0, Index::keys)
     }
 
-    /// The memory that the indexes take, bytes.
+    /// Returns the memory usage of the indexes in bytes.
     #[must_use]
     pub fn memory(&self) -> u64 {
         self.indexes.iter().map(|i| i.heap() as u64).sum()
     }
 
-    /// The snapshot below the entries that were applied.
+    /// Returns the snapshot on which the applied entries build.
     #[must_use]
     pub fn snapshot(&self) -> Option<&Arc<Snapshot>> {
         self.snapshot.as_ref()
     }
 
-    /// The last entry in the snapshot.
+    /// Returns the offset of the last entry in the snapshot.
     #[must_use]
     pub fn base(&self) -> Offset {
         self.snapshot.as_ref().map_or(Offset(0), |s| s.header().offset)
     }
 
-    /// Bytes of the entries that were applied since the snapshot.
+    /// Returns the size of the entries applied since the snapshot.
     #[must_use]
     pub fn grown(&self) -> u64 {
         self.grown
     }
 
-    /// Bytes of the snapshot, and of the applied entries since.
+    /// Returns the size of the snapshot plus the entries applied since.
     #[must_use]
     pub fn disk(&self) -> u64 {
         self.grown + self.snapshot.as_ref().map_or(0, |s| s.bytes())
     }
 
-    /// How many rows of a list, from the newest on, have not expired.
+    /// Returns the number of unexpired rows in a list. These are always the newest ones.
     fn live(&self, list: &List, ttl: Retention, now: u64) -> usize {
         if self.expires { ttl::live(list, &ttl, now) } else { list.len() }
     }
@@ -418,10 +421,10 @@ impl Store {
         self.expires && ttl.expired(ts, position, now)
     }
 
-    /// Whether an index can be read.
+    /// Checks that an index can be read.
     ///
     /// # Errors
-    /// There is none with that number, or it is being filled.
+    /// Fails if the index does not exist or is being backfilled.
     pub fn check_index(&self, index: u32) -> Result<(), Refusal> {
         self.index(index).map(drop)
     }
@@ -439,23 +442,23 @@ impl Store {
     }
 }
 
-/// The level from which on entries say what expires.
+/// The format level from which log entries determine which rows expire.
 pub const EXPIRY: Level = Level(2);
-/// The level from which on every entry says when it was admitted.
+/// The format level from which every entry records its admission time.
 pub const TIMED: Level = Level(2);
-/// The level from which on a put can have an id of its own.
+/// The format level from which a put can use a single-request session.
 pub const ONCE: Level = Level(2);
-/// The level from which on a put can have a condition on the newest row.
+/// The format level from which a put can be conditional on the newest row.
 pub const CONDITION: Level = Level(2);
-/// The most rows of a put that are applied in one step.
+/// The maximum number of rows of a put that are applied in one step.
 const ROWS: usize = 2048;
-/// The same, if they take the place of others.
+/// The maximum number of rows per step if they replace earlier rows.
 const REPLACED: usize = 256;
-/// The buckets that one step goes through for expired rows.
+/// The number of buckets that one step scans for expired rows.
 const AT_ONCE: usize = 32;
-/// The most keys with a surplus that are remembered; the periodic removal finds the others.
+/// The maximum number of overfull keys that are tracked. The periodic sweep finds the others.
 const CROWDED: usize = 1024;
-/// About how many bytes a row takes in a reply beside its value.
+/// The approximate size of a row in a reply, excluding its value.
 const ROW: usize = 16;
 
 #[cfg(test)]

@@ -1,63 +1,64 @@
-//! Finds older entries in the log by their offsets.
+//! A sparse index from a partition's offsets to positions in the log, like Kafka's offset index.
 //!
-//! It keeps marks, about one for 32 KiB of log. From there the log is read.
+//! The index keeps about one mark per 32 KiB of log. A lookup scans the log from the nearest mark.
 //!
 //! **Invariants** (R26, R27)
-//! * Marks ascend in offset and in place.
-//! * The entries from one mark's offset up to the next one's are found by reading the log from the mark's place: each
-//!   is the first with its offset there. Entries that a truncation made void are before the mark that the truncation
-//!   left, and their offsets are not below that mark's. So an old entry is never taken for the one that replaced it.
+//! * Marks ascend in both offset and position.
+//! * Each entry between two marks is the first record with its offset after the earlier mark's position. A truncation
+//!   adds a mark after the entries that it removed, whose offsets are not below that mark's. A removed entry is
+//!   therefore never mistaken for its replacement.
 
 use serde::{Deserialize, Serialize};
 use stela_common::log::{Kind, Log, Position, ReadError, RecordRef};
 use stela_types::ids::{Offset, PartitionKey};
 
-/// About how many bytes of log are between two marks.
+/// The approximate distance between two marks.
 const SPARSE: u64 = 32 << 10;
 
-/// Where the entries of one partition are.
+/// The sparse offset index of one partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Places(Vec<(Offset, Position)>);
 
-/// Why entries could not be read.
+/// The reason why entries could not be read from the log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Unreadable {
-    /// They are older than what is kept, or never existed.
+    /// The entry has been deleted from the log, or never existed.
     #[error("the log does not have entry {0} any more")]
     Gone(Offset),
-    /// The log ended, or was damaged, before the entry was found.
+    /// The log ended, or was corrupt, before the entry was found.
     #[error("entry {0} is not where it should be: the log is damaged")]
     Missing(Offset),
-    /// The log refused.
+    /// Reading the log failed.
     #[error(transparent)]
     Read(#[from] ReadError),
 }
 
 impl Places {
-    /// Records the place of the entry with that offset, which follows the last one.
+    /// Records the position of a newly appended entry.
     pub fn push(&mut self, offset: Offset, at: Position) {
         match self.0.last_mut() {
-            // The mark of a truncation was set before its first entry arrived. Records of other partitions between the
-            // two need not be read any more.
+            // A truncation sets its mark before the next entry arrives. Move the mark forward to skip the records of
+            // other partitions in between.
             Some((last, place)) if *last == offset => *place = (*place).max(at),
             Some((last, place)) if *last > offset || at.0.saturating_sub(place.0) < SPARSE => {}
             _ => self.0.push((offset, at)),
         }
     }
 
-    /// Entries above `to` are void; those that replace them are behind the record at `cut`.
-    pub fn truncate(&mut self, to: Offset, cut: Position) {
+    /// Removes the entries after `to`. Their replacements follow the truncation record at `truncated_at`.
+    pub fn truncate(&mut self, to: Offset, truncated_at: Position) {
         self.0.truncate(self.0.partition_point(|(offset, _)| *offset <= to));
-        self.0.push((to.next(), cut));
+        self.0.push((to.next(), truncated_at));
     }
 
-    /// The first entry that can be found.
+    /// Returns the first offset that can be found.
     #[must_use]
     pub fn first(&self) -> Option<Offset> {
         self.0.first().map(|(offset, _)| *offset)
     }
 
-    /// The log before `start` is deleted. `needed`, an entry at `start` or behind it, can still be found.
+    /// Drops the marks before `start`, after that part of the log has been deleted. `needed`, an entry at or after
+    /// `start`, remains findable.
     pub fn trim(&mut self, start: Position, needed: Option<(Offset, Position)>) {
         self.0.drain(..self.0.partition_point(|(_, place)| *place < start));
         if let Some(needed) = needed.filter(|(offset, _)| self.first().is_none_or(|f| f > *offset))
@@ -66,27 +67,27 @@ impl Places {
         }
     }
 
-    /// A place before which no entry from that one on is stored.
+    /// Returns a log position at or before the entries from `offset` on.
     #[must_use]
     pub fn before(&self, offset: Offset) -> Option<Position> {
         self.find(offset).map(|(place, _)| place)
     }
 
-    /// The mark at or before an offset, and the offset of the next mark.
+    /// Returns the position of the mark at or before `offset`, and the offset of the next mark.
     fn find(&self, offset: Offset) -> Option<(Position, Option<Offset>)> {
-        let behind = self.0.partition_point(|(o, _)| *o <= offset);
-        let (_, place) = self.0.get(behind.checked_sub(1)?)?;
-        Some((*place, self.0.get(behind).map(|(o, _)| *o)))
+        let next_mark = self.0.partition_point(|(o, _)| *o <= offset);
+        let (_, place) = self.0.get(next_mark.checked_sub(1)?)?;
+        Some((*place, self.0.get(next_mark).map(|(o, _)| *o)))
     }
 }
 
 /// Reads the entries `from..=to`: at least one, and then as many as fit into `budget` bytes.
 ///
 /// # Errors
-/// The log does not have them.
+/// Fails if the log no longer has the entries or cannot be read.
 pub fn read_entries(
     log: &Log,
-    places: &Places,
+    offset_index: &Places,
     key: PartitionKey,
     from: Offset,
     to: Offset,
@@ -95,7 +96,7 @@ pub fn read_entries(
     let mut found = Vec::new();
     let (mut next, mut bytes) = (from, 0);
     'marks: while next <= to {
-        let (place, until) = places.find(next).ok_or(Unreadable::Gone(next))?;
+        let (place, until) = offset_index.find(next).ok_or(Unreadable::Gone(next))?;
         let mut walk = log.walk(place);
         loop {
             let at = walk.position();

@@ -1,4 +1,5 @@
-//! Finds the rows of a read under the lock of their shard. Their values are read without it ([`FoundRows::read`]).
+//! Get, scan and count. Rows are located under the shard's lock, and their values are read after it is released
+//! ([`FoundRows::read`]).
 
 use bytes::Bytes;
 use stela_common::log::Log;
@@ -8,10 +9,10 @@ use super::list::{List, Point};
 use super::values::{Damaged, Values};
 use super::{ROW, Store};
 
-/// The most rows that are found under the lock at a time; a few more if they have the same time.
+/// The maximum number of rows located while the lock is held. A scan may exceed it to finish the rows of one timestamp.
 const AT_ONCE: usize = 16_384;
 
-/// How a time is compared with the one in the request.
+/// The comparison between a row's timestamp and the requested one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Match {
     /// Equal.
@@ -26,21 +27,21 @@ pub enum Match {
     Ge,
 }
 
-/// One row of a key.
+/// The parameters of a lookup of one row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Get {
-    /// Its time; 0: the newest row, whatever `kind` says.
+    /// The requested timestamp. 0 selects the newest row, regardless of `kind`.
     pub ts: u64,
-    /// The newest row whose time compares with `ts` in this way is returned.
+    /// The comparison with `ts`. The newest matching row is returned.
     pub kind: Match,
-    /// A second time, with which the row must also compare.
+    /// A lower bound that the row's timestamp must also satisfy.
     pub oldest: u64,
-    /// How it must: [`Match::Eq`], [`Match::Gt`] or [`Match::Ge`].
+    /// The comparison with `oldest`: [`Match::Eq`], [`Match::Gt`] or [`Match::Ge`].
     pub oldest_kind: Match,
 }
 
 impl Get {
-    /// The row with a time; 0: the newest row.
+    /// Selects the row with timestamp `ts`, or the newest row if `ts` is 0.
     #[must_use]
     pub fn at(ts: u64) -> Self {
         Self { ts, kind: Match::Eq, oldest: 0, oldest_kind: Match::Ge }
@@ -50,38 +51,39 @@ impl Get {
 /// A range of rows of one key, newest first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Range {
-    /// The newest time, inclusive; 0: no limit.
+    /// The newest timestamp, inclusive. 0 means no upper bound.
     pub newest: u64,
-    /// The oldest time, exclusive.
+    /// The oldest timestamp, exclusive.
     pub oldest: u64,
-    /// The most rows; 0: no limit.
+    /// The maximum number of rows. 0 means no limit.
     pub limit: u32,
-    /// The least rows, including some older than `oldest` if necessary.
+    /// The minimum number of rows, which may include rows older than `oldest`.
     pub at_least: u32,
-    /// How many rows with time `newest` are skipped.
+    /// The number of rows with timestamp `newest` to skip.
     pub skip: u32,
-    /// Of the rows with time `newest`, at most so many are not skipped: the oldest inserts.
+    /// The maximum number of rows with timestamp `newest` to return, counted from the earliest insert.
     pub left: Option<u32>,
-    /// Return the oldest rows, and those first. Then `oldest` is inclusive, and `skip` is about rows with that time.
+    /// Whether to return the oldest rows, in ascending order. `oldest` is then inclusive, and `skip` applies to rows
+    /// with that timestamp.
     pub oldest_first: bool,
-    /// Of rows with the same time, only the newest insert.
+    /// Whether to return only the latest insert for each timestamp.
     pub distinct: bool,
-    /// About how many bytes.
+    /// The approximate size limit of the result.
     pub bytes: usize,
 }
 
-/// The rows of a key that are counted.
+/// Selects the rows of a key to count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Filter {
-    /// The newest time; 0: all.
+    /// The newest timestamp. 0 means no upper bound.
     pub newest: u64,
-    /// [`Match::Eq`] counts as [`Match::Le`]; or [`Match::Lt`].
+    /// The comparison with `newest`: [`Match::Le`] or [`Match::Lt`]. [`Match::Eq`] is treated as [`Match::Le`].
     pub newest_kind: Match,
-    /// The oldest time; 0: all.
+    /// The oldest timestamp. 0 means no lower bound.
     pub oldest: u64,
-    /// [`Match::Gt`] or [`Match::Ge`].
+    /// The comparison with `oldest`: [`Match::Gt`] or [`Match::Ge`].
     pub oldest_kind: Match,
-    /// Rows with the same time count as one.
+    /// Whether rows with the same timestamp count once.
     pub distinct: bool,
 }
 
@@ -94,12 +96,12 @@ pub struct Scanned {
     pub finished: bool,
 }
 
-/// What is left of a range.
+/// The part of a range that a scan has not returned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Rest {
     /// Whether there are no more rows.
     pub finished: bool,
-    /// How many rows follow that have the time of the last one.
+    /// The number of remaining rows with the same timestamp as the last returned row.
     pub left: usize,
 }
 
@@ -107,7 +109,7 @@ pub struct Rest {
 #[derive(Debug)]
 pub struct FoundRows {
     points: Vec<Point>,
-    /// What is left behind all of them.
+    /// The remainder of the range after `points`.
     rest: Rest,
     oldest_first: bool,
     bytes: usize,
@@ -115,22 +117,22 @@ pub struct FoundRows {
 }
 
 impl FoundRows {
-    /// Reads the values, as many as fit. Rows with the same time are split only if they are much larger than a reply,
-    /// so a client that continues below the last time misses none.
+    /// Reads the values, up to the size limit. Rows with the same timestamp are split only if they far exceed that
+    /// limit, so a client that continues below the last timestamp misses none.
     ///
     /// # Errors
-    /// A value is damaged.
+    /// Fails if a value is corrupt.
     pub fn read(self) -> Result<Scanned, Damaged> {
         let mut rows = Vec::with_capacity(self.points.len());
         let rest = self.see(|ts, value| rows.push((ts, Bytes::copy_from_slice(value))))?;
         Ok(Scanned { rows, finished: rest.finished })
     }
 
-    /// Like [`read`](Self::read), but calls `row` with the time of each row and with its value where it is stored.
-    /// Returns what is left of the range.
+    /// Like [`read`](Self::read), but passes each timestamp and value to `row` without copying. Returns the remainder
+    /// of the range.
     ///
     /// # Errors
-    /// A value is damaged: then the rows before it are void, too.
+    /// Fails if a value is corrupt. The caller must then discard the rows that it has received.
     pub fn see(self, mut row: impl FnMut(u64, &[u8])) -> Result<Rest, Damaged> {
         self.see_while(|ts, value| {
             row(ts, value);
@@ -138,16 +140,18 @@ impl FoundRows {
         })
     }
 
-    /// Like [`see`](Self::see), as long as `row` returns that it wants more.
+    /// Like [`see`](Self::see), but stops when `row` returns `false`.
     ///
     /// # Errors
-    /// The same.
+    /// Fails if a value is corrupt.
     pub fn see_while(self, mut row: impl FnMut(u64, &[u8]) -> bool) -> Result<Rest, Damaged> {
         let (mut bytes, mut last, mut wanted) = (0, None, true);
         let mut values = self.values.reader();
         for (at, point) in self.points.iter().enumerate() {
-            let parted = last.is_some_and(|last| last != point.ts);
-            if !wanted || bytes > self.bytes && (parted || bytes > self.bytes.saturating_mul(4)) {
+            let is_new_timestamp = last.is_some_and(|last| last != point.ts);
+            if !wanted
+                || bytes > self.bytes && (is_new_timestamp || bytes > self.bytes.saturating_mul(4))
+            {
                 let same = self.points[at..].iter().take_while(|p| last == Some(p.ts)).count();
                 let to_end = at + same == self.points.len();
                 let left = same + if to_end && same > 0 { self.rest.left } else { 0 };
@@ -163,8 +167,8 @@ impl FoundRows {
         Ok(self.rest)
     }
 
-    /// Loads the values into the processor's cache, and returns about how many bytes they have. They are all over the
-    /// files, so reading one after the other would wait for the memory each time, and here it is asked for all at once.
+    /// Prefetches the values into the CPU cache, and returns their approximate size. They are scattered across the
+    /// files, so requesting them together avoids a serial cache miss for each one.
     #[must_use]
     pub fn fetch(&self) -> usize {
         let mut values = self.values.reader();
@@ -175,7 +179,7 @@ impl FoundRows {
         lens.sum::<usize>().min(self.bytes)
     }
 
-    /// Whether the oldest row is the first.
+    /// Returns whether the rows are in ascending order.
     #[must_use]
     pub fn oldest_first(&self) -> bool {
         self.oldest_first
@@ -194,7 +198,7 @@ impl FoundRows {
     }
 }
 
-/// Nothing is left.
+/// The remainder of a range that was returned completely.
 const WHOLE: Rest = Rest { finished: true, left: 0 };
 
 fn invalid(text: &str) -> Refusal {
@@ -204,14 +208,14 @@ fn invalid(text: &str) -> Refusal {
 const KIND: &str = "st/et sub key type is invalid";
 const ARGS: &str = "invalid args";
 
-/// The oldest of the `live` rows of a key in `[oldest, newest]`, and those first.
+/// Returns the oldest unexpired rows of a key in `[oldest, newest]`, in ascending order.
 fn oldest(list: &List, live: usize, range: &Range) -> Result<(Vec<Point>, Rest), Refusal> {
     if range.distinct || range.at_least != 0 {
         return Err(invalid(ARGS));
     }
     let from = if range.newest == 0 { 0 } else { list.newer_than(range.newest) };
     let to = list.not_older_than(range.oldest).min(live);
-    // Those that are skipped have the oldest time.
+    // `skip` only applies to rows with the oldest timestamp.
     let of_oldest = to.saturating_sub(list.newer_than(range.oldest));
     let to = to - of_oldest.min(range.skip as usize);
     let limit = if range.limit == 0 { AT_ONCE } else { AT_ONCE.min(range.limit as usize) };
@@ -225,7 +229,7 @@ impl Store {
     /// Finds one row of a key.
     ///
     /// # Errors
-    /// There is no such index or row, or the request is invalid.
+    /// Fails if the index or the row does not exist, or the request is invalid.
     pub fn find(
         &self,
         log: &Log,
@@ -272,10 +276,10 @@ impl Store {
         Ok(self.found(log, vec![point], WHOLE, usize::MAX))
     }
 
-    /// The rows of a key in `(oldest, newest]`, newest first.
+    /// Finds the rows of a key in `(oldest, newest]`, newest first.
     ///
     /// # Errors
-    /// There is no such index, or the request is invalid.
+    /// Fails if the index does not exist or the request is invalid.
     pub fn find_range(
         &self,
         log: &Log,
@@ -304,11 +308,11 @@ impl Store {
         let (limit, at_least) = (range.limit as usize, range.at_least as usize);
         let start = if range.newest == 0 { 0 } else { list.newer_than(range.newest) };
         let live = self.live(list, ttl, now);
-        let room = if limit == 0 { live } else { live.min(limit) }.min(AT_ONCE);
-        let (mut points, mut finished) = (Vec::with_capacity(room), true);
+        let capacity = if limit == 0 { live } else { live.min(limit) }.min(AT_ONCE);
+        let (mut points, mut finished) = (Vec::with_capacity(capacity), true);
         let (mut last, mut passed) = (None, start);
         let mut skip = match range.left {
-            // Rows may have come since then, before the others, and old ones may have gone.
+            // Since the previous page, rows may have been inserted at the front and removed at the back.
             Some(left) if range.newest != 0 => {
                 let same = list.not_older_than(range.newest) - start;
                 same.saturating_sub(left as usize).max(range.skip as usize)
@@ -317,15 +321,15 @@ impl Store {
         };
         for point in list.from(start).take(live.saturating_sub(start)) {
             if point.ts <= range.oldest && points.len() >= at_least {
-                // A client that wants rows of the time 0 asks for at least as many as its limit.
+                // A client that wants rows with timestamp 0 sets `at_least` to its limit.
                 finished = range.oldest != 0 || limit == 0 || at_least != limit;
                 break;
             }
-            let again = last == Some(point.ts);
-            if range.distinct && again {
+            let same_timestamp = last == Some(point.ts);
+            if range.distinct && same_timestamp {
                 continue;
             }
-            let full = points.len() >= AT_ONCE && (!again || points.len() >= AT_ONCE * 4);
+            let full = points.len() >= AT_ONCE && (!same_timestamp || points.len() >= AT_ONCE * 4);
             if (limit != 0 && points.len() >= limit) || full {
                 finished = false;
                 break;
@@ -348,10 +352,11 @@ impl Store {
         FoundRows { points, rest, oldest_first: false, bytes, values }
     }
 
-    /// Counts the rows of a key: without a filter all stored rows, with one those that match and have not expired.
+    /// Counts the rows of a key. Without a filter, expired rows are included. With one, only matching unexpired rows
+    /// count.
     ///
     /// # Errors
-    /// There is no such index, or the request is invalid.
+    /// Fails if the index does not exist or the request is invalid.
     pub fn count(
         &self,
         index: u32,

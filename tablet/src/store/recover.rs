@@ -1,10 +1,12 @@
-//! Reads the state of each partition from snapshots and log when a tablet starts.
+//! Recovers the state of each partition from its snapshots and the log when a tablet starts.
 //!
-//! The log is read once from front to back, and later records overrule earlier ones (R26). A snapshot says from where
-//! on records count; a truncation voids entries, an installed snapshot all entries before it, and a purge everything of
-//! a partition. A partition is damaged (R30) if entries are missing or recovery reports damage: it keeps the entries
-//! before the gap, and neither leads nor counts until it has been rebuilt. Missing entries do not matter if a later
-//! record makes them void, so the log can be deleted up to the first record that is in force.
+//! The log is scanned once from start to end, and later records override earlier ones (R26). A snapshot gives the
+//! position from which records must be replayed. A truncation invalidates the entries after its offset, an installed
+//! snapshot invalidates all earlier entries, and a purge invalidates the entire partition.
+//!
+//! A replica is corrupt if entries are missing or if log recovery reports corruption that affects it (R30). It keeps
+//! the entries before the gap, but can neither lead nor count towards a commit until it has been rebuilt. Missing
+//! entries do not matter if a later record invalidates them, so the log can be deleted up to the first live record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,57 +22,57 @@ use crate::snapshot::Snapshot;
 use crate::snapshot::files::FoundSnapshots;
 use stela_shard::dedup::Dedup;
 
-/// An entry that is in force.
+/// The location of a live log entry, which no later record has invalidated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Loading {
-    /// Its offset.
+    /// The offset of the entry.
     pub offset: Offset,
-    /// Its epoch.
+    /// The epoch of the entry.
     pub epoch: Epoch,
-    /// Its place.
+    /// The position of the entry's record in the log.
     pub at: Position,
 }
 
-/// The state of one partition, read from its snapshot and its log.
+/// The state of one partition, recovered from its snapshot and the log.
 #[derive(Clone, Debug, Default)]
 pub struct Loaded {
-    /// The snapshot, which has the earlier entries.
+    /// The snapshot, which contains the earlier entries.
     pub snapshot: Option<Arc<Snapshot>>,
-    /// Earlier records of the partition are dead (R26).
+    /// The position at which replay starts. Earlier records of the partition are obsolete (R26).
     pub replay_from: Position,
     /// Whether the record at `replay_from` is the `Installed` record of the snapshot.
     pub installed: bool,
-    /// The highest epoch that the replica acted in.
+    /// The highest epoch in which the replica has acted.
     pub epoch: Epoch,
-    /// Epochs of the entries, those in the snapshot included.
+    /// The epochs of all entries, including those in the snapshot.
     pub epochs: Epochs,
-    /// The last entry.
+    /// The offset of the last entry.
     pub last: Offset,
     /// A lower bound of the commit offset.
     pub commit: Offset,
-    /// Why the copy is not known to be whole (R30).
+    /// The reason why the replica may be corrupt or incomplete (R30), or `None` if it is intact.
     pub damage: Option<String>,
-    /// The request ids at the snapshot, or at the saved indexes (R32).
+    /// The request IDs for deduplication, as of the snapshot or the saved indexes (R32).
     pub dedup: Dedup,
-    /// The places of entries, including those in the snapshot that the log still has.
+    /// The log positions of the entries, including entries in the snapshot that are still in the log.
     pub places: Places,
-    /// The entries behind the snapshot.
+    /// The entries after the snapshot.
     pub entries: Vec<Loading>,
-    /// The saved indexes, which have the entries between the snapshot and `entries`.
+    /// The indexes saved at a clean shutdown, which cover the entries between the snapshot and `entries`.
     pub saved: Option<Saved>,
     /// Whether the partition was dropped.
     pub purged: bool,
-    /// Whether the log may delete its records.
+    /// Whether the partition's records may be deleted from the log.
     pub released: bool,
-    /// What is wrong with its snapshot; it does not matter if the log still has all entries.
+    /// The error of an unusable local snapshot. It is ignored if the log still has all entries.
     wrong: Option<String>,
-    /// Entries behind this one are missing, unless they are void.
+    /// The offset after which entries are missing. A later record that invalidates them clears the gap.
     gap: Option<Offset>,
-    /// The last entry in `places` that is before `replay_from`.
+    /// The offset of the last entry in `places` that precedes `replay_from`.
     dead: Option<Offset>,
 }
 
-/// Reads the log, on top of the snapshots that were found.
+/// Replays the log on top of the snapshots in `found`, and returns the state of each partition.
 #[must_use]
 pub fn replay(
     log: &Log,
@@ -86,7 +88,8 @@ pub fn replay(
         }
     }
     for key in recovery.ends.keys() {
-        // Entries that the log has deleted must be in a snapshot (promise 5).
+        // A partition may have no records left in the log. Its entries must then be in a snapshot, because missing data
+        // is never served as empty (promise 5 in the README).
         loaded.entry(*key).or_default();
     }
     for (key, partition) in &mut loaded {
@@ -96,7 +99,7 @@ pub fn replay(
         let end = Position(damage.at.0 + damage.bytes);
         for key in &damage.suspects {
             let partition = loaded.entry(*key).or_default();
-            // Damage before the end of its snapshot does not matter.
+            // Corruption is harmless if the snapshot covers that part of the log.
             if end > partition.replay_from {
                 partition.damaged("its entries in the log are damaged");
             }
@@ -106,7 +109,8 @@ pub fn replay(
 }
 
 impl Loaded {
-    /// The position from which the log is needed to load it again; `None`: the log is not needed.
+    /// Returns the position from which the log must be retained to recover this replica again, or `None` if the log is
+    /// not needed.
     #[must_use]
     pub fn needs(&self) -> Option<Position> {
         if self.released {
@@ -118,14 +122,15 @@ impl Loaded {
         self.entries.first().map(|first| first.at)
     }
 
-    /// Earlier records are not read when it is loaded again.
+    /// Returns the position at which the next recovery starts to replay. Earlier records are not needed.
     #[must_use]
     pub fn counts_from(&self) -> Position {
         let first = self.entries.first().filter(|_| !self.installed && self.saved.is_none());
         first.map_or(self.replay_from, |first| first.at)
     }
 
-    /// Its entries have been moved out of the log.
+    /// Releases the replica's part of the log after its entries have been moved to `lost+found`, and marks the replica
+    /// as corrupt.
     pub fn release(&mut self) {
         self.released = true;
         self.entries.clear();
@@ -137,11 +142,11 @@ impl Loaded {
     fn begin(found: &FoundSnapshots) -> Self {
         match (&found.local, &found.wrong) {
             (Some(snapshot), _) => Self::of(snapshot, snapshot.header().replay_from),
-            (None, wrong) => Self { wrong: wrong.clone(), ..Self::default() },
+            (None, error) => Self { wrong: error.clone(), ..Self::default() },
         }
     }
 
-    /// The state in a snapshot.
+    /// Returns the state that a snapshot records.
     fn of(snapshot: &Arc<Snapshot>, replay_from: Position) -> Self {
         let header = snapshot.header();
         Self {
@@ -157,8 +162,8 @@ impl Loaded {
         }
     }
 
-    fn damaged(&mut self, why: impl Into<String>) {
-        self.damage.get_or_insert_with(|| why.into());
+    fn damaged(&mut self, reason: impl Into<String>) {
+        self.damage.get_or_insert_with(|| reason.into());
     }
 
     fn base(&self) -> Offset {
@@ -185,14 +190,14 @@ impl Loaded {
             Kind::Purge if record.offset == Offset(0) || record.offset >= self.last => {
                 *self = Self { purged: true, ..Self::default() };
             }
-            // This version does not write it. The copy must not claim entries that it cannot read.
+            // This version never writes a partial purge. The replica must not claim entries that it cannot read.
             Kind::Purge => self.damaged("a part of it was purged by another version"),
             Kind::Installed => self.install(at, record, found.get(&record.partition)),
             Kind::Ends | Kind::Vote | Kind::Note => {}
         }
     }
 
-    /// Handles a record before `replay_from`: only the places of entries are recorded.
+    /// Handles a record before `replay_from`, for which only the positions of entries are recorded.
     fn pass(&mut self, at: Position, record: &Record<'_>) {
         match record.kind {
             Kind::Entry => {
@@ -213,7 +218,8 @@ impl Loaded {
         }
     }
 
-    /// The following records are in force. Earlier places are kept if they lead up to them.
+    /// Marks the transition from obsolete to live records. The positions of obsolete entries are kept only if they are
+    /// contiguous with the live ones.
     fn cross(&mut self) {
         if self.dead.take().is_some_and(|last| last != self.last) {
             self.places = Places::default();
@@ -235,13 +241,13 @@ impl Loaded {
         }
         self.places.push(record.offset, at);
         self.entries.push(Loading { offset: record.offset, epoch: record.epoch, at });
-        let known = Offset(record.offset.0.saturating_sub(u64::from(record.commit_lag)));
-        self.commit = self.commit.max(known);
+        let committed = Offset(record.offset.0.saturating_sub(u64::from(record.commit_lag)));
+        self.commit = self.commit.max(committed);
     }
 
     fn truncate(&mut self, to: Offset, at: Position) {
         if self.gap.is_some_and(|gap| to > gap) || to > self.last {
-            // The remaining entries are not here.
+            // Some of the entries that the truncation keeps are missing.
             self.gap.get_or_insert(self.last);
             return;
         }
@@ -259,7 +265,7 @@ impl Loaded {
         self.entries.truncate(self.entries.partition_point(|e| e.offset <= to));
     }
 
-    /// A leader's snapshot took effect here: earlier records are dead (R26).
+    /// Handles the installation of a leader's snapshot, which makes all earlier records obsolete (R26).
     fn install(&mut self, at: Position, record: &Record<'_>, found: Option<&FoundSnapshots>) {
         let epoch = self.epoch;
         let id = record.body.first_chunk().map(|id| u64::from_le_bytes(*id));
@@ -269,15 +275,15 @@ impl Loaded {
                 Self { installed: true, ..Self::of(snapshot, at) }
             }
             Some(Ok(_)) => Self::without("the snapshot that it got is another one"),
-            Some(Err(why)) => Self::without(&why.to_string()),
+            Some(Err(error)) => Self::without(&error.to_string()),
             None => Self::without("the snapshot that it got is not there any more"),
         };
-        // Its own epoch stays: those in which the other replica acted do not count.
+        // The replica keeps its own epoch. The epochs in which the sender of the snapshot acted do not count.
         self.epoch = epoch.max(record.epoch);
     }
 
-    fn without(why: &str) -> Self {
-        Self { damage: Some(why.to_owned()), ..Self::default() }
+    fn without(reason: &str) -> Self {
+        Self { damage: Some(reason.to_owned()), ..Self::default() }
     }
 
     fn finish(&mut self, end: Option<&End>) {
@@ -285,10 +291,10 @@ impl Loaded {
         if self.purged {
             return;
         }
-        let wrong = self.wrong.take();
+        let snapshot_error = self.wrong.take();
         if let Some(gap) = self.gap {
             let missing = || format!("the log does not have its entries behind {gap}");
-            self.damaged(wrong.clone().unwrap_or_else(missing));
+            self.damaged(snapshot_error.clone().unwrap_or_else(missing));
         }
         let (last, epoch) = (self.last, self.epochs.epoch_at(self.last));
         match end {
@@ -299,10 +305,10 @@ impl Loaded {
                         "it ends with entry {last} of epoch {epoch}, but had entry {} of epoch {}",
                         end.offset, end.epoch
                     );
-                    self.damaged(wrong.unwrap_or(missing));
+                    self.damaged(snapshot_error.unwrap_or(missing));
                 }
             }
-            None if self.snapshot.is_some() || wrong.is_some() => {
+            None if self.snapshot.is_some() || snapshot_error.is_some() => {
                 self.damaged("its log does not know of it");
             }
             None => {}

@@ -1,14 +1,16 @@
-//! Rows that take the place of earlier ones, in a table with `replace=time`.
+//! Removes the rows that a put replaces in a table with `replace=time`.
 //!
-//! A row is known by its key and its time in the first index, which is never deleted. All indexes of such a table take
-//! the time of a row from the same place, so it has the same time in each of them. A row has its entries in one partition
-//! ([`Table::check`](stela_types::schema::Table::check)). **Invariants**
-//! * The first index has one row for a key and a time. When another one comes, the entries of the earlier row are
-//!   removed from all indexes of the partition, in the same step, also where the new row has another key.
-//! * A row that comes without its key in the first index is stored only if the first index has it. So a row that is
-//!   brought late to an added index does not come back after it was replaced.
-//! * As for deletions, the entry has the wall time and the times to live that count: rows that have expired by them are
-//!   removed first.
+//! A row is identified by its key and timestamp in the first index, which is never deleted. All indexes of such a table
+//! use the same timestamp source, so a row has the same timestamp in each of them. All index entries of a row are in
+//! one partition ([`Table::check`](stela_types::schema::Table::check)).
+//!
+//! **Invariants**
+//! * The first index has at most one row per key and timestamp. When a new row arrives, the old row is removed from all
+//!   indexes of the partition in the same step, including indexes in which the new row has a different key.
+//! * A row that arrives without its key for the first index is stored only if the first index already contains it. A
+//!   late backfill of an added index therefore cannot resurrect a replaced row.
+//! * As with deletions, the log entry carries the wall-clock time and the TTLs to use. Rows that have expired according
+//!   to these are removed first.
 
 use bytes::Bytes;
 use stela_common::log::Log;
@@ -20,14 +22,14 @@ use super::delete::take;
 use super::entry::{Dimension, Row, Terms};
 use super::values::Damaged;
 
-/// The index by which rows are known.
+/// The index whose key and timestamp identify a row.
 const FIRST: usize = 0;
 
 impl Store {
-    /// Removes what a row takes the place of. Returns whether the row is to be stored.
+    /// Removes the rows that `row` replaces. Returns whether `row` should be stored.
     ///
     /// # Errors
-    /// A value cannot be read.
+    /// Fails if a value cannot be read.
     pub(super) fn make_place(
         &mut self,
         log: &Log,
@@ -40,7 +42,7 @@ impl Store {
             return Ok(true);
         }
         if self.table.has_schema() && self.indexes.len() > 1 {
-            // An index that the leader did not know yet has no rows.
+            // An index that the leader did not know when it wrote the entry has no rows.
             let mut ttls: Vec<Retention> = terms.ttls().collect();
             ttls.resize(self.indexes.len(), Retention::default());
             self.delete_elsewhere(log, FIRST, &earlier, &ttls, terms.now)?;
@@ -49,32 +51,32 @@ impl Store {
         Ok(true)
     }
 
-    /// The same for a row that comes without its key in the first index. It takes the place of itself at most.
+    /// Handles a row that arrives without its key for the first index. Such a row can replace only a copy of itself.
     fn make_place_beside(&mut self, log: &Log, row: &Row<'_>) -> Result<bool, Damaged> {
-        let Some(known_by) = self.known_by(row.value) else { return Ok(true) };
+        let Some(identity_key) = self.known_by(row.value) else { return Ok(true) };
         let Some(any) = row.dimensions.clone().next() else { return Ok(false) };
-        let first = Dimension { index: FIRST, ts: any.ts, key: &known_by };
+        let first = Dimension { index: FIRST, ts: any.ts, key: &identity_key };
         if !self.has(log, &first, row.value)? {
             return Ok(false);
         }
-        for there in row.dimensions {
-            for point in self.at(&there) {
+        for dimension in row.dimensions {
+            for point in self.at(&dimension) {
                 if self.see(log, point, |value| value == row.value)? {
-                    take(&mut self.indexes[there.index], there.key, point);
+                    take(&mut self.indexes[dimension.index], dimension.key, point);
                 }
             }
         }
         Ok(true)
     }
 
-    /// The key of a row in the first index; `None`: the bytes are not a row.
+    /// Returns the key of a row in the first index, or `None` if `value` is not a valid row.
     fn known_by(&self, value: &[u8]) -> Option<Bytes> {
         let values = row::decode(&self.table.columns, value).ok()?;
         Some(self.table.key(self.table.indexes.get(FIRST)?, &values))
     }
 }
 
-/// The key and time by which a row is known, if it comes with them.
+/// Returns the key and timestamp that identify a row, if the put includes them.
 fn first<'a>(row: &Row<'a>) -> Option<Dimension<'a>> {
     row.dimensions.clone().find(|dimension| dimension.index == FIRST)
 }

@@ -1,4 +1,5 @@
-//! Applies committed entries from the log again, to a store for a snapshot, or after entries were taken back.
+//! Reapplies committed entries from the log, to build a store for a snapshot or to rebuild one after entries were
+//! rolled back.
 
 use stela_common::log::{self, Log};
 use stela_types::ids::{Offset, PartitionKey};
@@ -9,10 +10,10 @@ use super::{Applied, Store};
 use stela_shard::dedup::Dedup;
 use stela_shard::replica::Unapplied;
 
-/// The bytes that are read at a time.
+/// The number of bytes that are read from the log at a time.
 const BUDGET: usize = 1 << 20;
 
-/// The reason why committed entries cannot be applied again.
+/// The reason why committed entries cannot be reapplied.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplayError {
     /// The entries cannot be read from the log.
@@ -49,7 +50,7 @@ pub enum ReplayError {
         cause: Unapplied,
     },
     /// An entry refers to an index that the table definition does not have.
-    #[error("entry {offset}: the table does not have its index")]
+    #[error("entry {offset}: it refers to an index that is not in the table definition")]
     UnknownIndex {
         /// The offset of the entry.
         offset: Offset,
@@ -59,30 +60,30 @@ pub enum ReplayError {
 /// The entries of one partition in the log.
 #[derive(Clone, Copy)]
 pub struct Source<'a> {
-    /// The log that has them.
+    /// The log that contains the entries.
     pub log: &'a Log,
-    /// Their places.
+    /// The positions of the entries.
     pub places: &'a Places,
     /// The partition.
     pub key: PartitionKey,
 }
 
 impl Source<'_> {
-    /// Applies the entries `from..=to` and their request ids, as long as `go_on` allows it, and verifies their
-    /// checksums. Returns the last one that was applied.
+    /// Verifies and applies the entries `from..=to`, and records their request IDs in `dedup`. Stops early if
+    /// `should_continue` returns false. Returns the offset of the last applied entry.
     ///
     /// # Errors
-    /// One cannot be read, or names an index that the table of the store does not have.
+    /// Fails if an entry cannot be read or applied, or refers to an index that the store's table does not have.
     pub fn replay(
         self,
         from: Offset,
         to: Offset,
         store: &mut Store,
         mut dedup: Option<&mut Dedup>,
-        go_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
     ) -> Result<Offset, ReplayError> {
         let mut next = from;
-        while next <= to && go_on() {
+        while next <= to && should_continue() {
             let records = places::read_entries(self.log, self.places, self.key, next, to, BUDGET)?;
             for record in records {
                 let offset = next;

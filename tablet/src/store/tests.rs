@@ -27,12 +27,12 @@ use stela_shard::dedup::{Dedup, Verdict};
 
 const KEY: PartitionKey = PartitionKey { tid: TableId(7), pid: stela_types::ids::PartitionId(1) };
 
-/// A table without a schema, with one index.
+/// Returns a schemaless table with one index.
 pub(crate) fn plain() -> Table {
     Table { tid: TableId(7), db: "db".into(), created_index: 3, ..Table::new("t", 2, 1) }
 }
 
-/// A table with two indexes, the second of which takes its time from a column.
+/// Returns a table with two indexes, the second of which has a timestamp column.
 pub(crate) fn with_times() -> Table {
     let column = |name: &str, kind, not_null| Column { name: name.into(), kind, not_null };
     let index = |name: &str, ts: Option<&str>| schema::Index {
@@ -63,7 +63,7 @@ pub(crate) fn an_empty_log() -> (Log, tempfile::TempDir) {
     (open(dir.path()).0, dir)
 }
 
-/// A log, and the entries of one partition that are in force, by the definition.
+/// A log, and a model of the live entries of one partition in it.
 struct Scene {
     log: Log,
     dir: tempfile::TempDir,
@@ -120,7 +120,7 @@ impl Scene {
         replay(&self.log, &Recovery::default(), &BTreeMap::new()).remove(&KEY).unwrap_or_default()
     }
 
-    /// Loads the store as a start does.
+    /// Loads the store in the same way as at startup.
     fn ready(&self) -> Ready {
         let mut loaded = self.loaded();
         let pending = vec![Pending::new(KEY, Arc::new(plain()), &mut loaded)];
@@ -139,7 +139,7 @@ impl Scene {
     }
 }
 
-/// Reads in two steps, as the service does.
+/// Test helpers that find the rows and then read their values, as the service does.
 impl Store {
     pub(crate) fn scan(
         &self,
@@ -176,12 +176,12 @@ impl Store {
         self.find_page(log, index, pages, now).map(|found| found.read().unwrap())
     }
 
-    /// The stored rows of a key.
+    /// Counts the stored rows of a key, including expired ones.
     pub(crate) fn stored(&self, index: u32, key: &[u8]) -> Result<u64, Refusal> {
         self.count(index, key, None, 0)
     }
 
-    /// The rows of a key that have not expired.
+    /// Counts the rows of a key that have not expired.
     fn visible(&self, index: u32, key: &[u8], now: u64) -> Result<u64, Refusal> {
         let all = Filter {
             newest: 0,
@@ -194,7 +194,7 @@ impl Store {
     }
 }
 
-/// Removes all expired rows, as the periodic removal does.
+/// Removes all expired rows, as the periodic sweep does.
 pub(crate) fn remove_expired(store: &mut Store, now: u64) {
     let mut from = Some(super::ExpiryCursor::default());
     while let Some(at) = from {
@@ -268,7 +268,11 @@ fn a_scan_cut_by_size_goes_on_below_its_last_time() {
     loop {
         let range = Range { newest: st, bytes: 2000, ..Range::default() };
         let found = store.scan(&scene.log, 0, b"k", range, 0).unwrap();
-        assert!(found.rows.len() <= 24, "about what was asked for: {}", found.rows.len());
+        assert!(
+            found.rows.len() <= 24,
+            "the page must be close to the requested size: {}",
+            found.rows.len()
+        );
         seen += found.rows.len();
         if found.finished {
             break;
@@ -437,11 +441,11 @@ fn the_log_is_the_same_after_a_restart() {
     );
     assert_eq!((after.dedup, after.damage), (before.dedup, None));
     let store = scene.store(plain());
-    // 493 is the last that is 3 modulo 7.
+    // 493 is the largest timestamp that is 3 modulo 7.
     assert_eq!(scan(&store, &log, "k3", 0, 0, 1), (vec![(493, "v".repeat(100))], false));
 }
 
-/// Makes a snapshot of a store, and loads a store from it.
+/// Writes a snapshot of a store, and loads a new store from it.
 fn through_a_snapshot(scene: &Scene, store: &Store) -> (tempfile::TempDir, Store) {
     through(Format::Summed, scene, store)
 }
@@ -497,7 +501,7 @@ fn a_value_stands_once_in_a_snapshot_whatever_number_of_keys_name_it() {
     assert_eq!(loaded.records(), 3);
 }
 
-/// The entry by which a leader removes what has expired in the first index.
+/// Returns the entry with which a leader removes the expired rows of the first index.
 fn expiry(ttl: Ttl, now: u64) -> Bytes {
     let mut writer = entry::Writer::expiry(now);
     writer.expired(&Part { index: 0, keys: 0..=u64::MAX, ttl: ttl.into() });
@@ -514,24 +518,24 @@ fn expired_rows_are_removed_by_the_log_alone_and_alike_everywhere() {
         scene.put(1, 0, &format!("k{minute}"), minute * 60_000, "v");
     }
     scene.entry(1, 0, expiry(absolute, 10 * 60_000));
-    // A row that is older than those that were removed stays: it was put later.
+    // This row is older than the removed ones, but stays because it is written after the expiry entry.
     scene.put(1, 0, "k", 30_000, "late");
-    let of = |scene: &Scene, ttl: Ttl| {
+    let store_with_ttl = |scene: &Scene, ttl: Ttl| {
         let mut table = plain();
         table.indexes[0].ttl = ttl;
         scene.store(table)
     };
     let rows = |store: &Store| (store.stored(0, b"k"), store.stored(0, b"k10"), store.records());
-    // Whatever time to live a replica knows, and also behind a snapshot.
+    // The result is the same for any TTL in the replica's table definition, and after loading a snapshot.
     for ttl in [Ttl::default(), absolute, latest] {
-        let store = of(&scene, ttl);
+        let store = store_with_ttl(&scene, ttl);
         assert_eq!(rows(&store), (Ok(4), Ok(1), 7), "{ttl:?}");
         let (_dir, loaded) = through_a_snapshot(&scene, &store);
         assert_eq!(rows(&loaded), (Ok(4), Ok(1), 7), "{ttl:?}");
     }
     scene.entry(1, 0, expiry(latest, 0));
     for ttl in [Ttl::default(), absolute, latest] {
-        assert_eq!(rows(&of(&scene, ttl)), (Ok(2), Ok(1), 5), "{ttl:?}");
+        assert_eq!(rows(&store_with_ttl(&scene, ttl)), (Ok(2), Ok(1), 5), "{ttl:?}");
     }
 }
 
@@ -558,8 +562,8 @@ fn a_snapshot_is_given_up_when_the_tablet_stops() {
     let store = scene.store(plain());
     let path = scene.dir.path().join("a");
     let mut writer = Writer::create(&Disk::real(), &path, Format::Summed).unwrap();
-    let given_up = store.save(&scene.log, &mut writer, &|| false).unwrap_err();
-    assert_eq!(given_up.kind(), std::io::ErrorKind::Interrupted);
+    let error = store.save(&scene.log, &mut writer, &|| false).unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::Interrupted);
 }
 
 #[derive(Clone, Debug)]
@@ -580,7 +584,7 @@ fn history() -> impl Strategy<Value = Vec<Do>> {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
-    /// R26, R27: entries are found by offset, and an entry that a truncation made void is never found.
+    /// Entries are found by offset, and a truncated entry is never returned (R26, R27).
     #[test]
     fn entries_are_found_by_their_offset(steps in history(), asked in prop::collection::vec((1u64..40, 1u64..40, 1usize..9000), 8)) {
         let mut scene = Scene::new();
@@ -609,7 +613,8 @@ proptest! {
                 prop_assert!(matches!(found, Err(Unreadable::Missing(_) | Unreadable::Gone(_))));
                 continue;
             }
-            // If more is requested than exists, all that exists is returned, unless the budget ends before.
+            // If more entries are requested than exist, all existing ones are returned unless the byte budget runs out
+            // first.
             let Ok(found) = found else {
                 prop_assert!(to > last);
                 continue;
@@ -624,7 +629,7 @@ proptest! {
         }
     }
 
-    /// The rows are those that a simple reading of the log gives, in any order of times.
+    /// The store matches a naive model of the log, for timestamps in any order.
     #[test]
     fn rows_are_what_the_log_says(rows in prop::collection::vec((0u8..4, 0u64..6, any::<u8>(), 0u8..12), 1..80)) {
         let mut scene = Scene::new();
@@ -643,7 +648,7 @@ proptest! {
         }
         let store = scene.store(plain());
         let (_dir, loaded) = through_a_snapshot(&scene, &store);
-        // Also after a snapshot of a loaded store and of later entries.
+        // The rows also survive a second snapshot, which is taken from the loaded store.
         let (_dir, again) = through_a_snapshot(&scene, &loaded);
         let (_dir, plain) = through(Format::Plain, &scene, &again);
         for key in ["k0", "k1", "k2", "k3"] {
@@ -657,13 +662,13 @@ proptest! {
     }
 }
 
-/// Reads all rows of the first index in pages of `limit`, and calls `meanwhile` between two pages.
+/// Reads all rows of the first index in pages of `limit` rows, and calls `between_pages` after each page but the last.
 fn pages(
     store: &mut Store,
     log: &Log,
     limit: usize,
     now: u64,
-    mut meanwhile: impl FnMut(&mut Store),
+    mut between_pages: impl FnMut(&mut Store),
 ) -> Vec<(String, u64, String)> {
     let text = |b: &Bytes| String::from_utf8_lossy(b).into_owned();
     let (mut rows, mut cursor) = (Vec::new(), Bytes::new());
@@ -674,7 +679,7 @@ fn pages(
         rows.extend(page.rows.iter().map(|row| (text(&row.key), row.ts, text(&row.value))));
         let Some(next) = page.next else { return rows };
         cursor = next;
-        meanwhile(store);
+        between_pages(store);
     }
 }
 
@@ -735,7 +740,7 @@ fn a_page_is_bounded_and_shows_nothing_that_has_expired() {
     let mut store = scene.store(table);
     let now = 10 * 60_000;
     assert_eq!(pages(&mut store, &scene.log, 1, now, |_| {}).len(), 3);
-    // With expiry off, every read shows all rows, and none is removed.
+    // While expiry is disabled, reads return all rows and none is removed.
     store.set_expires(false);
     remove_expired(&mut store, now);
     assert_eq!(pages(&mut store, &scene.log, 4, now, |_| {}).len(), 10);
@@ -776,31 +781,31 @@ fn a_deleted_index_is_emptied_by_an_entry_and_keeps_its_place() {
     let memory = store.memory();
     table.indexes[0].deleted = true;
     store.set_table(Arc::new(table.clone()));
-    let look = |store: &Store| (store.stored(0, b"a"), store.stored(1, b"b"));
+    let row_counts = |store: &Store| (store.stored(0, b"a"), store.stored(1, b"b"));
     let gone = Err(Code::IndexNotFound.into());
-    // The index cannot be read. Entries that name it are still applied to it: other replicas may not know of the
-    // deletion yet.
+    // The index cannot be read. Entries that refer to it are still applied to it, because other replicas may not know
+    // of the deletion yet.
     let at = scene.entry(1, 0, two(2));
     store.apply(&scene.log, at, &two(2)).unwrap();
-    assert_eq!((look(&store), store.records()), ((gone.clone(), Ok(2)), 2));
+    assert_eq!((row_counts(&store), store.records()), ((gone.clone(), Ok(2)), 2));
     assert!(store.memory() >= memory);
     let emptying = store.emptying(0).unwrap();
     let at = scene.entry(1, 0, emptying.clone());
     store.apply(&scene.log, at, &emptying).unwrap();
-    assert!(store.memory() < memory, "its memory is given back");
-    assert_eq!((look(&store), store.emptying(0)), ((gone.clone(), Ok(2)), None));
+    assert!(store.memory() < memory, "the memory of the index must be freed");
+    assert_eq!((row_counts(&store), store.emptying(0)), ((gone.clone(), Ok(2)), None));
     let (_dir, mut loaded) = through_a_snapshot(&scene, &store);
-    assert_eq!((look(&loaded), loaded.emptying(0)), ((gone, Ok(2)), None));
+    assert_eq!((row_counts(&loaded), loaded.emptying(0)), ((gone, Ok(2)), None));
 
-    // An index and a column that are added.
+    // Add an index and a column.
     let index = schema::Index { name: "third".into(), deleted: false, ..table.indexes[0].clone() };
     table.indexes.push(index);
     table.columns.push(Column { name: "c".into(), kind: ColumnType::Int, not_null: false });
     loaded.set_table(Arc::new(table));
-    assert_eq!((look(&loaded).1, loaded.stored(2, b"a")), (Ok(2), Ok(0)));
+    assert_eq!((row_counts(&loaded).1, loaded.stored(2, b"a")), (Ok(2), Ok(0)));
 }
 
-/// A replica that did not know of an index yet left out the rows that arrived before.
+/// Regression test: a replica skipped the rows that arrived before it knew the definition of their index.
 #[test]
 fn an_entry_waits_until_the_replica_is_told_of_its_index() {
     let mut scene = Scene::new();
@@ -822,7 +827,7 @@ fn an_entry_waits_until_the_replica_is_told_of_its_index() {
         assert_eq!(store.apply(&scene.log, at, &body(entry)), Ok(Applied::NotYet));
     }
     assert_eq!((store.records(), store.grown()), (0, 0));
-    // A start stops before such an entry, too, and the entries behind it are not lost.
+    // Loading at startup also stops before such an entry, and keeps the entries after it.
     let mut ready = scene.ready();
     assert_eq!((ready.applied, ready.tail.len(), ready.wrong), (Offset(1), 3, None));
     assert_eq!(ready.store.stored(0, b"a"), Ok(1));
@@ -830,18 +835,21 @@ fn an_entry_waits_until_the_replica_is_told_of_its_index() {
     assert_eq!(ready.store.apply(&scene.log, at, &body(1)), Ok(Applied::Done));
     assert_eq!(ready.store.stored(1, b"b"), Ok(1));
 
-    let (_dir, told) = through_a_snapshot(&scene, &ready.store);
-    let snapshot = told.snapshot().unwrap().clone();
-    assert!(Store::load(Arc::new(plain()), snapshot).is_err(), "a snapshot is not read in part");
+    let (_dir, reloaded) = through_a_snapshot(&scene, &ready.store);
+    let snapshot = reloaded.snapshot().unwrap().clone();
+    assert!(
+        Store::load(Arc::new(plain()), snapshot).is_err(),
+        "a snapshot must not be loaded partially"
+    );
 }
 
-/// Rows that were filled into an added index stayed there when another index was used to delete them: only rows of one
-/// put have the same place in all indexes.
+/// Regression test: backfilled rows stayed in an added index when they were deleted through another index. A row has
+/// the same value position in all indexes only if a single put wrote it.
 #[test]
 fn a_row_that_was_brought_into_an_index_goes_with_the_others() {
     let named = |column: &str| schema::Index::new(column, &[column]);
     let by_time = |column: &str| schema::Index { ts: Some("t".into()), ..named(column) };
-    // The second index was added. Both that one and the first are tested with and without a ts column.
+    // The second index is the added one. Each index is tested with and without a timestamp column.
     for (first, added) in [
         (by_time("a"), by_time("b")),
         (by_time("a"), named("b")),
@@ -868,7 +876,7 @@ fn a_row_that_was_brought_into_an_index_goes_with_the_others() {
                 let text = |s: &str| Value::Varchar(s.into());
                 row::encode(&table.columns, &[text("a"), Value::BigInt(t), text(b)]).unwrap()
             };
-            // Three rows of one key, each put and then filled in; one of them has another key in the added index.
+            // Put three rows with the same key, and backfill each. One of them has a different key in the added index.
             for (t, b) in [(5i64, "b"), (6, "b"), (7, "c")] {
                 let time = if request_time { 100 + t } else { t };
                 put(0, "a", time.unsigned_abs(), &value(b, t));
@@ -886,8 +894,8 @@ fn a_row_that_was_brought_into_an_index_goes_with_the_others() {
     }
 }
 
-/// After an index had been deleted, reading the log again did not repeat the deletions by that index: the rows came
-/// back in the others.
+/// Regression test: after an index was deleted, replay skipped the deletions that had used it, so the rows reappeared
+/// in the other indexes.
 #[test]
 fn what_was_deleted_by_an_index_that_is_deleted_later_does_not_come_back() {
     let mut table = with_times();
@@ -910,11 +918,11 @@ fn what_was_deleted_by_an_index_that_is_deleted_later_does_not_come_back() {
     let mut store = Store::load(Arc::new(table), snapshot).unwrap();
     assert_eq!(store.stored(0, b"a"), Ok(1));
     store.apply(&scene.log, at, &deletion).unwrap();
-    assert_eq!(store.stored(0, b"a"), Ok(0), "behind a snapshot");
+    assert_eq!(store.stored(0, b"a"), Ok(0), "after a snapshot");
 }
 
-/// Rows that are added many at a time, with deletions and puts of absent rows between them, give the same as one by
-/// one.
+/// Batched inserts, interleaved with deletions and put-if-absent entries, give the same result as applying the entries
+/// one by one.
 #[test]
 fn many_rows_at_a_time_are_the_same_as_one_after_the_other() {
     use rand::rngs::StdRng;

@@ -1,12 +1,13 @@
 //! Reads all rows of one index, page by page.
 //!
-//! Keys are in the order of [`Index::from`](super::index::Index::from), and the rows of a key newest first. This order
-//! is the same on every replica, and does not change when rows are added or removed. So a client that reads all pages
-//! gets each row that existed throughout exactly once, even if the leader changes meanwhile.
+//! Keys are returned in the order of [`Index::from`](super::index::Index::from), and the rows of each key newest first.
+//! This order is the same on every replica, and does not change when rows are added or removed. A client that reads all
+//! pages therefore gets each row that existed throughout exactly once, even if the leader changes between pages.
 //!
-//! A cursor names the next row: `version u8 | time u64 | left u32 | key`, little endian. `left` is the number of rows
-//! of that key and time that are still to come, including this one: newer inserts with the same time come before older
-//! ones, and do not change that number. Cursors come from clients, and are validated.
+//! A cursor identifies the next row, and is encoded as `version u8 | time u64 | left u32 | key` in little endian.
+//! `left` is the number of remaining rows with that key and timestamp, including the next row. Later inserts with the
+//! same timestamp sort before the existing rows, so they do not change this number. Cursors come from clients and are
+//! validated.
 
 use bytes::Bytes;
 use stela_common::log::Log;
@@ -17,30 +18,30 @@ use super::list::{List, Point};
 use super::values::{Damaged, Values};
 use super::{ROW, Store};
 
-/// The most rows in a page.
+/// The maximum number of rows in a page.
 pub const ROWS: usize = 1000;
-/// The most keys that are examined for a page: all rows of many keys may have expired.
+/// The maximum number of keys examined for one page. It bounds the work when many keys have only expired rows.
 pub(super) const VISITS: usize = 16_384;
-/// About how many bytes a page has.
+/// The approximate maximum size of a page.
 const BYTES: usize = 1 << 20;
-/// The first byte of a cursor; those of earlier versions begin with another one.
+/// The first byte of a cursor. Cursors of earlier versions start with a different byte.
 const VERSION: u8 = 0x82;
 const HEAD: usize = 1 + 8 + 4;
-/// Stands for the newest row of a key.
+/// The cursor position that denotes the newest row of a key.
 const NEWEST: (u64, u32) = (u64::MAX, u32::MAX);
 
-/// The rows to read.
+/// The parameters of a request for one page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Pages<'a> {
-    /// The most rows in the page; 0: as many as fit.
+    /// The maximum number of rows in the page, or 0 for as many as fit.
     pub limit: usize,
-    /// Where the page begins; empty: at the first row.
+    /// The cursor at which the page starts. An empty cursor starts at the first row.
     pub cursor: &'a [u8],
-    /// Skips the remaining rows of the cursor's key.
+    /// Whether to skip the remaining rows of the cursor's key.
     pub skip_key: bool,
-    /// Of rows with the same key and time, only the newest insert.
+    /// Whether to return only the latest insert among rows with the same key and timestamp.
     pub distinct: bool,
-    /// Only the newest row of each key.
+    /// Whether to return only the newest row of each key.
     pub newest: bool,
 }
 
@@ -60,34 +61,34 @@ pub struct PageRow {
 pub struct Page {
     /// The rows, in index order.
     pub rows: Vec<PageRow>,
-    /// The cursor of the next page; `None`: this is the last one.
+    /// The cursor of the next page, or `None` if this is the last page.
     pub next: Option<Bytes>,
 }
 
-/// Rows whose values must still be read.
+/// The rows of a page whose values have not been read yet.
 #[derive(Debug)]
 pub struct FoundPage {
     rows: Vec<(Bytes, Point)>,
-    /// The next row after them.
+    /// The cursor of the first row after `rows`.
     next: Option<Cursor>,
     values: Values,
 }
 
-/// The place where a page begins.
+/// The position at which a page starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Cursor {
     pub(super) key: Bytes,
-    /// The time, and the number of rows with it that are left.
+    /// The timestamp of the next row, and the number of remaining rows with that timestamp.
     at: (u64, u32),
 }
 
 impl Cursor {
-    /// The first row of a key.
+    /// Returns the cursor of the first row of a key.
     pub(super) fn first(key: &[u8]) -> Self {
         Self { key: Bytes::copy_from_slice(key), at: NEWEST }
     }
 
-    /// The place that a client names; empty: the first row of all.
+    /// Parses a cursor from a client. An empty cursor denotes the first row of the index.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, Malformed> {
         if bytes.is_empty() {
             return Ok(Self::first(&[]));
@@ -109,20 +110,22 @@ impl Cursor {
         bytes.into()
     }
 
-    /// The cursor for the row with this position and time in a list.
+    /// Returns the cursor of the row at `position` in `list`, whose timestamp is `ts`.
     pub(super) fn of(key: &Bytes, list: &List, position: usize, ts: u64) -> Self {
         let same = list.not_older_than(ts).saturating_sub(position);
         Self { key: key.clone(), at: (ts, u32::try_from(same).unwrap_or(u32::MAX)) }
     }
 
-    /// The cursor for rows of a key that were found and not used: so many with this time, and those from `next` on.
+    /// Returns a cursor that resumes at rows which were found but not returned. `found` of these rows have this key and
+    /// timestamp, and `next` is the cursor after all found rows.
     pub(super) fn before(key: &Bytes, (ts, found): (u64, usize), next: Option<&Self>) -> Self {
-        let behind = next.filter(|next| next.key == *key && next.at.0 == ts).map_or(0, |n| n.at.1);
+        let after_next =
+            next.filter(|next| next.key == *key && next.at.0 == ts).map_or(0, |n| n.at.1);
         let found = u32::try_from(found).unwrap_or(u32::MAX);
-        Self { key: key.clone(), at: (ts, found.saturating_add(behind)) }
+        Self { key: key.clone(), at: (ts, found.saturating_add(after_next)) }
     }
 
-    /// The position at which the page begins in the list of its key.
+    /// Returns the position in the key's list at which the page starts.
     pub(super) fn position(&self, list: &List) -> usize {
         let (ts, left) = self.at;
         let newer = list.newer_than(ts);
@@ -131,24 +134,24 @@ impl Cursor {
 }
 
 impl Store {
-    /// Finds the rows of a page. It may be empty although there is a next one.
+    /// Finds the rows of a page. A page can be empty even if more pages follow.
     ///
     /// # Errors
-    /// There is no such index, or the cursor is invalid.
+    /// Fails if the index does not exist or the cursor is invalid.
     pub fn find_page(
         &self,
         log: &Log,
         index: u32,
-        pages: Pages<'_>,
+        request: Pages<'_>,
         now: u64,
     ) -> Result<FoundPage, Refusal> {
         let (index, ttl) = self.index(index)?;
-        let begin = Cursor::parse(pages.cursor)?;
-        let limit = if (1..=ROWS).contains(&pages.limit) { pages.limit } else { ROWS };
+        let cursor = Cursor::parse(request.cursor)?;
+        let limit = if (1..=ROWS).contains(&request.limit) { request.limit } else { ROWS };
         let (mut rows, mut next) = (Vec::new(), None);
-        for (visit, (key, list)) in index.from(&begin.key).enumerate() {
-            let first = *key == *begin.key;
-            if first && pages.skip_key {
+        for (visit, (key, list)) in index.from(&cursor.key).enumerate() {
+            let first = *key == *cursor.key;
+            if first && request.skip_key {
                 continue;
             }
             let key = Bytes::copy_from_slice(key);
@@ -157,7 +160,7 @@ impl Store {
                 break;
             }
             let live = self.live(list, ttl, now);
-            if pages.newest {
+            if request.newest {
                 if live > 0 && rows.len() >= limit {
                     next = Some(Cursor::first(&key));
                     break;
@@ -165,12 +168,12 @@ impl Store {
                 rows.extend((live > 0).then(|| (key, list.newest())));
                 continue;
             }
-            let start = if first { begin.position(list) } else { 0 };
-            // These rows were in an earlier page.
+            let start = if first { cursor.position(list) } else { 0 };
+            // The rows before `start` were in an earlier page.
             let mut last = (start > 0).then(|| list.from(start - 1).next()).flatten();
             for (position, point) in (start..live).zip(list.from(start)) {
-                let again = last.replace(point).is_some_and(|last| last.ts == point.ts);
-                if pages.distinct && again {
+                let is_duplicate = last.replace(point).is_some_and(|last| last.ts == point.ts);
+                if request.distinct && is_duplicate {
                     continue;
                 }
                 if rows.len() >= limit {
@@ -189,18 +192,18 @@ impl Store {
 }
 
 impl FoundPage {
-    /// Reads the values, as many as fit, but at least one.
+    /// Reads as many values as fit in a page, but at least one.
     ///
     /// # Errors
-    /// A value is damaged.
+    /// Fails if a value is corrupt.
     pub fn read(mut self) -> Result<Page, Damaged> {
         let mut page = Page::default();
         let mut bytes = 0;
         for (at, (key, point)) in self.rows.iter().enumerate() {
             if bytes >= BYTES {
                 let same = |(k, p): &&(Bytes, Point)| k == key && p.ts == point.ts;
-                let here = self.rows[at..].iter().take_while(same).count();
-                self.next = Some(Cursor::before(key, (point.ts, here), self.next.as_ref()));
+                let unread = self.rows[at..].iter().take_while(same).count();
+                self.next = Some(Cursor::before(key, (point.ts, unread), self.next.as_ref()));
                 break;
             }
             let value = self.values.value(*point)?;
@@ -211,13 +214,13 @@ impl FoundPage {
         Ok(page)
     }
 
-    /// The number of rows to read.
+    /// Returns the number of rows to read.
     #[must_use]
     pub fn len(&self) -> usize {
         self.rows.len()
     }
 
-    /// Whether there is nothing to read.
+    /// Returns whether there are no rows to read.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
@@ -237,7 +240,8 @@ mod tests {
         let point = |ts| Point { ts, place: 0 };
         let rows = [9, 7, 7, 7, 1].map(point);
         let mut list = List::ordered(rows.into_iter()).unwrap();
-        // The second of three rows with time 7: two are left, however many are inserted before them.
+        // The cursor is at the second of three rows with timestamp 7. Two rows remain, however many are inserted before
+        // them.
         let bytes = Cursor::of(&Bytes::from_static(b"key"), &list, 2, 7).bytes();
         let cursor = Cursor::parse(&bytes).unwrap();
         assert_eq!((&cursor.key[..], cursor.at), (&b"key"[..], (7, 2)));
@@ -245,7 +249,7 @@ mod tests {
         list.insert(point(7));
         list.insert(point(8));
         assert_eq!(cursor.position(&list), 4);
-        // Older ones have expired.
+        // The older rows expire.
         list.keep(3);
         assert_eq!(cursor.position(&list), 2);
         assert_eq!(Cursor::first(&[]).position(&list), 0);

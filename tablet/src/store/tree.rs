@@ -1,22 +1,24 @@
-//! Points in ascending order, equal times in the order of insertion: a counted B+ tree that begins as a single array.
+//! A counted B+ tree of row pointers (points), which starts as a single array. Points are sorted by ascending
+//! timestamp, and equal timestamps by insertion order.
 //!
-//! It serves keys with many rows: an insertion moves at most one leaf. Finding the point with a given rank, or how many
-//! points are not newer than a time, takes O(log n). The oldest points are removed leaf by leaf. A full leaf at the end
-//! stays full, as new points are mostly the newest.
+//! The tree is designed for keys with many rows: an insertion shifts the points of at most one leaf. Finding the point
+//! with a given rank, or counting the points up to a timestamp, takes O(log n). The oldest points are removed leaf by
+//! leaf. Appending to a full leaf starts a new leaf instead of splitting it in half, because new points are usually the
+//! newest.
 //!
-//! **Invariants**: only the root may be empty; a leaf has at most `LEAF` points, a node at most `FAN` children; a
-//! child's `first` is not newer than any of its points and not older than any of the child before. The depth of leaves
-//! may differ after a removal.
+//! **Invariants**: Only the root may be empty. A leaf has at most `LEAF_CAPACITY` points, and a node at most
+//! `MAX_CHILDREN` children. A child's `min_ts` is not newer than any of its own points, and not older than any point of
+//! the previous child. Leaves may be at different depths after a removal.
 //!
-//! Source: the order-statistic tree, e.g. Cormen et al., *Introduction to Algorithms*, ch. 14, on a B+ tree.
+//! This is an order-statistic tree (Cormen et al., *Introduction to Algorithms*, ch. 14) built on a B+ tree.
 
 use std::ops::Range;
 
 use super::list::Point;
 
-/// The most points in a leaf.
+/// The maximum number of points in a leaf.
 const LEAF: usize = 512;
-/// The most children of a node.
+/// The maximum number of children of a node.
 const FAN: usize = 64;
 
 /// A tree of points.
@@ -28,7 +30,7 @@ pub enum Tree {
     Node(Box<Node>),
 }
 
-/// An shard node.
+/// An internal node of the tree.
 #[derive(Debug)]
 pub struct Node {
     len: usize,
@@ -38,7 +40,7 @@ pub struct Node {
 
 #[derive(Debug)]
 struct Child {
-    /// A time that is not newer than any point in it.
+    /// A lower bound of the timestamps in the subtree.
     first: u64,
     tree: Tree,
 }
@@ -49,16 +51,16 @@ impl Default for Tree {
     }
 }
 
-/// Makes room for one more point: grows by a quarter.
+/// Reserves space for one more point. A full leaf array grows by a quarter.
 fn grow(points: &mut Vec<Point>) {
     if points.len() == points.capacity() {
         points.reserve_exact((points.len() / 4).max(2).min(LEAF - points.len()));
     }
 }
 
-/// The place for a point with that time: behind all that are not newer.
+/// Returns the index at which to insert a point with timestamp `ts`, which is after all points that are not newer.
 fn slot(points: &[Point], ts: u64) -> usize {
-    // New points are mostly the newest.
+    // New points are usually the newest.
     match points.last() {
         Some(last) if last.ts > ts => points.partition_point(|p| p.ts <= ts),
         _ => points.len(),
@@ -66,7 +68,7 @@ fn slot(points: &[Point], ts: u64) -> usize {
 }
 
 impl Tree {
-    /// A tree of ordered points, in arrays of the exact size.
+    /// Builds a tree from sorted points, without spare capacity.
     #[must_use]
     pub fn new(mut points: Vec<Point>) -> Self {
         if points.len() <= LEAF {
@@ -77,8 +79,8 @@ impl Tree {
         while level.len() > 1 {
             let mut rest = level.into_iter();
             level = std::iter::from_fn(|| {
-                let some: Vec<Self> = rest.by_ref().take(FAN).collect();
-                (!some.is_empty()).then(|| Self::over(some))
+                let children: Vec<Self> = rest.by_ref().take(FAN).collect();
+                (!children.is_empty()).then(|| Self::over(children))
             })
             .collect();
         }
@@ -99,7 +101,7 @@ impl Tree {
         }
     }
 
-    /// How many points there are.
+    /// Returns the number of points.
     #[must_use]
     pub fn len(&self) -> usize {
         match self {
@@ -108,13 +110,13 @@ impl Tree {
         }
     }
 
-    /// Whether there are no points.
+    /// Returns whether the tree has no points.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The bytes on the heap.
+    /// Returns the heap memory that the tree uses, in bytes.
     #[must_use]
     pub fn heap(&self) -> usize {
         match self {
@@ -123,7 +125,7 @@ impl Tree {
         }
     }
 
-    /// Adds a point, behind all that are not newer.
+    /// Inserts a point after all points that are not newer.
     pub fn insert(&mut self, point: Point) {
         if let Some(right) = self.put(point) {
             let left = std::mem::take(self);
@@ -131,7 +133,7 @@ impl Tree {
         }
     }
 
-    /// Adds a point. Returns the points behind it if the leaf or node is full, as a new tree.
+    /// Inserts a point. If the leaf or node overflows, splits it and returns the new right sibling.
     fn put(&mut self, point: Point) -> Option<Self> {
         let points = match self {
             Self::Leaf(points) => points,
@@ -146,15 +148,15 @@ impl Tree {
         if at == LEAF {
             return Some(Self::Leaf(vec![point]));
         }
-        let mut back = points.split_off(LEAF / 2);
+        let mut right = points.split_off(LEAF / 2);
         points.shrink_to_fit();
-        let (half, at) = if at <= LEAF / 2 { (points, at) } else { (&mut back, at - LEAF / 2) };
+        let (half, at) = if at <= LEAF / 2 { (points, at) } else { (&mut right, at - LEAF / 2) };
         grow(half);
         half.insert(at, point);
-        Some(Self::Leaf(back))
+        Some(Self::Leaf(right))
     }
 
-    /// The number of points that are not newer than that.
+    /// Returns the number of points with a timestamp of at most `ts`.
     #[must_use]
     pub fn not_newer(&self, ts: u64) -> usize {
         match self {
@@ -167,7 +169,7 @@ impl Tree {
         }
     }
 
-    /// The leaf with the point of that rank (0: the oldest), and the point's place in it.
+    /// Returns the leaf that contains the point with this rank (0 is the oldest), and the point's index in that leaf.
     fn leaf(&self, mut rank: usize) -> (&[Point], usize) {
         match self {
             Self::Leaf(points) => (points, rank),
@@ -184,7 +186,7 @@ impl Tree {
         }
     }
 
-    /// The `count` oldest points, newest first.
+    /// Iterates over the `count` oldest points, newest first.
     #[must_use]
     pub fn descend(&self, count: usize) -> Descend<'_> {
         Descend { tree: self, leaf: [].iter(), left: count.min(self.len()) }
@@ -238,11 +240,13 @@ impl Tree {
 impl Node {
     fn measure(&mut self) {
         self.len = self.children.iter().map(|c| c.tree.len()).sum();
-        let behind: usize = self.children.iter().map(|c| c.tree.heap()).sum();
-        self.heap = behind + self.children.capacity() * size_of::<Child>() + size_of::<Self>();
+        let children_bytes: usize = self.children.iter().map(|c| c.tree.heap()).sum();
+        self.heap =
+            children_bytes + self.children.capacity() * size_of::<Child>() + size_of::<Self>();
     }
 
-    /// The child for a point with that time: the last one that does not begin with a newer point.
+    /// Returns the index of the child for a point with timestamp `ts`, which is the last child whose lower bound is not
+    /// newer.
     fn child(&self, ts: u64) -> usize {
         self.children.partition_point(|c| c.first <= ts).saturating_sub(1)
     }
@@ -257,21 +261,21 @@ impl Node {
         self.heap = self.heap + child.tree.heap() - before;
         let tree = right?;
         self.children.insert(at + 1, Child { first: tree.first(), tree });
-        let mut beyond = None;
+        let mut sibling = None;
         if self.children.len() > FAN {
-            // New points are mostly the newest: the full node stays full.
-            let cut = if at + 2 == self.children.len() { FAN } else { FAN / 2 };
-            let mut back = Self { len: 0, heap: 0, children: self.children.split_off(cut) };
+            // New points are usually the newest, so a split at the end leaves the left node full.
+            let split_at = if at + 2 == self.children.len() { FAN } else { FAN / 2 };
+            let mut back = Self { len: 0, heap: 0, children: self.children.split_off(split_at) };
             back.measure();
             self.children.shrink_to_fit();
-            beyond = Some(Tree::Node(Box::new(back)));
+            sibling = Some(Tree::Node(Box::new(back)));
         }
         self.measure();
-        beyond
+        sibling
     }
 }
 
-/// The points from a rank on, newest first.
+/// An iterator over the points below a rank, newest first.
 pub struct Descend<'a> {
     tree: &'a Tree,
     leaf: std::slice::Iter<'a, Point>,
@@ -306,7 +310,7 @@ mod tests {
         points
     }
 
-    /// Checks every bound, count and size. Returns the depth.
+    /// Checks every bound, count and size, and returns the depth.
     fn check(tree: &Tree, root: bool) -> usize {
         match tree {
             Tree::Leaf(points) => {
@@ -326,9 +330,9 @@ mod tests {
                 let (len, heap) = (node.len, node.heap);
                 let mut again = Node { len: 0, heap: 0, children: Vec::new() };
                 again.measure();
-                let behind: usize = node.children.iter().map(|c| c.tree.heap()).sum();
+                let children_bytes: usize = node.children.iter().map(|c| c.tree.heap()).sum();
                 let own = node.children.capacity() * size_of::<Child>() + size_of::<Node>();
-                assert_eq!(heap, behind + own);
+                assert_eq!(heap, children_bytes + own);
                 assert_eq!(len, node.children.iter().map(|c| c.tree.len()).sum::<usize>());
                 1 + node.children.iter().map(|c| check(&c.tree, false)).max().unwrap_or(0)
             }

@@ -1,13 +1,13 @@
-//! Time to live: decides which rows of a key have expired.
+//! Evaluates a TTL to determine which rows of a key have expired.
 //!
-//! Rows always expire from the old end of a list, so the result is a number of rows.
+//! Rows always expire from the oldest end of a list, so a row count describes the result completely.
 
 use stela_types::schema::TtlKind;
 use stela_types::time_unit::Retention;
 
 use super::list::List;
 
-/// How many rows of the list, from the newest on, have not expired at wall time `now` (ms).
+/// Returns the number of rows at the newest end of `list` that have not expired at wall-clock time `now` (ms).
 #[must_use]
 pub fn live(list: &List, retention: &Retention, now: u64) -> usize {
     let ttl = &retention.ttl;

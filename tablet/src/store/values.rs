@@ -1,12 +1,14 @@
-//! Reads values. Rows are found under the lock of their shard, and their values are read without it, so that a read
-//! that waits for the disk delays no other.
+//! Reads values from the log and the snapshot. Rows are looked up under the shard lock, but their values are read after
+//! it is released, so a read that waits for the disk does not delay other requests.
 //!
-//! A place is that of a value's length, in the log or in the snapshot. Its two highest bits say in which, and whether a
-//! checksum follows the length. **Invariants**
-//! * What was taken under the lock keeps the files that it needs: held segments are not recycled, and a held snapshot
-//!   stays mapped.
-//! * The checksum of a value is verified each time it is read. A value without one is refused if the disk cannot read
-//!   it.
+//! A value's location (`place`) is the position of its length prefix in the log or the snapshot. The two highest bits
+//! encode which of these holds the value, and whether a checksum follows the length.
+//!
+//! **Invariants**
+//! * A lookup pins the files that it needs while it holds the lock. A pinned segment is not recycled, and a pinned
+//!   snapshot stays mapped.
+//! * A value's checksum is verified on every read. A value without a checksum is rejected if the disk reports a read
+//!   error for it.
 
 use std::sync::Arc;
 
@@ -17,12 +19,12 @@ use stela_shard::replica::Unapplied;
 use super::list::Point;
 use crate::snapshot::Snapshot;
 
-/// Bit of a place: the value is in the snapshot. Log positions are never that large.
+/// The location flag for a value in the snapshot. Log positions are never this large.
 pub const IN_SNAPSHOT: u64 = 1 << 63;
-/// Bit of a place: the value has no checksum of its own, as an earlier version wrote it.
+/// The location flag for a value without its own checksum, as written by earlier versions.
 pub const PLAIN: u64 = 1 << 62;
 
-/// A value that cannot be read, or whose checksum is wrong.
+/// A value that cannot be read or fails checksum verification.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the value at {at} of the {file} {why}")]
 pub struct Damaged {
@@ -32,23 +34,25 @@ pub struct Damaged {
 }
 
 impl From<Damaged> for Unapplied {
-    fn from(damaged: Damaged) -> Self {
-        Self::Here(damaged.to_string())
+    fn from(error: Damaged) -> Self {
+        Self::Here(error.to_string())
     }
 }
 
-/// The most bytes before a value: its length and its checksum.
+/// The maximum size of a value's header, which consists of its length and checksum.
 const HEAD: usize = 8;
-/// How many bytes are prefetched before the length of a value is known.
+/// The number of bytes that are prefetched before the length of a value is known.
 const FIRST: usize = 128;
-/// The same where many rows are read, and how many rows ahead that is done.
+/// The number of bytes that are prefetched per value when rows are read in batches.
 const FIRST_OF_MANY: usize = 64;
+/// The number of rows by which prefetching runs ahead of a batched read.
 const AHEAD: usize = 32;
-/// The most rows that are verified before they are used, and about their most bytes.
+/// The maximum number of rows in a batch. A batch is verified before any of its rows is used.
 const SOME_ROWS: usize = 128;
+/// The approximate maximum size of the values in a batch.
 const SOME_BYTES: usize = 16 << 10;
 
-/// The files from which values are read.
+/// The pinned files from which values are read.
 #[derive(Clone, Debug, Default)]
 pub struct Values {
     snapshot: Option<Arc<Snapshot>>,
@@ -56,7 +60,7 @@ pub struct Values {
 }
 
 impl Values {
-    /// The files for values at these places.
+    /// Pins the files that contain the values at `places`.
     #[must_use]
     pub fn new(
         log: &Log,
@@ -83,22 +87,22 @@ impl Values {
         values
     }
 
-    /// The file of a place.
+    /// Returns the span of the file that contains `place`.
     #[inline(never)]
     fn span(&self, place: u64) -> Span<'_> {
-        let whole = if place & IN_SNAPSHOT != 0 {
+        let contents = if place & IN_SNAPSHOT != 0 {
             self.snapshot.as_ref().and_then(|snapshot| snapshot.whole())
         } else {
-            let whole = self.segment(position(place)).and_then(|(segment, _)| segment.whole());
-            whole.map(|(first, bytes)| (first.0, bytes))
+            let contents = self.segment(position(place)).and_then(|(segment, _)| segment.whole());
+            contents.map(|(first, bytes)| (first.0, bytes))
         };
-        match whole {
+        match contents {
             Some((first, bytes)) => Span { first: first | place & (IN_SNAPSHOT | PLAIN), bytes },
             None => Span::default(),
         }
     }
 
-    /// A reader of many values.
+    /// Returns a reader that is optimized for reading many values.
     #[must_use]
     pub fn reader(&self) -> ValueReader<'_> {
         ValueReader { values: self, last: Span::default() }
@@ -106,7 +110,7 @@ impl Values {
 
     #[inline(always)]
     fn segment(&self, at: Position) -> Option<(&SegmentRef, &[u8])> {
-        // Mostly it is the last one that was used.
+        // The most recently pinned segment is the most likely match.
         self.segments.iter().rev().find_map(|segment| Some((segment, segment.from(at)?)))
     }
 
@@ -119,7 +123,7 @@ impl Values {
         }
     }
 
-    /// The file from a place on.
+    /// Returns the bytes from `place` to the end of its file.
     #[inline(always)]
     fn bytes(&self, place: u64) -> Option<&[u8]> {
         if place & IN_SNAPSHOT != 0 {
@@ -129,10 +133,10 @@ impl Values {
         }
     }
 
-    /// Calls `see` with the value at a place.
+    /// Passes the value at `place` to the callback.
     ///
     /// # Errors
-    /// It is damaged.
+    /// Fails if the value is corrupt.
     pub fn see<R>(&self, place: u64, see: impl FnOnce(&[u8]) -> R) -> Result<R, Damaged> {
         self.see_at(self.bytes(place), place, see)
     }
@@ -145,29 +149,29 @@ impl Values {
         see: impl FnOnce(&[u8]) -> R,
     ) -> Result<R, Damaged> {
         let value = checked(bytes, place)?;
-        let seen = see(value);
-        self.was_readable(place, value).map(|()| seen)
+        let result = see(value);
+        self.was_readable(place, value).map(|()| result)
     }
 
-    /// Checks a value without a checksum, after it was used.
+    /// Checks that the disk could read a value that has no checksum. Call this after the value has been accessed.
     #[inline(always)]
     fn was_readable(&self, place: u64, value: &[u8]) -> Result<(), Damaged> {
         if place & PLAIN != 0 && self.is_unreadable(place, size_of::<u32>() + value.len()) {
-            return Err(damaged(place, "cannot be read by the disk"));
+            return Err(damaged(place, "cannot be read from disk"));
         }
         Ok(())
     }
 
-    /// A copy of a row's value, so that a slow client does not hold a segment.
+    /// Returns a copy of a row's value, so that a slow client does not keep a segment pinned.
     ///
     /// # Errors
-    /// It is damaged.
+    /// Fails if the value is corrupt.
     pub fn value(&self, point: Point) -> Result<Bytes, Damaged> {
         self.see(point.place, Bytes::copy_from_slice)
     }
 }
 
-/// The values of one file, and the place of the first. It is empty for a file with damaged parts.
+/// The value bytes of one file, and the location of the first byte. The span is empty if the file has corrupt ranges.
 #[derive(Clone, Copy, Default)]
 struct Span<'a> {
     first: u64,
@@ -175,14 +179,14 @@ struct Span<'a> {
 }
 
 impl<'a> Span<'a> {
-    /// The file from a place on, if it has that place.
+    /// Returns the bytes from `place` onwards, or `None` if `place` is outside the span.
     #[inline(always)]
     fn from(self, place: u64) -> Option<&'a [u8]> {
         let at = usize::try_from(place.wrapping_sub(self.first)).ok()?;
         self.bytes.get(at..).filter(|rest| !rest.is_empty())
     }
 
-    /// Prefetches the first bytes at a place, if it has that place.
+    /// Prefetches the first bytes at `place`, if it is inside the span.
     #[inline(always)]
     fn fetch(self, place: u64) {
         if let Some(first) = self.from(place).and_then(<[u8]>::first_chunk::<FIRST_OF_MANY>) {
@@ -191,14 +195,14 @@ impl<'a> Span<'a> {
     }
 }
 
-/// Reads one value after the other. It remembers the file of the last one, which mostly has the next one, too.
+/// Reads values sequentially. It caches the file of the last value, which usually contains the next one too.
 pub struct ValueReader<'a> {
     values: &'a Values,
     last: Span<'a>,
 }
 
 impl<'a> ValueReader<'a> {
-    /// The file from a place on.
+    /// Returns the bytes from `place` to the end of its file.
     #[inline(always)]
     fn bytes(&mut self, place: u64) -> Option<&'a [u8]> {
         if let Some(bytes) = self.last.from(place) {
@@ -208,7 +212,7 @@ impl<'a> ValueReader<'a> {
         self.values.bytes(place)
     }
 
-    /// Prefetches the first bytes at a place.
+    /// Prefetches the first bytes at `place`.
     #[inline(always)]
     pub fn fetch(&mut self, place: u64) {
         if let Some(first) = self.bytes(place).and_then(<[u8]>::first_chunk::<FIRST>) {
@@ -216,8 +220,9 @@ impl<'a> ValueReader<'a> {
         }
     }
 
-    /// Prefetches what [`fetch`](Self::fetch) has left of a value, or more of it if it is long: the processor notices by
-    /// itself that it is read on. Returns its length, which is not verified; 0: it cannot be read.
+    /// Prefetches the part of a value that [`fetch`](Self::fetch) did not cover. For a long value it stops early,
+    /// because the CPU detects the sequential access and continues automatically. Returns the unverified length of the
+    /// value, or 0 if it cannot be read.
     #[inline]
     pub fn fetch_rest(&mut self, place: u64) -> usize {
         let Some(bytes) = self.bytes(place) else { return 0 };
@@ -226,20 +231,20 @@ impl<'a> ValueReader<'a> {
         len
     }
 
-    /// Calls `see` with the value at a place.
+    /// Passes the value at `place` to the callback.
     ///
     /// # Errors
-    /// It is damaged.
+    /// Fails if the value is corrupt.
     #[inline(always)]
     pub fn see<R>(&mut self, place: u64, see: impl FnOnce(&[u8]) -> R) -> Result<R, Damaged> {
         self.values.see_at(self.bytes(place), place, see)
     }
 
-    /// Calls `see` with the times and values of the first of these rows: at least one, and as many as stay in the processor's
-    /// nearest cache. The next ones are prefetched.
+    /// Passes the timestamps and values of the first rows in `points` to the callback. The batch has at least one row,
+    /// and at most as many as fit in the L1 cache. The following rows are prefetched.
     ///
     /// # Errors
-    /// One is damaged.
+    /// Fails if a value is corrupt.
     #[inline(never)]
     pub fn see_some<R>(
         &mut self,
@@ -247,11 +252,11 @@ impl<'a> ValueReader<'a> {
         see: impl FnOnce(&[(u64, &[u8])]) -> R,
     ) -> Result<R, Damaged> {
         let (mut rows, mut count, mut bytes) = ([(0, &[][..]); SOME_ROWS], 0, 0);
-        // A copy stays in registers.
+        // A local copy of the reader can stay in registers.
         let mut reader = ValueReader { values: self.values, last: self.last };
         while count < SOME_ROWS.min(points.len()) && bytes < SOME_BYTES {
-            if let Some(soon) = points.get(count + AHEAD) {
-                reader.last.fetch(soon.place);
+            if let Some(upcoming) = points.get(count + AHEAD) {
+                reader.last.fetch(upcoming.place);
             }
             let Point { ts, place } = points[count];
             let value = checked(reader.bytes(place), place)?;
@@ -259,11 +264,11 @@ impl<'a> ValueReader<'a> {
             (count, bytes) = (count + 1, bytes + value.len());
         }
         self.last = reader.last;
-        let seen = see(&rows[..count]);
+        let result = see(&rows[..count]);
         for (point, (_, value)) in points.iter().zip(&rows[..count]) {
             self.values.was_readable(point.place, value)?;
         }
-        Ok(seen)
+        Ok(result)
     }
 }
 
@@ -277,21 +282,21 @@ fn damaged(place: u64, why: &'static str) -> Damaged {
     Damaged { file, at: position(place).0, why }
 }
 
-/// The value at the start of these bytes, if its checksum is right.
+/// Returns the value at the start of `bytes`, after verifying its checksum if it has one.
 #[inline(always)]
 pub(crate) fn checked(bytes: Option<&[u8]>, place: u64) -> Result<&[u8], Damaged> {
-    let cut = || damaged(place, "is not there");
-    let (len, rest) = bytes.and_then(<[u8]>::split_first_chunk).ok_or_else(cut)?;
+    let missing = || damaged(place, "is missing or truncated");
+    let (len, rest) = bytes.and_then(<[u8]>::split_first_chunk).ok_or_else(missing)?;
     let len = u32::from_le_bytes(*len) as usize;
     if place & PLAIN != 0 {
-        return rest.get(..len).ok_or_else(cut);
+        return rest.get(..len).ok_or_else(missing);
     }
-    let (crc, rest) = rest.split_first_chunk().ok_or_else(cut)?;
-    let value = rest.get(..len).ok_or_else(cut)?;
+    let (crc, rest) = rest.split_first_chunk().ok_or_else(missing)?;
+    let value = rest.get(..len).ok_or_else(missing)?;
     if checksum(value) == u32::from_le_bytes(*crc) {
         Ok(value)
     } else {
-        Err(damaged(place, "does not have the checksum that was written"))
+        Err(damaged(place, "has a checksum mismatch"))
     }
 }
 

@@ -1,7 +1,7 @@
-//! The snapshots that this tablet needs: at most one for each partition, as its core requested last.
+//! Schedules the snapshots that this tablet must fetch: at most one per partition, following its core's latest request.
 //!
-//! A leader repeats about twice a second that a snapshot is needed. So there is no timer here: a failed attempt is
-//! repeated when the core requests it again and the pause is over.
+//! A leader repeats about twice a second that a snapshot is needed, so no timer is required: a failed attempt is
+//! retried when the core requests it again and the backoff has elapsed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use stela_common::clock::Millis;
 use stela_types::ids::{Incarnation, Offset, PartitionKey, TabletId};
 
-/// The pause after a failed attempt: at first, and at most.
+/// The initial and the maximum backoff after a failed attempt.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 /// A request that was not repeated for this long is obsolete.
 const STALE: Duration = Duration::from_secs(10);
@@ -19,9 +19,9 @@ const STALE: Duration = Duration::from_secs(10);
 pub struct Want {
     /// The leader.
     pub peer: TabletId,
-    /// The leader's run.
+    /// The leader's incarnation.
     pub incarnation: Incarnation,
-    /// The last entry up to which its log and the one here are equal.
+    /// The last offset at which the leader's log and the local log agree.
     pub common: Offset,
     /// The entry that the snapshot must reach.
     pub offset: Offset,
@@ -32,7 +32,7 @@ pub struct Want {
 pub struct TransferProgress {
     /// Bytes that have arrived.
     pub done: u64,
-    /// Bytes in all; 0: not known yet.
+    /// The total size in bytes, or 0 if it is not known yet.
     pub total: u64,
 }
 
@@ -40,9 +40,9 @@ pub struct TransferProgress {
 struct Job {
     want: Want,
     asked: Millis,
-    /// An attempt is running.
+    /// Whether an attempt is running.
     running: bool,
-    /// It was requested since the last attempt began.
+    /// Whether the snapshot was requested again since the last attempt started.
     due: bool,
     not_before: Millis,
     pause: Duration,
@@ -67,25 +67,29 @@ impl Jobs {
         (job.want, job.asked, job.due) = (want, now, true);
     }
 
-    /// Begins an attempt, unless `at_once` of them are running.
-    pub(crate) fn begin(&mut self, at_once: usize, now: Millis) -> Option<(PartitionKey, Want)> {
-        if self.0.values().filter(|j| j.running).count() >= at_once {
+    /// Starts the next eligible attempt, unless `max_running` are already running.
+    pub(crate) fn begin(
+        &mut self,
+        max_running: usize,
+        now: Millis,
+    ) -> Option<(PartitionKey, Want)> {
+        if self.0.values().filter(|j| j.running).count() >= max_running {
             return None;
         }
-        let is_due = |job: &Job| job.due && !job.running && job.not_before <= now;
-        // The one that failed last comes last.
-        let jobs = self.0.iter_mut().filter(|(_, job)| is_due(job));
+        let is_eligible = |job: &Job| job.due && !job.running && job.not_before <= now;
+        // The job that failed most recently goes last.
+        let jobs = self.0.iter_mut().filter(|(_, job)| is_eligible(job));
         let (key, job) = jobs.min_by_key(|(_, job)| job.not_before)?;
         (job.running, job.due) = (true, false);
         Some((*key, job.want))
     }
 
-    /// Whether it is still needed.
+    /// Returns whether the snapshot has been requested recently.
     pub(crate) fn is_wanted(&self, key: PartitionKey, now: Millis) -> bool {
         self.0.get(&key).is_some_and(|job| now.since(job.asked) < STALE)
     }
 
-    /// Records the progress.
+    /// Records a transfer's progress, and resets the backoff if it has advanced.
     pub(crate) fn advanced(&mut self, key: PartitionKey, progress: TransferProgress) {
         if let Some(job) = self.0.get_mut(&key) {
             if progress.done > job.progress.done && job.progress.total == progress.total {
@@ -95,7 +99,7 @@ impl Jobs {
         }
     }
 
-    /// The attempt failed. Returns the pause until the next one.
+    /// Records a failed attempt, and returns the backoff until the next one.
     pub(crate) fn failed(&mut self, key: PartitionKey, now: Millis) -> Duration {
         let Some(job) = self.0.get_mut(&key) else { return Duration::ZERO };
         let pause = job.pause;
@@ -105,12 +109,12 @@ impl Jobs {
         pause
     }
 
-    /// The transfer has ended, or is not needed any more.
+    /// Removes a transfer that has finished or is no longer needed.
     pub(crate) fn done(&mut self, key: PartitionKey) {
         self.0.remove(&key);
     }
 
-    /// How many run.
+    /// Returns the number of running attempts.
     pub(crate) fn running(&self) -> usize {
         self.0.values().filter(|job| job.running).count()
     }

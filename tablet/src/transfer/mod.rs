@@ -1,7 +1,7 @@
-//! Snapshot transfers in progress: what this tablet fetches, and what it keeps for the followers that fetch from it.
+//! Tracks snapshot transfers: those that this tablet fetches, and the data it retains for followers that fetch from it.
 //!
-//! `job`: the snapshots to fetch. `source`: files and log that are kept for followers. `pace`: the rate limit that all
-//! outgoing transfers share. [`rebuild`](crate::rebuild) does the transfers.
+//! `job` schedules incoming transfers, `source` retains files and log for followers, and `pace` is the rate limit
+//! shared by all outgoing transfers. [`rebuild`](crate::rebuild) performs the transfers.
 
 mod job;
 mod pace;
@@ -20,7 +20,7 @@ pub(crate) use self::pace::Pace;
 pub(crate) use self::source::Source;
 use self::source::Sources;
 
-/// The most transfers in each direction at a time: more of them would only make each slower.
+/// The limit in each direction. More concurrent transfers would only make each one slower.
 pub(crate) const AT_ONCE: usize = 2;
 
 /// All transfers of a tablet. Their locks are taken after the node's, never before.
@@ -29,12 +29,12 @@ pub struct Transfers {
     pub(crate) sending: Arc<Semaphore>,
     pub(crate) sources: Mutex<Sources>,
     pub(crate) jobs: Mutex<Jobs>,
-    /// A snapshot is needed.
+    /// Notified when a transfer may be ready to start.
     pub(crate) wake: Notify,
 }
 
 impl Transfers {
-    /// No transfers yet. `bytes_s` limits the bytes that are sent per second; 0: no limit.
+    /// Creates the state with a limit of `bytes_s` outgoing bytes per second; 0 disables the limit.
     #[must_use]
     pub fn new(bytes_s: u64) -> Self {
         Self {
@@ -46,13 +46,13 @@ impl Transfers {
         }
     }
 
-    /// A core wants a snapshot.
+    /// Records a core's request for a snapshot.
     pub fn want(&self, key: PartitionKey, want: Want) {
         self.jobs.lock().want(key, want, Millis::now());
         self.wake.notify_one();
     }
 
-    /// How many snapshots are being received.
+    /// Returns the number of snapshots being received.
     #[must_use]
     pub fn running(&self) -> usize {
         self.jobs.lock().running()
@@ -64,7 +64,7 @@ impl Transfers {
         self.jobs.lock().progress(key)
     }
 
-    /// The follower has joined: it continues from the leader's log, and nothing is kept for a transfer.
+    /// Releases the data retained for a follower that has joined and now replicates from the leader's log.
     pub fn joined(&self, key: PartitionKey, peer: TabletId) {
         self.sources.lock().joined(key, peer);
     }

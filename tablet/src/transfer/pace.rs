@@ -7,9 +7,9 @@ use stela_common::clock::Millis;
 
 /// Limits the bytes that are sent per second.
 pub(crate) struct Pace {
-    /// Bytes; 0: no limit.
+    /// The limit in bytes per second; 0 disables it.
     per_second: u64,
-    /// When the bytes that were admitted so far have been sent, us.
+    /// The time, in microseconds, by which all admitted bytes will have been sent.
     free: Mutex<u64>,
 }
 
@@ -18,7 +18,7 @@ impl Pace {
         Self { per_second, free: Mutex::new(0) }
     }
 
-    /// Waits until that many bytes may be sent.
+    /// Waits until `bytes` may be sent.
     pub(crate) async fn take(&self, bytes: usize) {
         let wait = self.reserve(bytes as u64, Millis::now());
         if !wait.is_zero() {
@@ -26,7 +26,8 @@ impl Pace {
         }
     }
 
-    /// Reserves time for that many bytes, and returns the wait before them. Unused time is lost: there are no bursts.
+    /// Reserves time for `bytes` and returns the wait before sending them. Unused time is not saved up, so there are no
+    /// bursts.
     fn reserve(&self, bytes: u64, now: Millis) -> Duration {
         let Some(takes) = bytes.saturating_mul(1_000_000).checked_div(self.per_second) else {
             return Duration::ZERO;

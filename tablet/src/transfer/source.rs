@@ -1,9 +1,9 @@
-//! What a leader keeps while a follower fetches its snapshot: the file, and the log behind it (R29).
+//! The data that a leader retains while a follower fetches its snapshot: the file, and the subsequent log (R29).
 //!
-//! An interrupted transfer continues with the same file for a while, although a newer snapshot may have replaced it.
-//! The log is kept until the follower has joined, or until more than twice the file's size was written since: the
-//! follower would then be too far behind again. The next attempt keeps the log until it ends, as long as the disk has
-//! room.
+//! An interrupted transfer can resume with the same file for a while, even if a newer snapshot has replaced it. The log
+//! is retained until the follower has joined, or until it has grown by more than twice the file's size, at which point
+//! the follower would lag too far again. The next attempt then retains the log until it finishes, as long as there is
+//! disk space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use stela_types::ids::{PartitionKey, TabletId};
 
 use crate::pins::Pin;
 
-/// How long it is kept for a follower that does not come back.
+/// How long data is retained for a follower that has stopped fetching.
 pub(crate) const KEPT: Duration = Duration::from_secs(60);
 
-/// A snapshot that is sent to one follower. The open file stays readable when it is removed.
+/// A snapshot that is being sent to one follower. The open file stays readable after it is unlinked.
 #[derive(Clone)]
 pub(crate) struct Source {
     /// The id of the snapshot.
@@ -32,17 +32,17 @@ pub(crate) struct Source {
 struct Kept<P> {
     source: Source,
     pin: Option<P>,
-    /// The log is kept regardless of how much is written.
+    /// Whether the log is retained however much it grows.
     patient: bool,
     /// The end of the log when the transfer began.
     began: Position,
     used: Millis,
 }
 
-/// What is kept for followers.
+/// The snapshots and log pins retained for followers.
 pub(crate) struct Sources<P = Pin> {
     kept: BTreeMap<(PartitionKey, TabletId), Kept<P>>,
-    /// Followers for which the log was not kept long enough: their next transfer keeps it until it ends.
+    /// Followers whose log pin was released early. Their next transfer retains the log until it finishes.
     outrun: BTreeSet<(PartitionKey, TabletId)>,
     /// Pins to be dropped when no lock is held.
     over: Vec<P>,
@@ -50,7 +50,7 @@ pub(crate) struct Sources<P = Pin> {
 
 /// The result of [`Sources::tidy`].
 pub(crate) struct Tidied<P> {
-    /// Transfers that go on although their log is not kept any more.
+    /// Transfers that continue although their log is no longer retained.
     pub(crate) outrun: Vec<(PartitionKey, TabletId)>,
     /// Pins to be dropped when no lock is held.
     pub(crate) over: Vec<P>,
@@ -63,7 +63,7 @@ impl<P> Default for Sources<P> {
 }
 
 impl<P> Sources<P> {
-    /// The snapshot with that id, if it is kept for that follower.
+    /// Returns the snapshot with the given ID, if it is retained for this follower.
     pub(crate) fn find(
         &mut self,
         key: PartitionKey,
@@ -79,7 +79,7 @@ impl<P> Sources<P> {
         Some(kept.source.clone())
     }
 
-    /// A transfer begins. Returns whether the log is kept regardless of how much is written.
+    /// Registers a new transfer. Returns whether the log is retained however much it grows.
     pub(crate) fn begin(
         &mut self,
         key: PartitionKey,
@@ -89,14 +89,16 @@ impl<P> Sources<P> {
         began: Position,
         now: Millis,
     ) -> bool {
-        let patient = self.outrun.contains(&(key, peer));
+        let unbounded = self.outrun.contains(&(key, peer));
         let pin = Some(pin);
-        let before = self.kept.insert((key, peer), Kept { source, pin, patient, began, used: now });
+        let before = self
+            .kept
+            .insert((key, peer), Kept { source, pin, patient: unbounded, began, used: now });
         self.over.extend(before.and_then(|kept| kept.pin));
-        patient
+        unbounded
     }
 
-    /// The follower is still fetching.
+    /// Records that the follower is still fetching.
     pub(crate) fn used(&mut self, key: PartitionKey, peer: TabletId, now: Millis) {
         if let Some(kept) = self.kept.get_mut(&(key, peer)) {
             kept.used = now;
@@ -109,12 +111,12 @@ impl<P> Sources<P> {
         self.outrun.remove(&(key, peer));
     }
 
-    /// Releases what was kept too long.
+    /// Releases idle sources, and log pins that have exceeded their limit.
     pub(crate) fn tidy(&mut self, end: Position, disk_is_full: bool, now: Millis) -> Tidied<P> {
-        let mut over = std::mem::take(&mut self.over);
+        let mut released_pins = std::mem::take(&mut self.over);
         self.kept.retain(|_, kept| {
             let stays = now.since(kept.used) < KEPT;
-            over.extend(kept.pin.take_if(|_| !stays));
+            released_pins.extend(kept.pin.take_if(|_| !stays));
             stays
         });
         let mut outrun = Vec::new();
@@ -122,12 +124,12 @@ impl<P> Sources<P> {
             let written = end.0.saturating_sub(kept.began.0);
             let too_much = !kept.patient && written > kept.source.total * 2;
             if let Some(pin) = kept.pin.take_if(|_| too_much || disk_is_full) {
-                over.push(pin);
+                released_pins.push(pin);
                 self.outrun.insert(*which);
                 outrun.push(*which);
             }
         }
-        Tidied { outrun, over }
+        Tidied { outrun, over: released_pins }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tablets that a test starts, stops and kills, and their clients.
+//! The test harness: in-process tablets that a test can start, stop, pause and kill, and clients for them.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -19,10 +19,10 @@ use crate::nameserver::{CLUSTER, FakeNameserver};
 
 pub const TID: u32 = 7;
 
-/// Where a tablet says that it has paused, and what ends the pause.
+/// A request to pause a tablet. The tablet confirms the pause on the sender, then blocks on the receiver.
 type Pause = (std::sync::mpsc::Sender<()>, std::sync::mpsc::Receiver<()>);
 
-/// Table 7 without a schema.
+/// Returns the protobuf definition of the schemaless test table.
 pub fn table(partitions: u32, replicas: u32) -> stela_proto::common::Table {
     (&plain_table(partitions, replicas)).into()
 }
@@ -31,7 +31,7 @@ pub fn plain_table(partitions: u32, replicas: u32) -> Table {
     Table { tid: TID.into(), db: "db".into(), ..Table::new("t", partitions, replicas) }
 }
 
-/// A tablet's place in the world: it stays when the tablet goes.
+/// The address and data directory of a tablet, which persist across its restarts.
 pub struct Home {
     dir: tempfile::TempDir,
     pub endpoint: String,
@@ -58,17 +58,17 @@ impl Home {
         }
     }
 
-    /// Starts a tablet here, which is ready when this returns.
+    /// Starts a tablet with this address and directory, and waits until it is ready.
     pub async fn start(&self) -> Running {
         self.start_on(Disk::real()).await
     }
 
-    /// The same on another disk.
+    /// Like `start`, but on the given disk.
     pub async fn start_on(&self, disk: Disk) -> Running {
         self.start_as(disk, self.config()).await
     }
 
-    /// The same with another configuration.
+    /// Like `start`, but with the given configuration.
     pub async fn start_with(&self, config: Config) -> Running {
         self.start_as(Disk::real(), config).await
     }
@@ -80,33 +80,33 @@ impl Home {
             if ready.await.is_ok() {
                 return running;
             }
-            let ended = running.ended().await;
-            // The port of the one before may be free a moment later.
+            let outcome = running.ended().await;
+            // The previous tablet may not have released the port yet.
             assert!(
-                matches!(ended, Err(StartError::Listen { .. })) && Instant::now() < deadline,
-                "{ended:?}"
+                matches!(outcome, Err(StartError::Listen { .. })) && Instant::now() < deadline,
+                "{outcome:?}"
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// Starts a tablet with that configuration. The receiver is notified when the tablet is ready.
+    /// Starts a tablet without waiting for it. The returned receiver is notified when the tablet is ready.
     pub fn launch(&self, disk: Disk, config: Config) -> (Running, oneshot::Receiver<()>) {
         let (ready, is_ready) = oneshot::channel();
-        let (ended, outcome) = oneshot::channel();
+        let (outcome_sender, outcome) = oneshot::channel();
         let (stop, kill) = (CancellationToken::new(), CancellationToken::new());
         let (stopped, killed) = (stop.clone(), kill.clone());
         let (pause, mut paused) = mpsc::unbounded_channel::<Pause>();
-        // The tablet has its own runtime, like a process: when the runtime is dropped, everything in it ends without
-        // notice.
+        // Each tablet gets its own runtime to simulate a process: dropping the runtime aborts all of its tasks without
+        // warning.
         let thread = std::thread::spawn(move || {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.spawn(async move {
-                while let Some((has_paused, until)) = paused.recv().await {
+                while let Some((has_paused, resume)) = paused.recv().await {
                     let _ = has_paused.send(());
-                    // This blocks everything else on this runtime, on purpose.
-                    let _ = until.recv();
+                    // This deliberately blocks every other task on the runtime.
+                    let _ = resume.recv();
                 }
             });
             let run = async {
@@ -118,7 +118,7 @@ impl Home {
             let outcome = runtime.block_on(run);
             runtime.shutdown_background();
             if let Some(outcome) = outcome {
-                let _ = ended.send(outcome);
+                let _ = outcome_sender.send(outcome);
             }
         });
         let endpoint = self.endpoint.clone();
@@ -134,7 +134,7 @@ pub fn files(dir: &Path) -> Vec<PathBuf> {
     stela_common::fs::read_dir(dir).unwrap_or_default()
 }
 
-/// A tablet. Dropped, it is killed.
+/// A running tablet. Dropping it kills the tablet.
 pub struct Running {
     pub endpoint: String,
     stop: CancellationToken,
@@ -145,23 +145,23 @@ pub struct Running {
 }
 
 impl Running {
-    /// Ends it cleanly.
+    /// Shuts the tablet down cleanly.
     pub async fn stop(self) {
         self.stop.cancel();
         self.ended().await.unwrap();
     }
 
-    /// Waits for its end.
+    /// Waits for the tablet to exit and returns its result.
     pub async fn ended(mut self) -> Result<(), StartError> {
         let outcome = tokio::time::timeout(Duration::from_secs(20), &mut self.outcome)
             .await
-            .expect("it ends")
+            .expect("the tablet should exit")
             .unwrap();
         self.join().await;
         outcome
     }
 
-    /// Suspends it, with its connections open, until the returned value is dropped.
+    /// Suspends the tablet, with its connections left open, until the returned value is dropped.
     pub fn pause(&self) -> std::sync::mpsc::Sender<()> {
         let (paused, until) = std::sync::mpsc::channel();
         let (has_paused, is_paused) = std::sync::mpsc::channel();
@@ -170,7 +170,7 @@ impl Running {
         paused
     }
 
-    /// Ends it as a crash does: nothing is said, nothing is closed.
+    /// Simulates a crash: the tablet stops without notifying its peers or closing its log.
     pub async fn kill(mut self) {
         self.kill.cancel();
         self.join().await;
@@ -193,7 +193,7 @@ impl Drop for Running {
     }
 }
 
-/// Unary calls to one tablet.
+/// A client for unary calls to one tablet.
 #[derive(Clone)]
 pub struct Client(pub TabletClient<Channel>);
 
@@ -201,7 +201,7 @@ pub fn target(pid: u32) -> Option<pb::Target> {
     Some(pb::Target { tid: TID, pid, epoch: 0 })
 }
 
-/// A key that belongs to this partition.
+/// Returns a key that is routed to partition `pid`.
 pub fn key_in(pid: u32, partitions: u32) -> String {
     let own = |key: &String| partition_of(key.as_bytes(), partitions).0 == pid;
     (0..).map(|n| format!("key{n}")).find(own).unwrap()
@@ -220,7 +220,7 @@ pub fn put(rows: Vec<pb::Row>, (session, seq): (u64, u64)) -> pb::PutRequest {
     pb::PutRequest { target: target(0), session, seq, rows, again: false, ..Default::default() }
 }
 
-/// Code and text of a refusal; (0, "ok") is none.
+/// Returns the code and message of a status. Success is `(0, "ok")`.
 pub fn said(status: &Option<stela_proto::common::Status>) -> (i32, &str) {
     status.as_ref().map_or((-1, ""), |s| (s.code, s.msg.as_str()))
 }
@@ -232,7 +232,7 @@ impl Client {
         self.0.put(request).await.unwrap().into_inner()
     }
 
-    /// Puts a row until it is acknowledged, as a client does that meets a leader which does not serve yet.
+    /// Retries a put until it is acknowledged, as a real client does while the leader is not serving yet.
     pub async fn store(&mut self, key: &str, time: u64, value: &str) -> pb::PutReply {
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
@@ -274,7 +274,7 @@ impl Client {
         self.0.scan(request).await.unwrap().into_inner()
     }
 
-    /// All rows of a key.
+    /// Returns all rows of a key as (timestamp, value) pairs.
     pub async fn rows(&mut self, key: &str, from: pb::ReadFrom) -> Vec<(u64, String)> {
         let reply = self.scan(key, 0, 0, 0, from).await;
         assert_eq!(said(&reply.status), OK, "{key}");
@@ -326,7 +326,7 @@ impl Session {
         self.calls.send(calls.into()).await.unwrap();
     }
 
-    /// Sends a frame and receives as many answers, sorted by the call.
+    /// Sends the calls in one frame and returns their answers in call order.
     pub async fn ask(&mut self, calls: Vec<pb::call::Kind>) -> Vec<pb::answer::Kind> {
         let count = calls.len();
         let calls =

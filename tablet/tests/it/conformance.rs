@@ -1,5 +1,5 @@
-//! What a client of OpenMLDB's tablet may rely on, item by item (the numbers are those of the checklist of its
-//! behaviour).
+//! Tests the behaviour that clients of an OpenMLDB tablet may rely on. The prefix of each test (`c1`, `c2`, ...) is its
+//! item number in the checklist of that behaviour.
 
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
@@ -21,7 +21,8 @@ use crate::image::{Cut, Image};
 use crate::nameserver::FakeNameserver;
 use crate::one::leading_with;
 
-/// A tablet that leads the one partition of a table. It does not sweep expired rows while a test counts them.
+/// Starts a tablet that leads the table's only partition. The TTL sweep is postponed, so that it does not remove
+/// expired rows while a test counts them.
 async fn leading(table: Described) -> (FakeNameserver, Home, Running, Client) {
     leading_with(table, |config| config.sweep = Duration::from_secs(3600)).await
 }
@@ -41,7 +42,7 @@ fn columns() -> Vec<Column> {
     ]
 }
 
-/// Two indexes: `a` with the time of the request, `b` with that in `t`.
+/// Returns a table with two indexes: `a` uses the timestamp of the request, and `b` uses column `t`.
 fn with_two() -> Described {
     let mut table = plain_table(1, 1);
     table.columns = columns();
@@ -79,7 +80,7 @@ async fn c1_rows_come_newest_first_in_the_range_that_is_asked_for() {
     assert_eq!((two.rows.len(), two.finished), (2, false));
     let backwards = client.scan("k", 2, 5, 0, ReadFrom::Leader).await;
     assert_eq!(said(&backwards.status), (117, "starttime less than endtime"));
-    // At least three, though the range has two.
+    // `min_rows` extends the result to three rows, although the range contains only two.
     let more = pb::ScanRequest { min_rows: 3, ..scan("k", 5, 3) };
     assert_eq!(times(&mut client, more).await, [5, 4, 3]);
     let none = pb::ScanRequest { min_rows: 3, limit: 2, ..scan("k", 5, 3) };
@@ -97,7 +98,7 @@ async fn c2_rows_of_one_time_stay_newest_insert_first_also_after_a_restart() {
     let distinct = pb::ScanRequest { distinct: true, ..scan("k", 0, 0) };
     assert_eq!(times(&mut client, distinct).await, [5]);
     assert_eq!(client.get("k", 5).await.value, "b");
-    // The first two pages of one row each differ in the number of rows of that time that were seen.
+    // The second one-row page starts at the same timestamp and skips the row that was already returned.
     let second = pb::ScanRequest { limit: 1, skip: 1, ..scan("k", 5, 0) };
     let second = client.0.scan(second).await.unwrap().into_inner();
     assert_eq!((second.rows.len(), &second.rows[0].value[..]), (1, &b"a"[..]));
@@ -155,9 +156,9 @@ async fn c3_a_row_is_found_by_its_time_or_by_its_neighbours() {
 async fn c4_each_kind_of_time_to_live_hides_what_it_says() {
     let minute = 60_000;
     let now = stela_common::clock::wall_ms();
-    // 1 to 6 minutes old.
+    // The rows are 1 to 6 minutes old.
     let rows: Vec<pb::Row> = (1..=6).map(|age| row("k", now - age * minute - 5000, "v")).collect();
-    for (kind, abs, lat, seen) in [
+    for (kind, abs, lat, visible) in [
         (TtlKind::Absolute, 0, 0, 6),
         (TtlKind::Absolute, 3, 0, 2),
         (TtlKind::Latest, 0, 0, 6),
@@ -171,13 +172,13 @@ async fn c4_each_kind_of_time_to_live_hides_what_it_says() {
     ] {
         let (_nameserver, _home, running, mut client) = leading(with_ttl(kind, abs, lat)).await;
         client.put(put(rows.iter().rev().cloned().collect(), (0, 0))).await;
-        let what = format!("{kind:?} {abs} {lat}");
-        assert_eq!(client.rows("k", ReadFrom::Leader).await.len(), seen, "{what}");
-        let oldest = now - (seen as u64) * minute - 5000;
-        assert_eq!(said(&client.get("k", oldest).await.status), OK, "{what}");
-        if seen < 6 {
+        let case = format!("{kind:?} {abs} {lat}");
+        assert_eq!(client.rows("k", ReadFrom::Leader).await.len(), visible, "{case}");
+        let oldest = now - (visible as u64) * minute - 5000;
+        assert_eq!(said(&client.get("k", oldest).await.status), OK, "{case}");
+        if visible < 6 {
             let expired = client.get("k", oldest - minute).await;
-            assert_eq!(said(&expired.status), (109, "key not found"), "{what}");
+            assert_eq!(said(&expired.status), (109, "key not found"), "{case}");
         }
         running.stop().await;
     }
@@ -202,10 +203,10 @@ async fn c5_a_row_is_in_all_indexes_or_in_none() {
     let mut client = _running.client().await;
     let rows = vec![of_two(1, "x", "y", 1), of_two(2, "x", "z", 2), of_two(3, "w", "y", 3)];
     client.put(put(rows, (0, 0))).await;
-    // Deleted by one index, it is gone from the other.
+    // Deleting rows through one index also removes them from the other.
     assert_eq!(said(&client.delete("x").await.status), OK);
     assert_eq!((count(0, "x").await, count(1, "y").await, count(1, "z").await), (0, 1, 0));
-    // By a range, of one key and of all; and only where it says.
+    // Range deletes: for one key, for all keys without touching the other index, and for all keys by timestamp column.
     let ranged = |dimensions, ts, end_ts, ts_name: &str, only_there| pb::DeleteRequest {
         target: target(0),
         dimensions,
@@ -246,7 +247,7 @@ async fn c5_what_is_there_is_not_put_again_if_it_is_to_be_absent() {
     assert_eq!(said(&client.put(absent("b", 1)).await.status), OK);
     assert_eq!(said(&client.put(absent("a", 2)).await.status), OK);
     assert_eq!(client.count("k").await, 3);
-    // Many at once, of which one is first.
+    // Of many concurrent puts of the same row, exactly one is stored.
     let mut session = Session::open(&mut client).await;
     let many = (0..20).map(|_| call::Kind::Put(absent("new", 9))).collect();
     let texts: Vec<String> = session
@@ -321,13 +322,13 @@ async fn c7_pages_show_every_row_once_while_others_come_and_go() {
     assert_eq!((count as u64, seen.len() as u64), (rows, rows));
 }
 
-/// Flips one bit of a file where these bytes stand.
+/// Flips one bit of the first occurrence of `needle` in each file of `dir`. Returns whether any file contained it.
 fn flip(dir: &std::path::Path, needle: &[u8]) -> bool {
     let mut flipped = false;
     for path in files(dir) {
         let bytes = stela_common::fs::read(&path).unwrap();
         let Some(at) = bytes.windows(needle.len()).position(|w| w == needle) else { continue };
-        #[allow(clippy::disallowed_methods)] // behind the tablet's back
+        #[allow(clippy::disallowed_methods)] // deliberately bypasses the tablet's file layer
         let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
         file.write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
         flipped = true;
@@ -346,7 +347,8 @@ async fn c11_a_value_that_rots_is_never_shown_and_the_copy_is_kept_apart() {
     let (code, text) = said(&reply.status);
     assert!(reply.value.is_empty() && code == 176, "{code} {text}");
     assert!(text.contains("checksum") && text.contains("of the log"), "{text}");
-    until("it is reported", || nameserver.report(1, TID, 0).quarantined).await;
+    until("the replica is reported as quarantined", || nameserver.report(1, TID, 0).quarantined)
+        .await;
     assert_ne!(said(&client.get("l", 0).await.status), OK);
     assert_ne!(said(&client.put(put(vec![row("l", 2, "v")], (0, 0))).await.status), OK);
 }
@@ -362,7 +364,7 @@ async fn c15_the_figures_of_a_partition_are_right() {
     let (_nameserver, _home, running, mut client) =
         leading_with(with_ttl(TtlKind::Absolute, 1, 0), sweep_often).await;
     let now = stela_common::clock::wall_ms();
-    // The sweep of this tablet comes soon: not before everything is there and was looked at.
+    // This tablet sweeps frequently, so disable expiry until all rows have been written and counted.
     expire(&mut client, false).await;
     let mut session = Session::open(&mut client).await;
     let old = (0..3000u64)
@@ -388,13 +390,13 @@ async fn c15_the_figures_of_a_partition_are_right() {
     running.stop().await;
 }
 
-/// Until a put gets that code.
+/// Writes rows until a put is rejected, and asserts that the error has the given code and message.
 async fn refused_with(client: &mut Client, code: i32, text: &str) {
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(30);
     loop {
         let reply = client.put(put(vec![row("more", 1, "v")], (0, 0))).await;
         match said(&reply.status) {
-            OK => assert!(tokio::time::Instant::now() < deadline, "puts are still taken"),
+            OK => assert!(tokio::time::Instant::now() < deadline, "puts are still accepted"),
             refused => return assert_eq!(refused, (code, text)),
         }
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
@@ -407,10 +409,10 @@ async fn c13_without_room_on_the_disk_puts_are_refused_and_reads_go_on() {
     client.store("k", 1, "v").await;
     running.stop().await;
 
-    // Kept in reserve is more than any disk has.
+    // Reserve more space than any disk has.
     let running = home.start_with(Config { disk_reserve: u64::MAX / 2, ..home.config() }).await;
     nameserver.elect(TID, 1, &[1]);
-    until("it serves", || nameserver.report(1, TID, 0).serving).await;
+    until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
     let mut client = running.client().await;
     refused_with(&mut client, 175, "disk is full: the partition is read-only until space is back")
         .await;
@@ -446,14 +448,15 @@ async fn c11_what_nobody_reads_is_found_when_it_rots() {
         let often = |config: &mut Config| config.scrub = Duration::from_millis(300);
         let (nameserver, home, running, mut client) = leading_with(table(1, 1), often).await;
         client.store("k", 1, "a value that nobody reads").await;
-        let mut at = home.path().join("log");
+        let mut dir = home.path().join("log");
         if snapshot {
             let request = pb::MakeSnapshotRequest { tid: TID, pid: 0 };
             client.0.make_snapshot(request).await.unwrap();
-            at = home.path().join("snapshots").join(format!("{TID}_0"));
+            dir = home.path().join("snapshots").join(format!("{TID}_0"));
         }
-        assert!(flip(&at, b"a value that nobody reads"));
-        until("it is found", || nameserver.report(1, TID, 0).quarantined).await;
+        assert!(flip(&dir, b"a value that nobody reads"));
+        until("the scrub quarantines the replica", || nameserver.report(1, TID, 0).quarantined)
+            .await;
         running.stop().await;
     }
 }
@@ -464,16 +467,16 @@ async fn c8_who_follows_loads_has_nothing_or_makes_a_snapshot_says_so() {
     let nameserver = FakeNameserver::start().await;
     let home = Home::new(&nameserver);
     let running = home.start_on(Disk::recording(recorder.clone())).await;
-    let beside = Home::new(&nameserver);
-    let following = beside.start().await;
+    let follower_home = Home::new(&nameserver);
+    let following = follower_home.start().await;
     nameserver.create(table(1, 2), &[1, 2]);
     nameserver.elect(TID, 1, &[1]);
-    until("it serves", || nameserver.report(1, TID, 0).serving).await;
+    until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
     let mut follower = following.client().await;
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
     let refused = loop {
         let reply = follower.put(put(vec![row("k", 1, "v")], (0, 0))).await;
-        // Until it has been told of the table.
+        // Retry until the follower has learned about the table.
         if said(&reply.status).0 != 100 || std::time::Instant::now() > deadline {
             break reply;
         }
@@ -489,8 +492,8 @@ async fn c8_who_follows_loads_has_nothing_or_makes_a_snapshot_says_so() {
 
     following.kill().await;
     client.store("first", 1, "v").await;
-    // The disk delays the snapshot.
-    let (go_on, wait) = std::sync::mpsc::channel::<()>();
+    // Block the creation of the snapshot file, so that the snapshot stays in progress.
+    let (resume, wait) = std::sync::mpsc::channel::<()>();
     recorder.inject(move |op| {
         if let Op::Create { path, .. } = op
             && path.extension().is_some_and(|e| e == "tmp")
@@ -503,19 +506,19 @@ async fn c8_who_follows_loads_has_nothing_or_makes_a_snapshot_says_so() {
     let mut other = running.client().await;
     let make = pb::MakeSnapshotRequest { tid: TID, pid: 0 };
     let making = tokio::spawn(async move { other.0.make_snapshot(make).await });
-    let one = pb::ReplicaRequest { tid: TID, pid: 0 };
+    let replica = pb::ReplicaRequest { tid: TID, pid: 0 };
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
     while client.status().await.state != "kMakingSnapshot" {
-        assert!(std::time::Instant::now() < deadline, "no snapshot is made");
+        assert!(std::time::Instant::now() < deadline, "the snapshot did not start");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let dropped = client.0.drop_replica(one).await.unwrap().into_inner();
+    let dropped = client.0.drop_replica(replica).await.unwrap().into_inner();
     assert_eq!(said(&dropped.status), (106, "table status is kMakingSnapshot"));
-    drop(go_on);
+    drop(resume);
     assert_eq!(said(&making.await.unwrap().unwrap().into_inner().status), OK);
 
-    // A start reads 400,000 rows from the log. Until they are loaded, writes are refused with that reason, and reads
-    // wait.
+    // After a restart, the tablet replays 400,000 rows from the log. Until they are loaded, writes are rejected with
+    // "table is loading" and reads wait.
     let mut session = Session::open(&mut client).await;
     for batch in 0..400u64 {
         let rows = (0..1000).map(|n| row(&format!("key{n}"), batch, "v")).collect();
@@ -533,17 +536,18 @@ async fn c8_who_follows_loads_has_nothing_or_makes_a_snapshot_says_so() {
             let state = client.status().await;
             assert!(["kTableLoading", "kTableNormal"].contains(&state.state.as_str()));
             nameserver.elect(TID, 1, &[1]);
-            until("it serves", || nameserver.report(1, TID, 0).serving).await;
+            until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
             assert_eq!(client.count("key7").await, 400);
             seen = true;
             break;
         }
         running.kill().await;
     }
-    assert!(seen, "nobody came early enough");
+    assert!(seen, "no put arrived while the table was loading");
 }
 
-/// The rows that remain after a power cut at some moment, when rows were put one after the other.
+/// Writes rows sequentially, then simulates power loss at random points. For each point, calls `check` with a
+/// description, the number of rows acknowledged by then, and the timestamps of the recovered rows.
 async fn power_cuts(sync: Sync, mut check: impl FnMut(&str, u64, &[u64])) {
     const ROWS: u64 = 60;
     let nameserver = FakeNameserver::start().await;
@@ -554,7 +558,7 @@ async fn power_cuts(sync: Sync, mut check: impl FnMut(&str, u64, &[u64])) {
     definition.options.sync = sync;
     nameserver.create((&definition).into(), &[1]);
     nameserver.elect(TID, 1, &[1]);
-    until("it serves", || nameserver.report(1, TID, 0).serving).await;
+    until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
     let mut client = running.client().await;
     let from = recorder.len();
     let mut acknowledged = Vec::new();
@@ -589,12 +593,12 @@ async fn power_cuts(sync: Sync, mut check: impl FnMut(&str, u64, &[u64])) {
             let config = Config { dir: left.path().to_owned(), ..home.config() };
             let running = home.start_with(config).await;
             nameserver.elect(TID, 1, &[1]);
-            until("it serves", || nameserver.report(1, TID, 0).serving).await;
+            until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
             let mut client = running.client().await;
             let mut found = times(&mut client, scan("k", 0, 0)).await;
             found.reverse();
-            let due = acknowledged.iter().filter(|after| **after <= step + 1).count() as u64;
-            check(&format!("{cut:?} after step {step}, {op:?}"), due, &found);
+            let acked_rows = acknowledged.iter().filter(|after| **after <= step + 1).count() as u64;
+            check(&format!("{cut:?} after step {step}, {op:?}"), acked_rows, &found);
             running.kill().await;
         }
     }
@@ -603,12 +607,15 @@ async fn power_cuts(sync: Sync, mut check: impl FnMut(&str, u64, &[u64])) {
 #[tokio::test]
 async fn c10_a_power_cut_loses_nothing_with_sync_commit_and_else_the_last_rows_only() {
     let no_gap = |at: &str, found: &[u64]| {
-        let whole = (1..).zip(found).all(|(n, found)| n == *found);
-        assert!(whole, "{at}: a row in the middle is lost: {found:?}");
+        let contiguous = (1..).zip(found).all(|(n, found)| n == *found);
+        assert!(contiguous, "{at}: a row in the middle is lost: {found:?}");
     };
-    power_cuts(Sync::Commit, |at, due, found| {
+    power_cuts(Sync::Commit, |at, acked, found| {
         no_gap(at, found);
-        assert!(found.len() as u64 >= due, "{at}: {due} were acknowledged, there are {found:?}");
+        assert!(
+            found.len() as u64 >= acked,
+            "{at}: {acked} rows were acknowledged, but found {found:?}"
+        );
     })
     .await;
     power_cuts(Sync::Interval(60_000), |at, _, found| no_gap(at, found)).await;

@@ -1,4 +1,4 @@
-//! Inspects the directory of a stopped tablet.
+//! Tests offline inspection of a stopped tablet's directory.
 
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
 use crate::one::{leading, leading_with};
 
-#[allow(clippy::disallowed_methods)] // behind the tablet's back
+#[allow(clippy::disallowed_methods)] // deliberately bypasses the tablet's file layer
 fn flip(path: &Path, at: u64) {
     let file = std::fs::OpenOptions::new().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
@@ -25,7 +25,7 @@ fn damaged(items: &[Item]) -> Vec<(&'static str, String)> {
     items.iter().filter_map(|i| Some((i.kind, i.damage.clone()?))).collect()
 }
 
-/// A stopped tablet with 200 rows, and the segments of its log.
+/// Writes 200 rows to a tablet and stops it. Also returns the paths of its log segments.
 async fn stopped() -> (FakeNameserver, Home, Vec<PathBuf>) {
     let (nameserver, home, running, mut client) = leading_with(table(1, 1), short).await;
     for n in 0..200 {
@@ -58,14 +58,14 @@ async fn every_file_is_listed_and_whatever_rots_in_it_is_told() {
 
     let items = inspect(&home.path()).unwrap();
     assert_eq!(damaged(&items), [], "{items:?}");
-    let of = |kind: &str| {
+    let item_of = |kind: &str| {
         items.iter().find(|i| i.kind == kind).unwrap_or_else(|| panic!("{kind}: {items:?}"))
     };
-    assert!(of("identity").detail.contains(&home.endpoint));
-    assert!(of("table").detail.contains("db.t, partitions 0"));
-    assert!(of("snapshot").detail.contains("up to offset 200, 200 index entries"));
-    assert!(of("log").detail.ends_with("stopped cleanly"));
-    assert!(of("checkpoint").detail.starts_with("of 1 partitions, 201 index entries"));
+    assert!(item_of("identity").detail.contains(&home.endpoint));
+    assert!(item_of("table").detail.contains("db.t, partitions 0"));
+    assert!(item_of("snapshot").detail.contains("up to offset 200, 200 index entries"));
+    assert!(item_of("log").detail.ends_with("stopped cleanly"));
+    assert!(item_of("checkpoint").detail.starts_with("of 1 partitions, 201 index entries"));
     for (kind, at) in [
         ("identity", 20),
         ("fences", 20),
@@ -74,13 +74,16 @@ async fn every_file_is_listed_and_whatever_rots_in_it_is_told() {
         ("snapshot", 3000),
         ("segment", 6000),
     ] {
-        let item = of(kind);
+        let item = item_of(kind);
         assert!(item.bytes > at, "{item:?}");
         flip(&item.path, at);
         let found = inspect(&home.path()).unwrap();
-        let told = damaged(&found);
+        let reported = damaged(&found);
         let kind = if kind == "segment" { "log" } else { kind };
-        assert!(told.iter().any(|(k, why)| *k == kind && !why.is_empty()), "{kind}: {told:?}");
+        assert!(
+            reported.iter().any(|(k, reason)| *k == kind && !reason.is_empty()),
+            "{kind}: {reported:?}"
+        );
         flip(&item.path, at);
     }
     assert_eq!(damaged(&inspect(&home.path()).unwrap()), []);
@@ -88,7 +91,7 @@ async fn every_file_is_listed_and_whatever_rots_in_it_is_told() {
     assert!(nothing.contains("has no tablet in it"), "{nothing}");
 }
 
-/// A file that is cut while it is mapped raises the same signal as a sector that the disk cannot read.
+/// Simulates an unreadable sector by truncating a memory-mapped file, which raises the same signal.
 #[tokio::test]
 async fn a_sector_that_the_disk_cannot_read_is_told_and_ends_no_process() {
     let (nameserver, home, segments) = stopped().await;
@@ -100,7 +103,7 @@ async fn a_sector_that_the_disk_cannot_read_is_told_and_ends_no_process() {
     recorder.inject(move |op| {
         if matches!(op, Op::Open { path, .. } if *path == next) {
             opened += 1;
-            // At first it is opened to drop it from the page cache, and nothing is mapped yet.
+            // The first open only drops the file from the page cache; nothing is mapped yet.
             if opened > 1 {
                 write(&mapped, &kept).unwrap();
             }
@@ -109,17 +112,19 @@ async fn a_sector_that_the_disk_cannot_read_is_told_and_ends_no_process() {
     });
     let disk = Disk::recording(recorder);
     let items = inspect_on(disk.clone(), &home.path()).unwrap();
-    let told = items.iter().filter(|item| item.path == file).find_map(|item| item.damage.clone());
-    let told = told.unwrap_or_else(|| panic!("{items:?}"));
-    assert!(told.contains("the disk cannot read it") && told.contains("7_0"), "{told}");
+    let reported =
+        items.iter().filter(|item| item.path == file).find_map(|item| item.damage.clone());
+    let reported = reported.unwrap_or_else(|| panic!("{items:?}"));
+    assert!(reported.contains("the disk cannot read it") && reported.contains("7_0"), "{reported}");
 
     write(&file, &bytes).unwrap();
     let running = home.start_on(disk).await;
-    until("it is told", || nameserver.report(1, TID, 0).quarantined).await;
+    until("the replica is reported as quarantined", || nameserver.report(1, TID, 0).quarantined)
+        .await;
     running.stop().await;
 }
 
-/// Files that are gone: a start shows nothing of what they held, and says why.
+/// A tablet that starts with a missing segment serves none of the affected data, and reports the reason.
 #[tokio::test]
 async fn a_directory_that_lacks_a_segment_or_is_another_tablet_s_is_refused_with_the_reason() {
     let (nameserver, home, segments) = stopped().await;
@@ -127,23 +132,29 @@ async fn a_directory_that_lacks_a_segment_or_is_another_tablet_s_is_refused_with
     short(&mut config);
     assert_eq!(damaged(&inspect(&home.path()).unwrap()), []);
 
-    for gone in [segments[0].clone(), segments[1].clone()] {
+    for missing in [segments[0].clone(), segments[1].clone()] {
         let kept = home.path().join("kept");
-        let bytes = stela_common::fs::read(&gone).unwrap();
+        let bytes = stela_common::fs::read(&missing).unwrap();
         stela_common::fs::write(&kept, &bytes).unwrap();
-        stela_common::fs::Disk::real().remove_file(&gone).unwrap();
-        let told = damaged(&inspect(&home.path()).unwrap());
-        assert!(told.iter().any(|(kind, why)| *kind == "log" && why.contains("7_0")), "{told:?}");
+        stela_common::fs::Disk::real().remove_file(&missing).unwrap();
+        let reported = damaged(&inspect(&home.path()).unwrap());
+        assert!(
+            reported.iter().any(|(kind, reason)| *kind == "log" && reason.contains("7_0")),
+            "{reported:?}"
+        );
         let running = home.start_with(config.clone()).await;
         nameserver.elect(TID, 1, &[1]);
         let mut client = running.client().await;
         let get = client.get("k", 199).await;
         assert_eq!(said(&get.status).0, 176, "{get:?}");
-        until("it is told", || nameserver.report(1, TID, 0).quarantined).await;
+        until("the replica is reported as quarantined", || {
+            nameserver.report(1, TID, 0).quarantined
+        })
+        .await;
         running.kill().await;
-        stela_common::fs::write(&gone, &bytes).unwrap();
+        stela_common::fs::write(&missing, &bytes).unwrap();
     }
-    // In the directory of one that listens elsewhere.
+    // Start a tablet with a different address on the same directory.
     let other = Home::new(&nameserver);
     let config = Config { dir: home.path(), ..other.config() };
     let (running, _) = other.launch(stela_common::fs::Disk::real(), config);

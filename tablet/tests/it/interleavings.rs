@@ -1,5 +1,6 @@
-//! Interleavings in which other systems lose data or stop, as far as a tablet prevents them. The names are those of
-//! docs/interleavings.md. Those that the tests of a rule cover are not repeated here.
+//! Tests the interleavings that make other systems lose data or stall, where the tablet is responsible for preventing
+//! that. The prefixes (`h9`, `h12`, ...) refer to docs/interleavings.md. Interleavings that the tests of a rule already
+//! cover are not repeated here.
 
 use std::time::Duration;
 
@@ -14,8 +15,9 @@ use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
 use crate::two::{is_whole, pair, pair_of};
 
-/// The first tablet leads a write that no other replica has and that was never acknowledged, and stops. The second one
-/// becomes leader and writes something else in its place. Then the first one returns as its follower.
+/// Makes the first tablet truncate a divergent entry. As leader, it appends a write that is neither replicated nor
+/// acknowledged, and then crashes. The second tablet becomes leader and writes a different entry at that offset.
+/// Finally, the first tablet returns as a follower.
 async fn cut(
     nameserver: &FakeNameserver,
     homes: &[Home; 2],
@@ -23,7 +25,7 @@ async fn cut(
 ) -> [Running; 2] {
     let mut leader = first.client().await;
     leader.store("k", 1, "both").await;
-    until("both have it", || is_whole(nameserver, 1, 2)).await;
+    until("both replicas have the data", || is_whole(nameserver, 1, 2)).await;
     nameserver.state.lock().deaf = true;
     second.kill().await;
     unacknowledged(&first, row("k", 2, "cut")).await;
@@ -33,23 +35,23 @@ async fn cut(
     nameserver.elect(TID, 2, &[2]);
     second.client().await.store("k", 3, "kept").await;
     let first = homes[0].start().await;
-    until("both have all", || is_whole(nameserver, 2, 1)).await;
+    until("the partition is fully replicated", || is_whole(nameserver, 2, 1)).await;
     [first, second]
 }
 
-/// A leader without a follower, which cannot be removed, accepts a write: the write is in its log, and is not
-/// acknowledged.
+/// Appends a write to the leader's log without getting it acknowledged. The leader's follower must be down and
+/// impossible to remove from the in-sync set.
 async fn unacknowledged(leader: &Running, row: pb::Row) {
-    let (mut writer, mut looks) = (leader.client().await, leader.client().await);
-    let before = looks.status().await.offset;
+    let (mut writer, mut observer) = (leader.client().await, leader.client().await);
+    let before = observer.status().await.offset;
     tokio::spawn(async move { writer.0.put(put(vec![row], (0, 0))).await });
-    while looks.status().await.offset == before {
+    while observer.status().await.offset == before {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// H9: the first one's log holds an entry, the record that cuts it, and another entry in its place. Whoever gets that log
-/// from its beginning gets what is in force, and nothing else.
+/// The first tablet's log contains an entry, the record that truncates it, and the entry that replaces it. A follower
+/// that replicates this log from the start must receive only the live entries (H9).
 #[tokio::test]
 async fn h9_what_was_cut_out_of_a_log_is_shipped_to_nobody() {
     let (nameserver, homes, running) = pair().await;
@@ -60,28 +62,31 @@ async fn h9_what_was_cut_out_of_a_log_is_shipped_to_nobody() {
     let mut leader = first.client().await;
     leader.store("k", 4, "later").await;
     let second = homes[1].start().await;
-    until("the new copy is whole", || is_whole(&nameserver, 1, 2)).await;
+    until("the new replica catches up", || is_whole(&nameserver, 1, 2)).await;
     let rows = [(4, "later".to_owned()), (3, "kept".into()), (1, "both".into())];
     assert_eq!(second.client().await.rows("k", pb::ReadFrom::Any).await, rows);
     assert_eq!(leader.rows("k", pb::ReadFrom::Leader).await, rows);
-    assert!(homes[1].lost_and_found().is_empty(), "it never had the entry that was cut");
+    assert!(
+        homes[1].lost_and_found().is_empty(),
+        "the new replica must never receive the truncated entry"
+    );
 }
 
-/// A table that keeps the latest row of each key.
+/// Returns a table that keeps only the latest row of each key.
 fn latest() -> Table {
     let ttl = Ttl { kind: TtlKind::Latest, lat: 1, ..Ttl::default() };
     let index = Index { ttl, ..Index::new("key", &[]) };
     Table { indexes: vec![(&index).into()], ..table(1, 2) }
 }
 
-/// H12: an entry that is not committed pushes no other one out, and is in no snapshot; when it is cut, the row that it
-/// would have replaced is still there.
+/// An uncommitted entry must not evict another row or be included in a snapshot. After it is truncated, the row that it
+/// would have replaced is still present (H12).
 #[tokio::test]
 async fn h12_what_is_not_committed_evicts_nothing_and_is_in_no_snapshot() {
     let (nameserver, homes, [first, second]) = pair_of(latest()).await;
     let mut leader = first.client().await;
     leader.store("k", 1, "acknowledged").await;
-    until("both have it", || is_whole(&nameserver, 1, 2)).await;
+    until("both replicas have the data", || is_whole(&nameserver, 1, 2)).await;
     nameserver.state.lock().deaf = true;
     second.kill().await;
     unacknowledged(&first, row("k", 2, "not acknowledged")).await;
@@ -96,7 +101,7 @@ async fn h12_what_is_not_committed_evicts_nothing_and_is_in_no_snapshot() {
     let second = homes[1].start().await;
     nameserver.elect(TID, 2, &[2]);
     let first = homes[0].start().await;
-    until("the other one is in sync, without that entry", || {
+    until("the old leader is in sync without the uncommitted entry", || {
         is_whole(&nameserver, 2, 1) && nameserver.report(1, TID, 0).offset == 1
     })
     .await;
@@ -105,7 +110,8 @@ async fn h12_what_is_not_committed_evicts_nothing_and_is_in_no_snapshot() {
     }
 }
 
-/// H26: the catalog comes from a backup or is new, and does not know what a tablet holds.
+/// A catalog that is new or restored from a backup may not know the replicas on a tablet. The tablet must keep and
+/// report them (H26).
 #[tokio::test]
 async fn h26_a_copy_that_the_catalog_does_not_know_is_kept_and_reported() {
     let (nameserver, homes, [first, second]) = pair().await;
@@ -123,9 +129,7 @@ async fn h26_a_copy_that_the_catalog_does_not_know_is_kept_and_reported() {
     }
 }
 
-/// H26: the catalog gives a number out again. Rows of the table that had it before are not those of the new one, and they
-/// are kept; also when it is not known any more what they are of.
-/// H26: a replica does not follow the leader of another table with the same number, whichever table is newer.
+/// A replica must not follow the leader of a different table with the same id, whichever table is newer (H26).
 #[tokio::test]
 async fn h26_the_leader_of_another_table_of_that_number_is_not_followed() {
     use stela_proto::replication as rp;
@@ -145,17 +149,17 @@ async fn h26_the_leader_of_another_table_of_that_number_is_not_followed() {
         to_incarnation: follower,
     };
     let lead = |epoch, created_index| rp::Lead { tid: TID, pid: 0, epoch, created_index };
-    // Were any of the first three taken, the last one would be of an epoch that is over.
+    // If the follower accepted any of the first three messages, it would ignore the last one for its stale epoch.
     let leads = [lead(99, created + 1), lead(98, created - 1), lead(97, 0), lead(9, created)];
     let greeting = rp::ToFollower { open: Some(open), ..Default::default() };
-    let told = leads.map(|lead| rp::ToFollower { leads: vec![lead], ..Default::default() });
-    let frames: Vec<_> = std::iter::once(greeting).chain(told).collect();
+    let lead_frames = leads.map(|lead| rp::ToFollower { leads: vec![lead], ..Default::default() });
+    let frames: Vec<_> = std::iter::once(greeting).chain(lead_frames).collect();
     let frames = futures::stream::iter(frames).chain(futures::stream::pending());
     let endpoint = format!("http://{}", second.endpoint);
     let mut client = ReplicationClient::connect(endpoint).await.unwrap();
     let mut answers = client.stream(frames).await.unwrap().into_inner();
     let hello = loop {
-        let answer = answers.message().await.unwrap().expect("the stream goes on");
+        let answer = answers.message().await.unwrap().expect("the stream should stay open");
         if let Some(hello) = answer.hellos.into_iter().next() {
             break hello;
         }
@@ -163,9 +167,11 @@ async fn h26_the_leader_of_another_table_of_that_number_is_not_followed() {
     assert_eq!(hello.epoch, 9);
 }
 
+/// The catalog reuses a table id. The old table's rows must be kept, but must not appear in the new table, even if the
+/// old table's definition is lost (H26).
 #[tokio::test]
 async fn h26_a_number_that_is_given_out_again_is_another_table() {
-    for forget in [false, true] {
+    for lose_definition in [false, true] {
         let nameserver = FakeNameserver::start().await;
         let home = Home::new(&nameserver);
         let running = home.start().await;
@@ -173,30 +179,30 @@ async fn h26_a_number_that_is_given_out_again_is_another_table() {
         nameserver.elect(TID, 1, &[1]);
         running.client().await.store("k", 1, "of the table before").await;
         running.kill().await;
-        if forget {
+        if lose_definition {
             let tables = files(&home.path().join("tables"));
             assert_eq!(tables.len(), 1);
             stela_common::fs::remove_file(&tables[0]).unwrap();
         }
         nameserver.change(|s| s.partitions.clear());
         let running = home.start().await;
-        // There was no drop: the catalog was lost.
+        // The old table was never dropped; the catalog was lost.
         nameserver.create(table(1, 1), &[1]);
         nameserver.create(Table { tid: OTHER, ..table(1, 1) }, &[1]);
         for _ in 0..5 {
             told(&nameserver).await;
         }
-        // Whether it shows itself as quarantined or not at all.
-        let expected = if forget { Code::TableNotFound } else { Code::Quarantined } as i32;
+        // The old replica is quarantined or, if its definition is lost, not visible at all.
+        let expected = if lose_definition { Code::TableNotFound } else { Code::Quarantined } as i32;
         refuses(&running, expected).await;
-        // Still so after a restart, and nothing is gone.
+        // After a restart, the replica still rejects requests and still has its data.
         running.kill().await;
         let running = home.start().await;
         told(&nameserver).await;
         refuses(&running, expected).await;
         assert_eq!(kept(&nameserver), [1]);
-        if !forget {
-            // A drop of the new table is not one of what is here.
+        if !lose_definition {
+            // Dropping the new table must not delete the old table's replica.
             nameserver.drop_table(TID);
             until("the drop is confirmed", || nameserver.state.lock().confirmed.contains(&TID))
                 .await;
@@ -207,10 +213,10 @@ async fn h26_a_number_that_is_given_out_again_is_another_table() {
     }
 }
 
-/// Another table than the one that is looked at.
+/// The id of a second table, which shows when the tablet has processed an update.
 const OTHER: u32 = 8;
 
-/// Waits until the tablet has been told of a further epoch of both tables.
+/// Starts a new epoch for both tables and waits until the tablet has received it.
 async fn told(nameserver: &FakeNameserver) {
     nameserver.change(|s| s.reports.remove(&(1, OTHER, 0)));
     nameserver.elect(TID, 1, &[1]);
@@ -218,7 +224,7 @@ async fn told(nameserver: &FakeNameserver) {
     until("the other table is served", || nameserver.report(1, OTHER, 0).serving).await;
 }
 
-/// Waits until a tablet refuses so to read, and to write.
+/// Waits until the tablet rejects reads with `code`, then asserts that it also rejects writes.
 async fn refuses(running: &Running, code: i32) {
     let mut client = running.client().await;
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
@@ -230,14 +236,15 @@ async fn refuses(running: &Running, code: i32) {
     assert_ne!(said(&refused.status), OK);
 }
 
-/// The last offsets of the copies of the table's partitions that tablet 1 had at its last start.
+/// Returns the last offset of each replica of the test table that tablet 1 reported in its latest registration.
 fn kept(nameserver: &FakeNameserver) -> Vec<u64> {
     let state = nameserver.state.lock();
     let inventory = &state.tablets[&1].registrations.last().unwrap().inventory;
     inventory.iter().filter(|i| i.tid == TID).map(|i| i.last_offset).collect()
 }
 
-/// H33 (R35): what a write told its writer is waited for at a follower that does not show it yet, or the follower refuses.
+/// Read-your-writes at a follower: given the token of a write, the follower either waits until that write is visible or
+/// rejects the read (H33, R35).
 #[tokio::test]
 async fn h33_a_follower_shows_what_a_reader_wrote_or_refuses() {
     let (nameserver, _homes, [first, second]) = pair().await;
@@ -251,13 +258,18 @@ async fn h33_a_follower_shows_what_a_reader_wrote_or_refuses() {
         ..Default::default()
     };
     for n in 1..=100 {
-        let told = leader.store("k", n, &format!("v{n}")).await;
-        let got = follower.0.get(read(told.offset, told.uncleans)).await.unwrap().into_inner();
+        let written = leader.store("k", n, &format!("v{n}")).await;
+        let got =
+            follower.0.get(read(written.offset, written.uncleans)).await.unwrap().into_inner();
         assert_eq!((said(&got.status), got.ts), (OK, n));
     }
     let refused = follower.0.get(read(101, 0)).await.unwrap().into_inner();
-    assert_eq!(said(&refused.status).0, Code::Behind as i32, "nobody has written it: {refused:?}");
-    // An unclean election may have lost what it was told.
+    assert_eq!(
+        said(&refused.status).0,
+        Code::Behind as i32,
+        "this offset was never written: {refused:?}"
+    );
+    // After an unclean election, the write that the token refers to may be lost.
     nameserver.change(|s| {
         let index = s.index;
         let (changed, partition) = s.partitions.get_mut(&(TID, 0)).unwrap();

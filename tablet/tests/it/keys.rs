@@ -1,4 +1,5 @@
-//! Keys of several columns: an index from before format level 3, whose keys have no escapes, beside one that has them.
+//! Tests composite keys on two kinds of index: one from before format level 3, whose keys are not escaped, and one with
+//! escaped keys.
 
 use stela_client::{
     Client as Program, Code, Deletion, GivenKey, ReadFrom, TableHandle, WriteError,
@@ -11,7 +12,7 @@ use stela_types::schema::{Column, ColumnType, Index, Table};
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
 
-/// Site, sensor, note, and time.
+/// A row of the test table: site, sensor, note and timestamp.
 type Reading = (Option<String>, Option<String>, String, u64);
 
 const INDEXES: [&str; 2] = ["old", "new"];
@@ -44,11 +45,11 @@ struct Scene {
     table: std::sync::Arc<TableHandle>,
     client: Program,
     tablet: Client,
-    /// What runs for as long as the scene is there.
+    /// The servers, which keep running for the lifetime of the fixture.
     running: (FakeNameserver, Home, Running, Nameserver),
 }
 
-/// A program with a table, which a tablet leads.
+/// Starts a tablet that leads all partitions of the table, and connects a client to it.
 async fn scene(definition: &Table) -> Scene {
     let tablets = FakeNameserver::start().await;
     tablets.change(|state| state.level = 3);
@@ -57,7 +58,7 @@ async fn scene(definition: &Table) -> Scene {
     tablets.create(definition.into(), &[1]);
     tablets.elect(TID, 1, &[1]);
     for pid in 0..definition.partition_num {
-        until("it serves", || tablets.report(1, TID, pid).serving).await;
+        until("the leader serves", || tablets.report(1, TID, pid).serving).await;
     }
     let leaders = vec![&*running.endpoint; definition.partition_num as usize];
     let row = table_row(definition.into(), &leaders, &[&running.endpoint]);
@@ -85,7 +86,7 @@ async fn rows_of_other_columns_are_not_found_by_a_key_of_several() {
         reading(None, Some("c"), "null", 3),
         reading(Some("-"), Some("c"), "dash", 4),
     ];
-    // More of them than one request reads.
+    // Add more colliding rows than a single request reads.
     rows.extend((0..600).map(|n| reading(Some("a"), Some("b|c"), "other", 2 + n / 100)));
     table.put_all(&rows).await.unwrap();
     let (ours, others) = (("a|b", "c"), ("a", "b|c"));
@@ -115,26 +116,30 @@ async fn rows_of_other_columns_are_not_found_by_a_key_of_several() {
             assert_eq!(counted.await.unwrap(), [(rows, 0)]);
         }
 
-        let of = async |site| table.scan::<Reading>((site, "c")).index(index).await.unwrap();
-        assert_eq!(notes(&of(None).await), ["null"]);
-        assert_eq!(notes(&of(Some("-")).await), ["dash"]);
+        let rows_at = async |site| table.scan::<Reading>((site, "c")).index(index).await.unwrap();
+        assert_eq!(notes(&rows_at(None).await), ["null"]);
+        assert_eq!(notes(&rows_at(Some("-")).await), ["dash"]);
         let (name, key) = table.key_of(&[("sensor", "c"), ("site", "null")]).unwrap();
         let by_columns: Vec<Reading> = table.scan(key).index(&name).await.unwrap();
         assert_eq!(notes(&by_columns), ["null"]);
     }
-    // As text, for programs of released versions.
+    // Keys as strings, which applications built on released versions use.
     let (name, key) = table.key_by(&[("sensor", "c"), ("site", "a|b")]).unwrap();
     assert_eq!((name.as_str(), key.as_str()), ("old", "a|b|c"));
     let (name, key) = table.key_by(&[("site", "-")]).unwrap();
     assert_eq!((name.as_str(), key.as_str()), ("old site", "-"));
-    let alone = async |key: GivenKey, index| {
+    let scan_notes = async |key: GivenKey, index| {
         notes(&table.scan::<Reading>(key).index(index).await.unwrap()).join(" ")
     };
     let (dash, null) = (GivenKey::Text("-".into()), GivenKey::Columns(vec![None]));
-    assert_eq!(alone(dash.clone(), "new site").await, "dash");
-    assert_eq!(alone(null.clone(), "new site").await, "null");
-    assert_eq!(alone(dash, "old site").await, "dash null", "as released programs read them");
-    assert_eq!(alone(null, "old site").await, "null");
+    assert_eq!(scan_notes(dash.clone(), "new site").await, "dash");
+    assert_eq!(scan_notes(null.clone(), "new site").await, "null");
+    assert_eq!(
+        scan_notes(dash, "old site").await,
+        "dash null",
+        "must match the behaviour of released clients"
+    );
+    assert_eq!(scan_notes(null, "old site").await, "null");
 
     let newest: Vec<Result<Reading, _>> = futures::StreamExt::collect(table.newest()).await;
     let newest: Vec<Reading> = newest.into_iter().collect::<Result<_, _>>().unwrap();
@@ -168,26 +173,27 @@ async fn a_deletion_by_several_columns_leaves_the_rows_of_others() {
             reading(Some("a"), Some("b|c"), "other", 7),
         ];
         table.put_all(&rows).await.unwrap();
-        let left = async |index| {
+        let remaining = async |index| {
             let ours: Vec<Reading> = table.scan(("a|b", "c")).index(index).await.unwrap();
             let others: Vec<Reading> = table.scan(("a", "b|c")).index(index).await.unwrap();
             notes(&[ours, others].concat()).join(" ")
         };
         table.delete(("a|b", "c")).index(by).until(5).await.unwrap();
         for index in INDEXES {
-            assert_eq!(left(index).await, "new other", "by {by}, in {index}");
+            assert_eq!(remaining(index).await, "new other", "by {by}, in {index}");
         }
         assert_eq!(table.count("a|b").index("new site").await.unwrap(), 1);
         table.delete(("a|b", "c")).index(by).await.unwrap();
         for index in INDEXES {
-            assert_eq!(left(index).await, "other", "by {by}, in {index}");
+            assert_eq!(remaining(index).await, "other", "by {by}, in {index}");
         }
         assert_eq!(table.count("a|b").index("old site").await.unwrap(), 0);
-        // The key as it is stored is that of both.
+        // Without escapes, both column combinations have the same stored key, so deleting by that raw key removes all
+        // rows.
         table.put_all(&rows).await.unwrap();
         let old = u32::try_from(table.schema().index("old").unwrap()).unwrap();
         client.delete(&table, old, b"a|b|c", Deletion::default()).await.unwrap();
-        assert_eq!(left("old").await + &left("new").await, "");
+        assert_eq!(remaining("old").await + &remaining("new").await, "");
     }
 }
 
@@ -202,10 +208,10 @@ async fn a_watch_of_several_columns_reports_no_others() {
     for (watched, index) in both.iter_mut().zip(INDEXES) {
         let first = watched.next().await.unwrap().unwrap();
         assert_eq!(first.row, ours("one", 2), "{index}");
-        // It goes on behind the row, whatever follows it in the same request.
+        // A watch resumes right after the token's row, even if more rows follow it in the same put request.
         let token = first.token.to_string().parse().unwrap();
-        let mut again = watch().index(index).after(token).await.unwrap();
-        assert_eq!(again.next().await.unwrap().unwrap().row, ours("two", 4));
+        let mut resumed = watch().index(index).after(token).await.unwrap();
+        assert_eq!(resumed.next().await.unwrap().unwrap().row, ours("two", 4));
         assert_eq!(watched.next().await.unwrap().unwrap().row, ours("two", 4));
     }
 }
@@ -213,20 +219,20 @@ async fn a_watch_of_several_columns_reports_no_others() {
 #[tokio::test]
 async fn a_row_is_only_compared_with_those_of_its_columns() {
     let ours = |at| reading(Some("a|b"), Some("c"), "ours", at);
-    for (first, told_apart) in [("new", true), ("old", false)] {
+    for (first, escaped) in [("new", true), ("old", false)] {
         let Scene { table, running: _running, .. } = scene(&definition(1, first)).await;
-        // The tablet may not know the level yet.
+        // The tablet may not have learned the format level yet.
         let other = reading(Some("a"), Some("b|c"), "other", 5);
         until_known(&table, &other).await;
         let stored = table.put_if_newest(None, &ours(6)).await;
         match stored {
-            Ok(stored) => assert!(stored && told_apart),
+            Ok(stored) => assert!(stored && escaped),
             Err(WriteError::Refused(e)) => {
-                assert!(!told_apart && e.text.contains("other columns"), "{e}");
+                assert!(!escaped && e.text.contains("other columns"), "{e}");
             }
             Err(e) => panic!("{e}"),
         }
-        // A key that no others can have is compared as ever.
+        // A key that cannot collide is compared normally.
         let plain = |at| reading(Some("a"), Some("c"), "plain", at);
         assert!(table.put_if_newest(None, &plain(1)).await.unwrap());
         assert!(table.put_if_newest(Some(&plain(1)), &plain(2)).await.unwrap());
@@ -234,7 +240,7 @@ async fn a_row_is_only_compared_with_those_of_its_columns() {
     }
 }
 
-/// Stores the first row of its key, as soon as the tablet takes conditions.
+/// Stores the first row of a key, retrying until the tablet's format level allows conditional puts.
 async fn until_known(table: &TableHandle, row: &Reading) {
     loop {
         match table.put_if_newest(None, row).await {
@@ -246,7 +252,7 @@ async fn until_known(table: &TableHandle, row: &Reading) {
     }
 }
 
-/// Released clients join the columns without escapes.
+/// Released clients join the key columns without escaping them.
 #[tokio::test]
 async fn a_client_without_escapes_is_told_what_it_lacks() {
     let definition = definition(1, "old");
@@ -268,7 +274,8 @@ async fn a_client_without_escapes_is_told_what_it_lacks() {
         (code, text.to_owned())
     };
     assert_eq!(put("a", "b-c", &[0, 1, 2, 3]).await.0, 0);
-    // Parts of a row go to other partitions: those are refused, too, so that nothing is stored.
+    // A row's index entries may go to different partitions. Each subset is rejected too, so that no partial row is
+    // stored.
     for indexes in [&[0, 1, 2, 3][..], &[1], &[0]] {
         for (site, sensor) in [("a|b", "c"), ("a", r"\"), ("-", "c")] {
             let (code, text) = put(site, sensor, indexes).await;
@@ -288,7 +295,8 @@ async fn a_client_without_escapes_is_told_what_it_lacks() {
     assert_eq!(table.delete("a|b|c").index("new").await.unwrap_err().refusal().code, refused.code);
     let watched = table.watch::<Reading>().key("a|b|c").index("new").await;
     assert_eq!(watched.err().map(|e| e.code), Some(refused.code));
-    // A row that was found by another index is not left in this one.
+    // Deleting a row that was found through another index also fails, instead of silently leaving the row in this
+    // index.
     let rows = vec![pb::DeletedRow {
         index: new,
         key: "a|b|c".into(),

@@ -1,4 +1,5 @@
-//! Where writes may be lost: tables whose leader acknowledges alone (R34), and unclean elections (R16).
+//! Tests the cases in which acknowledged writes may be lost: tables whose leader acknowledges without waiting for
+//! followers (R34), and unclean elections (R16).
 
 use stela_proto::tablet as pb;
 use stela_types::code::Code;
@@ -8,33 +9,35 @@ use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
 use crate::two::{is_whole, pair, pair_of};
 
-/// A table whose leader acknowledges alone, unless a write asks for more.
+/// Returns a table whose leader acknowledges without waiting for followers, unless a write requests a higher ack level.
 fn leader_alone() -> stela_proto::common::Table {
     let mut table = plain_table(1, 2);
     table.options.ack = Ack::Leader;
     (&table).into()
 }
 
-/// A read at any replica that brings the token of a write.
-fn after(told: &pb::PutReply) -> pb::GetRequest {
+/// Builds a read that any replica may serve and that carries the token of the given write.
+fn after(write: &pb::PutReply) -> pb::GetRequest {
     pb::GetRequest {
         target: target(0),
         key: bytes("k"),
         from: pb::ReadFrom::Any.into(),
-        at_least: told.offset,
-        at_least_uncleans: told.uncleans,
+        at_least: write.offset,
+        at_least_uncleans: write.uncleans,
         ..Default::default()
     }
 }
 
-/// Stores a first row, and waits for the follower. Until then the reports may agree that neither has one.
+/// Stores a first row and waits until the follower has committed it. Comparing the two reports is not enough, because
+/// both may still show an empty log.
 async fn store_on_both(nameserver: &FakeNameserver, leader: &mut Client) {
     let stored = leader.store("k", 1, "v").await;
     let has_it = || nameserver.report(2, TID, 0).commit == stored.offset;
-    until("both have it", || has_it() && is_whole(nameserver, 1, 2)).await;
+    until("both replicas have the data", || has_it() && is_whole(nameserver, 1, 2)).await;
 }
 
-/// The first attempt can be read at once. Its repetition asks for all, and is acknowledged when all have it.
+/// The first attempt is readable immediately. Its retry requests `ack=all`, so it is acknowledged only when every
+/// in-sync replica has the write.
 #[tokio::test]
 async fn r34_a_repetition_that_asks_for_all_is_not_acknowledged_by_the_leader_alone() {
     let (nameserver, _homes, [first, second]) = pair_of(leader_alone()).await;
@@ -44,12 +47,17 @@ async fn r34_a_repetition_that_asks_for_all_is_not_acknowledged_by_the_leader_al
     let write = put(vec![row("k", 2, "w")], (5, 1));
     assert_eq!(said(&leader.put(write.clone()).await.status), OK);
     assert_eq!(said(&leader.get("k", 2).await.status), OK);
-    let again = pb::PutRequest { again: true, ack: pb::AckLevel::All.into(), ..write };
-    assert_eq!(said(&leader.put(again).await.status), OK);
-    assert_eq!(nameserver.in_sync(TID, 0), [1], "the other one cannot have it");
+    let retry = pb::PutRequest { again: true, ack: pb::AckLevel::All.into(), ..write };
+    assert_eq!(said(&leader.put(retry).await.status), OK);
+    assert_eq!(
+        nameserver.in_sync(TID, 0),
+        [1],
+        "the paused follower cannot have the write, so it must have been removed"
+    );
 }
 
-/// A write that its leader alone had acknowledged is gone. Who brings its token gets an answer from the next leader.
+/// A write that only the leader acknowledged is lost in a failover. A read with its token still gets a reply from the
+/// new leader.
 #[tokio::test]
 async fn r35_the_token_of_a_lost_write_does_not_keep_a_reader_waiting_for_ever() {
     let (nameserver, homes, [first, second]) = pair_of(leader_alone()).await;
@@ -67,8 +75,8 @@ async fn r35_the_token_of_a_lost_write_does_not_keep_a_reader_waiting_for_ever()
     assert_eq!((said(&got.status), got.ts), (OK, 1));
 }
 
-/// It has more entries than the leader that was elected uncleanly, and has not met that one. Its entries are not those
-/// that the reader has seen.
+/// The old leader has more entries than the uncleanly elected leader, but has not joined it yet. Its entries differ
+/// from those that the reader has seen, so it must reject the read despite its higher offset.
 #[tokio::test]
 async fn r35_a_copy_that_has_not_joined_a_leader_of_an_unclean_election_is_behind_its_writes() {
     let (nameserver, homes, [first, second]) = pair().await;
@@ -81,15 +89,15 @@ async fn r35_a_copy_that_has_not_joined_a_leader_of_an_unclean_election_is_behin
     first.kill().await;
     let second = homes[1].start().await;
     nameserver.elect_unclean(TID, 2);
-    let told = second.client().await.store("k", 100, "new").await;
-    assert!((told.offset, told.uncleans) < (10, 2) && told.uncleans == 1, "{told:?}");
+    let written = second.client().await.store("k", 100, "new").await;
+    assert!((written.offset, written.uncleans) < (10, 2) && written.uncleans == 1, "{written:?}");
     let paused = second.pause();
     let first = homes[0].start().await;
     let mut reader = first.client().await;
-    let behind = reader.0.get(after(&told)).await.unwrap().into_inner();
+    let behind = reader.0.get(after(&written)).await.unwrap().into_inner();
     assert_eq!(said(&behind.status).0, Code::Behind as i32, "{behind:?}");
     drop(paused);
-    until("it has joined", || nameserver.report(1, TID, 0).offset == told.offset).await;
-    let got = reader.0.get(after(&told)).await.unwrap().into_inner();
+    until("the old leader rejoins", || nameserver.report(1, TID, 0).offset == written.offset).await;
+    let got = reader.0.get(after(&written)).await.unwrap().into_inner();
     assert_eq!((said(&got.status), got.ts), (OK, 100));
 }

@@ -1,4 +1,4 @@
-//! Entries that were set aside can be listed and read.
+//! Tests listing, reading and removing the truncated entries that are saved in `lost+found/`.
 
 use stela_proto::tablet as pb;
 use stela_types::code::Code;
@@ -14,14 +14,14 @@ async fn a_tail_that_was_cut_can_be_listed_and_read() {
     let second = homes[1].start().await;
     nameserver.create(table(1, 2), &[1, 2]);
     nameserver.elect(TID, 1, &[1, 2]);
-    until("it serves", || nameserver.report(1, TID, 0).serving).await;
+    until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
     let mut leader = first.client().await;
     leader.store("k", 1, "both").await;
-    // What the leader takes now it can neither commit nor have committed without its follower.
+    // From now on the leader cannot commit: its follower is down and cannot be removed from the in-sync set.
     nameserver.state.lock().deaf = true;
     second.kill().await;
-    let mut looks = first.client().await;
-    let two = put(vec![row("k", 2, "lost"), row("l", 3, "too")], (5, 1));
+    let mut observer = first.client().await;
+    let two_rows = put(vec![row("k", 2, "lost"), row("l", 3, "too")], (5, 1));
     let delete = pb::DeleteRequest {
         target: target(0),
         session: 6,
@@ -30,24 +30,24 @@ async fn a_tail_that_was_cut_can_be_listed_and_read() {
         ..Default::default()
     };
     let mut putting = first.client().await.0;
-    let unacknowledged = tokio::spawn(async move { putting.put(two).await.is_ok() });
-    while looks.status().await.offset < 2 {
+    let pending_put = tokio::spawn(async move { putting.put(two_rows).await.is_ok() });
+    while observer.status().await.offset < 2 {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
     let mut deleting = first.client().await.0;
-    let nor_this = tokio::spawn(async move { deleting.delete(delete).await.is_ok() });
-    while looks.status().await.offset < 3 {
+    let pending_delete = tokio::spawn(async move { deleting.delete(delete).await.is_ok() });
+    while observer.status().await.offset < 3 {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
     first.kill().await;
-    assert!(!unacknowledged.await.unwrap() && !nor_this.await.unwrap());
+    assert!(!pending_put.await.unwrap() && !pending_delete.await.unwrap());
     nameserver.state.lock().deaf = false;
     let second = homes[1].start().await;
     nameserver.elect(TID, 2, &[2]);
     let mut leader = second.client().await;
     leader.store("k", 3, "kept").await;
     let first = homes[0].start().await;
-    until("it has joined", || nameserver.in_sync(TID, 0).len() == 2).await;
+    until("the old leader rejoins", || nameserver.in_sync(TID, 0).len() == 2).await;
 
     let mut client = first.client().await.0;
     let list = pb::LostListRequest { tid: Some(TID), ..Default::default() };
@@ -78,14 +78,14 @@ async fn a_tail_that_was_cut_can_be_listed_and_read() {
     assert_eq!((delete.offset, delete.session, delete.rows.len()), (3, 6, 0));
     assert_eq!(&delete.deletes[0].key[..], b"k");
 
-    // Only files of that place, by their names.
+    // Only existing files in `lost+found/` can be read, and only by their plain name.
     for name in ["", "../TABLET", "/etc/passwd", "7_0_1_2-4"] {
         let read = pb::LostReadRequest { name: name.into(), at: 0 };
         let refused = client.lost_read(read).await.unwrap().into_inner();
         assert_eq!(said(&refused.status).0, Code::InvalidParameter as i32, "{name}");
         assert!(said(&refused.status).1.contains("lost+found"), "{name}");
     }
-    // It is deleted when somebody asks for it, and only once.
+    // A file is deleted on request, and a second request fails.
     let copy = homes[0].path().join("lost+found").join(format!("{}.1", file.name));
     stela_common::fs::write(&copy, b"the same").unwrap();
     for expected in [OK.0, Code::InvalidParameter as i32] {
@@ -94,7 +94,7 @@ async fn a_tail_that_was_cut_can_be_listed_and_read() {
         assert_eq!(said(&reply.status).0, expected);
     }
     assert!(!stela_common::fs::exists(&copy));
-    // A damaged one is shown as such.
+    // The listing reports a corrupt file.
     let path = homes[0].path().join("lost+found").join(&file.name);
     let mut raw = stela_common::fs::read(&path).unwrap();
     *raw.last_mut().unwrap() ^= 1;

@@ -1,4 +1,4 @@
-//! Tablets through their gRPC interface, against a nameserver that the test controls.
+//! Integration tests that drive tablets through their gRPC interface, against a fake nameserver that the test controls.
 
 #![allow(clippy::unwrap_used)]
 

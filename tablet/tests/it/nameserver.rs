@@ -1,7 +1,7 @@
-//! A nameserver for tablets: it registers them, grants leases, accepts every proposal for the current version, and
-//! elects the leaders that a test names.
+//! A fake nameserver for tablets. It registers them, grants leases, accepts every in-sync set proposal for the current
+//! version, and elects the leaders that a test chooses.
 //!
-//! The one in `stela-test-support` answers clients, and knows no tablets.
+//! The fake nameserver in `stela-test-support` differs in that it serves clients and does not handle tablets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,46 +35,49 @@ pub struct State {
     pub index: u64,
     pub tablets: BTreeMap<u32, Tablet>,
     pub tables: BTreeMap<u32, common::Table>,
-    /// With the index that changed it last.
+    /// The partitions by table id and partition id, each with the index of its last change.
     pub partitions: BTreeMap<(u32, u32), (u64, common::Partition)>,
+    /// The dropped tables by id, each with the index of the drop and the index of the table's creation.
     pub drops: BTreeMap<u32, (u64, u64)>,
     pub reports: BTreeMap<(u32, u32, u32), pb::ReplicaReport>,
+    /// The ids of the dropped tables whose deletion a tablet has confirmed.
     pub confirmed: Vec<u32>,
-    /// Replicas that were removed, by tablet and partition: the index of the removal, and that of the table's creation.
+    /// The removed replicas by tablet, table and partition, each with the index of the removal and the index of the
+    /// table's creation.
     pub removals: BTreeMap<(u32, u32, u32), (u64, u64)>,
-    /// Those of which tablets have deleted everything.
+    /// The removed replicas whose data the tablet has completely deleted.
     pub removed: BTreeSet<(u32, u32, u32)>,
-    /// The index up to which each tablet has carried out everything.
+    /// The index up to which each tablet has applied all decisions.
     pub known: BTreeMap<u32, u64>,
-    /// How long the leases are that are granted; 0: none is.
+    /// The duration of granted leases. If it is 0, no leases are granted.
     pub lease_ms: u32,
-    /// Proposals are answered with "unknown", and nothing happens.
+    /// If set, in-sync set proposals have no effect and are answered with an unknown outcome.
     pub deaf: bool,
-    /// Tablets that get leases and no news.
+    /// The tablets that receive leases but no metadata updates.
     pub unheard: BTreeSet<u32>,
-    /// Runs whose next heartbeat is answered once as if they were not registered.
+    /// The incarnations whose next heartbeat is rejected, once, as if they were not registered.
     pub forgotten: Vec<u64>,
-    /// The format level in force.
+    /// The active format level.
     pub level: u32,
-    /// How changes are sent.
+    /// The format in which updates are sent.
     pub tells: Tells,
-    /// The Raft term that each tablet has heard.
+    /// The Raft term that each tablet last reported.
     pub terms: BTreeMap<u32, u64>,
-    /// What the tablet knew at the beginning of each stream.
+    /// The known index that the tablet reported at the start of each heartbeat stream.
     pub streams: Vec<u64>,
 }
 
-/// The form in which partitions are sent.
+/// The format in which partition assignments are sent to a tablet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Tells {
-    /// As the first version: at once, each with the definition of its table.
+    /// The format of the first version: one message, in which each partition carries its table definition.
     #[default]
     Whole,
-    /// Definitions first, and each partition in a message of its own.
+    /// One message per partition, with the table definition sent separately, ahead of the partition.
     Parts,
-    /// The same, and nothing after the first message.
+    /// Like the split format, but only the first message is sent.
     FirstPart,
-    /// The same without the definitions.
+    /// Like the split format, but the table definitions are omitted.
     Undefined,
 }
 
@@ -86,7 +89,7 @@ pub struct FakeNameserver {
 }
 
 impl FakeNameserver {
-    /// Serves on the current runtime.
+    /// Starts the server on the current runtime.
     pub async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = listener.local_addr().unwrap().to_string();
@@ -103,7 +106,7 @@ impl FakeNameserver {
         fake
     }
 
-    /// Changes something, and pushes it.
+    /// Modifies the state under a new index and pushes the update to the tablets.
     pub fn change<R>(&self, change: impl FnOnce(&mut State) -> R) -> R {
         let mut state = self.state.lock();
         state.index += 1;
@@ -112,7 +115,8 @@ impl FakeNameserver {
         result
     }
 
-    /// A table whose partitions are all replicated to these tablets; nobody leads yet in epoch 0.
+    /// Creates a table whose partitions are all replicated to the given tablets. They start in epoch 0, without a
+    /// leader.
     pub fn create(&self, table: common::Table, replicas: &[u32]) {
         self.change(|s| {
             let (tid, index) = (table.tid, s.index);
@@ -129,12 +133,12 @@ impl FakeNameserver {
         });
     }
 
-    /// A new epoch: that tablet leads each partition of the table, and these are in sync.
+    /// Starts a new epoch for every partition of the table, with the given leader and in-sync set.
     pub fn elect(&self, tid: u32, leader: u32, in_sync: &[u32]) {
         self.elect_as(tid, leader, in_sync, false);
     }
 
-    /// An operator lets that tablet lead, although writes may be lost (R16).
+    /// Simulates an unclean election, in which an operator makes `leader` lead although writes may be lost (R16).
     pub fn elect_unclean(&self, tid: u32, leader: u32) {
         self.elect_as(tid, leader, &[leader], true);
     }
@@ -142,13 +146,13 @@ impl FakeNameserver {
     fn elect_as(&self, tid: u32, leader: u32, in_sync: &[u32], unclean: bool) {
         self.change(|s| {
             let index = s.index;
-            let run = |id: &u32| s.tablets[id].incarnation;
+            let incarnation_of = |id: &u32| s.tablets[id].incarnation;
             let members = in_sync.iter().map(|t| common::Member {
                 tablet: *t,
-                incarnation: run(t),
+                incarnation: incarnation_of(t),
                 untrusted: false,
             });
-            let (members, incarnation): (Vec<_>, _) = (members.collect(), run(&leader));
+            let (members, incarnation): (Vec<_>, _) = (members.collect(), incarnation_of(&leader));
             for ((_, _), (changed, p)) in s.partitions.iter_mut().filter(|((t, _), _)| *t == tid) {
                 *changed = index;
                 p.epoch += 1;
@@ -163,7 +167,7 @@ impl FakeNameserver {
         });
     }
 
-    /// That tablet has no replica of the table any more.
+    /// Removes all of the tablet's replicas of the table.
     pub fn remove(&self, tablet: u32, tid: u32) {
         self.change(|s| {
             let (index, created) = (s.index, s.tables[&tid].created_index);
@@ -200,12 +204,13 @@ impl FakeNameserver {
 }
 
 impl State {
+    /// Returns the changes after index `known` that concern the tablet.
     fn news(&self, tablet: u32, known: u64) -> pb::HeartbeatDown {
-        let mine = self
+        let assigned = self
             .partitions
             .values()
             .filter(|(changed, p)| *changed > known && p.epoch > 0 && p.replicas.contains(&tablet));
-        let views = mine.map(|(_, p)| pb::PartitionView {
+        let views = assigned.map(|(_, p)| pb::PartitionView {
             table: self.tables.get(&p.tid).cloned(),
             partition: Some(p.clone()),
         });
@@ -249,7 +254,7 @@ impl State {
         }
     }
 
-    /// The messages in which the changes are sent.
+    /// Splits an update into messages according to the configured format.
     fn tell(&self, down: pb::HeartbeatDown) -> Vec<pb::HeartbeatDown> {
         if self.tells == Tells::Whole || down.status.as_ref().is_some_and(|s| s.code != 0) {
             return vec![down];
@@ -317,7 +322,7 @@ impl Registry for FakeNameserver {
             tablet.endpoint.clone_from(&request.endpoint);
             tablet.incarnation = *request.starts.last().unwrap();
             tablet.registrations.push(request.clone());
-            // R14: the memberships of a trusted replica go to the new run.
+            // A trusted replica's in-sync set memberships pass to its new incarnation (R14).
             let (index, run) = (s.index, tablet.incarnation);
             for (changed, p) in s.partitions.values_mut() {
                 for member in
@@ -345,8 +350,8 @@ impl Registry for FakeNameserver {
         let mut known: Option<(u32, u64)> = None;
         let answers = inputs.flat_map(move |input| {
             let answer = fake.answer(input, &mut known);
-            let told = answer.map(|down| fake.state.lock().tell(down)).unwrap_or_default();
-            futures::stream::iter(told.into_iter().map(Ok))
+            let messages = answer.map(|down| fake.state.lock().tell(down)).unwrap_or_default();
+            futures::stream::iter(messages.into_iter().map(Ok))
         });
         Ok(Response::new(until_dismissed(answers).boxed()))
     }
@@ -401,23 +406,24 @@ impl FakeNameserver {
             Some(Err(_)) => return None,
             None => {}
         }
-        let (tablet, told) = known.as_mut()?;
-        let mut news = state.news(*tablet, *told);
+        let (tablet, sent_index) = known.as_mut()?;
+        let mut update = state.news(*tablet, *sent_index);
         if state.unheard.contains(tablet) {
-            news = pb::HeartbeatDown { index: *told, views: vec![], drops: vec![], ..news };
+            update =
+                pb::HeartbeatDown { index: *sent_index, views: vec![], drops: vec![], ..update };
         }
-        if !first && news.index == *told {
-            news.tablets.clear();
+        if !first && update.index == *sent_index {
+            update.tablets.clear();
         }
-        *told = news.index;
+        *sent_index = update.index;
         if let Some(sent) = lease {
-            (news.lease_sent, news.lease_ms) = (sent, state.lease_ms);
+            (update.lease_sent, update.lease_ms) = (sent, state.lease_ms);
         }
-        Some(news)
+        Some(update)
     }
 }
 
-/// A dismissal is the last thing that is said.
+/// Ends the stream after the first reply with an error status.
 fn until_dismissed(
     answers: impl Stream<Item = Result<pb::HeartbeatDown, Status>>,
 ) -> impl Stream<Item = Result<pb::HeartbeatDown, Status>> {

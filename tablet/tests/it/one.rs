@@ -1,4 +1,4 @@
-//! One tablet.
+//! Tests of a single tablet.
 
 use std::io::Write as _;
 
@@ -15,41 +15,41 @@ use stela_types::schema::limits;
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
 
-/// A tablet that leads the one partition of a table.
+/// Starts a tablet that leads the only partition of the test table.
 pub async fn leading() -> (FakeNameserver, Home, Running, Client) {
     leading_with(table(1, 1), |_| {}).await
 }
 
-/// The same of that table, with another configuration.
+/// Starts a tablet that leads `table`, after `configure` has adjusted its configuration.
 pub async fn leading_with(
     table: Table,
-    set: impl FnOnce(&mut Config),
+    configure: impl FnOnce(&mut Config),
 ) -> (FakeNameserver, Home, Running, Client) {
     let nameserver = FakeNameserver::start().await;
     let home = Home::new(&nameserver);
     let mut config = home.config();
-    set(&mut config);
+    configure(&mut config);
     let running = home.start_with(config).await;
     nameserver.create(table, &[1]);
     nameserver.elect(TID, 1, &[1]);
-    until("it serves", || nameserver.report(1, TID, 0).serving).await;
+    until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
     let client = running.client().await;
     (nameserver, home, running, client)
 }
 
-/// The same tablet, started again and elected again (R1).
+/// Restarts the tablet and re-elects it, since a restarted tablet needs a new epoch to lead (R1).
 pub async fn again(nameserver: &FakeNameserver, home: &Home) -> (Running, Client) {
     let running = home.start().await;
     nameserver.elect(TID, 1, &[1]);
     let client = running.client().await;
-    let mut looks = client.clone();
+    let mut observer = client.clone();
     for _ in 0..4000 {
-        if looks.status().await.serving {
+        if observer.status().await.serving {
             return (running, client);
         }
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
-    panic!("it does not serve");
+    panic!("the tablet did not start serving");
 }
 
 #[tokio::test]
@@ -72,7 +72,7 @@ async fn rows_are_put_read_counted_and_deleted() {
     assert_eq!((client.count("k").await, client.count("l").await), (0, 1));
     assert_eq!(said(&client.delete("none").await.status), OK);
 
-    // The nameserver hears of it soon after the last write.
+    // The tablet reports its offsets to the nameserver soon after the last write.
     until("the last write is reported", || nameserver.report(1, TID, 0).commit == 4).await;
     let report = nameserver.report(1, TID, 0);
     assert_eq!((report.offset, report.record_cnt, report.epoch_start), (4, 1, Some(0)));
@@ -153,13 +153,13 @@ async fn a_clean_restart_finds_everything() {
     let registrations = nameserver.state.lock().tablets[&1].registrations.clone();
     let clean: Vec<bool> = registrations.iter().map(|r| r.clean).collect();
     assert_eq!(clean, [true, true]);
-    // R14: the list of starts names the run that was registered before.
+    // The list of starts includes the previously registered incarnation (R14).
     assert_eq!(registrations[1].starts[0], registrations[0].starts[0]);
     assert_eq!(registrations[1].inventory[0].last_offset, 500);
 }
 
-/// R14, found by the simulation: a run that could not register must not, by stopping cleanly, make up for the unclean stop
-/// before it.
+/// A tablet is trusted only if every stop since its last registration was clean (R14). An incarnation that never
+/// registered must not hide the preceding crash by stopping cleanly.
 #[tokio::test]
 async fn a_clean_stop_of_a_run_that_never_registered_proves_nothing() {
     let (nameserver, home, running, _client) = leading().await;
@@ -167,13 +167,16 @@ async fn a_clean_stop_of_a_run_that_never_registered_proves_nothing() {
     let mut config = home.config();
     let closed = stela_test_support::ClosedPort::reserve();
     config.nameservers = vec![closed.endpoint.clone()];
-    let (unheard, _ready) = home.launch(Disk::real(), config);
-    // The port is there before the log is open, an answer only after.
+    let (unregistered, _ready) = home.launch(Disk::real(), config);
+    // The port accepts connections before the log is open, but requests are answered only afterwards.
     while tokio::net::TcpStream::connect(&home.endpoint).await.is_err() {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
-    assert!(!unheard.client().await.status().await.serving, "it is up, and nobody knows it");
-    unheard.stop().await;
+    assert!(
+        !unregistered.client().await.status().await.serving,
+        "an unregistered tablet must not serve"
+    );
+    unregistered.stop().await;
     let (running, _client) = again(&nameserver, &home).await;
     running.stop().await;
     let (_running, _client) = again(&nameserver, &home).await;
@@ -190,7 +193,7 @@ async fn a_killed_tablet_finds_every_acknowledged_row() {
     let (running, mut client) = again(&nameserver, &home).await;
     is_filled(&mut client).await;
     assert!(!nameserver.state.lock().tablets[&1].registrations[1].clean);
-    // And once more, from a log that has been recovered.
+    // Crash again, this time with a log that has already been recovered once.
     running.kill().await;
     let (_running, mut client) = again(&nameserver, &home).await;
     is_filled(&mut client).await;
@@ -221,13 +224,13 @@ async fn a_snapshot_is_made_on_command_and_found_again() {
 
 #[tokio::test]
 async fn snapshots_come_and_the_log_goes_by_itself() {
-    let short = |config: &mut Config| {
+    let small_log = |config: &mut Config| {
         config.segment_bytes = 64 << 10;
         config.log_keep = 256 << 10;
         config.snapshots.grown = 64 << 10;
         config.snapshots.look = std::time::Duration::from_millis(5);
     };
-    let (nameserver, home, running, mut client) = leading_with(table(2, 1), short).await;
+    let (nameserver, home, running, mut client) = leading_with(table(2, 1), small_log).await;
     let key = key_in(0, 2);
     for n in 1..=800 {
         client.store(&key, n, &"v".repeat(1000)).await;
@@ -236,13 +239,13 @@ async fn snapshots_come_and_the_log_goes_by_itself() {
         let log = files(&home.path().join("log"));
         log.iter().filter(|p| p.extension().is_some_and(|e| e == "seg")).count()
     };
-    until("the log is short", || segments() <= 5).await;
+    until("old segments are deleted", || segments() <= 5).await;
     running.kill().await;
     let mut config = home.config();
-    short(&mut config);
+    small_log(&mut config);
     let running = home.start_with(config).await;
     nameserver.elect(TID, 1, &[1]);
-    until("it leads", || nameserver.report(1, TID, 0).epoch == 2).await;
+    until("the tablet leads in the new epoch", || nameserver.report(1, TID, 0).epoch == 2).await;
     let mut client = running.client().await;
     client.store(&key, 801, "v").await;
     assert_eq!(client.count(&key).await, 801);
@@ -256,7 +259,7 @@ async fn a_repeated_request_is_applied_once() {
     assert_eq!((said(&first.status), first.offset), (OK, 1));
     assert_eq!(client.put(request(1, "a")).await.offset, 1);
     assert_eq!(client.put(request(2, "b")).await.offset, 2);
-    // Repetitions that come together with the first.
+    // Retries that arrive in the same frame as the original are deduplicated too.
     let mut session = Session::open(&mut client).await;
     let answers = session.ask((0..5).map(|_| call::Kind::Put(request(3, "c"))).collect()).await;
     for answer in &answers {
@@ -266,15 +269,15 @@ async fn a_repeated_request_is_applied_once() {
         );
     }
     assert_eq!(client.count("k").await, 3);
-    // Seq above 1 of a session that nobody knows.
+    // The outcome is unknown for a sequence number above 1 in an unknown session.
     let unknown = client.put(put(vec![row("k", 1, "x")], (78, 2))).await;
     assert_eq!(said(&unknown.status).0, Code::UnknownOutcome as i32);
 
     running.kill().await;
     let (_running, mut client) = again(&nameserver, &home).await;
     for (seq, value) in [(1, "a"), (2, "b"), (3, "c")] {
-        let repeated = client.put(request(seq, value)).await;
-        assert_eq!((said(&repeated.status), repeated.offset), (OK, seq));
+        let retried = client.put(request(seq, value)).await;
+        assert_eq!((said(&retried.status), retried.offset), (OK, seq));
     }
     assert_eq!(client.put(request(4, "d")).await.offset, 4);
     assert_eq!(client.count("k").await, 4);
@@ -335,11 +338,11 @@ async fn refusals_have_the_codes_and_texts_that_clients_know() {
 async fn malformed_messages_are_an_error_to_their_sender_only() {
     let (_nameserver, _home, running, mut client) = leading().await;
     client.store("k", 1, "v").await;
-    // No HTTP at all.
+    // Bytes that are not HTTP.
     let mut raw = std::net::TcpStream::connect(&running.endpoint).unwrap();
     raw.write_all(&[0xff; 4096]).unwrap();
     drop(raw);
-    // Another message than the method takes.
+    // A message of the wrong type for the method.
     let channel =
         tonic::transport::Endpoint::from_shared(format!("http://{}", running.endpoint)).unwrap();
     let mut grpc = tonic::client::Grpc::new(channel.connect().await.unwrap());
@@ -349,7 +352,7 @@ async fn malformed_messages_are_an_error_to_their_sender_only() {
     let request = tonic::Request::new(pb::GetTableStatusRequest { tid: Some(5), pid: Some(6) });
     let refused = grpc.unary(request, path, codec).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::Internal, "{refused}");
-    // More than any request may have.
+    // A request that exceeds the size limit.
     let huge = row("k", 1, &"x".repeat(limits::REQUEST + (6 << 20)));
     let refused = client.0.put(put(vec![huge], (0, 0))).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::OutOfRange, "{refused}");
@@ -359,7 +362,7 @@ async fn malformed_messages_are_an_error_to_their_sender_only() {
     let answer = session.hear(1).await.remove(0);
     let Some(answer::Kind::Put(reply)) = answer.kind else { panic!("{answer:?}") };
     assert_eq!((answer.id, said(&reply.status).0), (9, Code::Malformed as i32));
-    // A stream of a tablet that means another cluster.
+    // A replication stream from a tablet of another cluster.
     let endpoint = format!("http://{}", running.endpoint);
     let mut peer =
         stela_proto::replication::replication_client::ReplicationClient::connect(endpoint)
@@ -382,21 +385,26 @@ async fn a_run_that_the_nameserver_forgot_registers_again_and_goes_on() {
         let run = s.tablets[&1].incarnation;
         s.forgotten.push(run);
     });
-    until("it registers again", || nameserver.runs(1) == 2).await;
+    until("the tablet registers again", || nameserver.runs(1) == 2).await;
     let registrations = nameserver.state.lock().tablets[&1].registrations.clone();
-    assert_eq!(registrations[0].starts.last(), registrations[1].starts.last(), "the same run");
+    assert_eq!(
+        registrations[0].starts.last(),
+        registrations[1].starts.last(),
+        "the incarnation must not change"
+    );
     assert_eq!(client.store("k", 2, "w").await.offset, 2);
     assert_eq!(client.count("k").await, 2);
 }
 
-/// O20: the nameservers were made anew, and the tablet still knows what the ones before had decided. It must not tell
-/// them for ever that they lack entries.
+/// The nameservers were recreated, but the tablet still remembers an index that their predecessors committed. It must
+/// not keep reporting that index, which would tell them forever that they lack entries (O20).
 #[tokio::test]
 async fn what_an_earlier_cluster_decided_is_mentioned_once() {
     let (nameserver, home, running, _client) = leading().await;
     nameserver.change(|s| (s.index, s.level) = (1000, Level::KNOWN.0));
     nameserver.elect(TID, 1, &[1]);
-    until("it knows", || nameserver.state.lock().known.get(&1) >= Some(&1001)).await;
+    until("the tablet learns the index", || nameserver.state.lock().known.get(&1) >= Some(&1001))
+        .await;
     running.stop().await;
     let running = home.start().await;
     let claims = || {
@@ -405,15 +413,15 @@ async fn what_an_earlier_cluster_decided_is_mentioned_once() {
     };
     assert!(claims()[1] >= 1001, "{:?}", claims());
     let term = || nameserver.state.lock().terms[&1];
-    until("it has heard the term", || term() == 7).await;
+    until("the tablet learns the term", || term() == 7).await;
     nameserver.change(|s| {
         s.index = 5;
         s.partitions.clear();
         let run = s.tablets[&1].incarnation;
         s.forgotten.push(run);
     });
-    until("it registers again", || nameserver.runs(1) == 3).await;
-    until("it claims nothing", || term() == 0).await;
+    until("the tablet registers again", || nameserver.runs(1) == 3).await;
+    until("the tablet resets its known term", || term() == 0).await;
     running.stop().await;
     home.start().await.stop().await;
     assert!(claims()[2] >= 1001 && claims()[3] == 0, "{:?}", claims());
@@ -438,7 +446,7 @@ async fn a_dropped_table_is_gone_for_good_and_confirmed() {
 async fn without_a_lease_a_lone_leader_neither_reads_nor_acknowledges() {
     let (nameserver, _home, _running, mut client) = leading().await;
     nameserver.change(|s| s.lease_ms = 0);
-    // The last lease runs out: writes are refused, or were taken up and cannot be acknowledged.
+    // Once the last lease expires, writes are either rejected or appended without being acknowledged.
     let mut seq = 0;
     loop {
         seq += 1;
@@ -451,7 +459,7 @@ async fn without_a_lease_a_lone_leader_neither_reads_nor_acknowledges() {
     }
     assert_eq!(said(&client.get("k", 0).await.status).0, Code::LeaseExpired as i32);
     nameserver.change(|s| s.lease_ms = 2000);
-    // The same request, once.
+    // Retrying the failed request applies it exactly once.
     while said(&client.put(put(vec![row("k", 1, "v")], (5, seq))).await.status) != OK {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
@@ -466,7 +474,8 @@ async fn a_directory_keeps_its_owner() {
     config.cluster = "other".into();
     let (running, _) = home.launch(Disk::real(), config);
     assert!(matches!(running.ended().await, Err(StartError::Foreign { .. })));
-    // A new directory for a cluster that the nameservers are not of: refused, and nothing is left behind.
+    // With a new directory, a cluster name that differs from the nameservers' is rejected, and no files are left
+    // behind.
     let mut config = home.config();
     config.cluster = "other".into();
     config.dir = home.path().join("../fresh");

@@ -1,4 +1,4 @@
-//! Replicas that cannot catch up from the leader's log get its snapshot (R29, R30).
+//! Tests rebuilding a replica from the leader's snapshot when it cannot catch up from the log (R29, R30).
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,24 +14,27 @@ use stela_tablet::config::Snapshots;
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
 
-/// A tablet that keeps little of its log, and makes snapshots so that it may.
+/// Returns a configuration with short log retention, and frequent snapshots so that segments can be deleted.
 fn forgetful(home: &Home) -> Config {
-    let look = Duration::from_millis(20);
+    let interval = Duration::from_millis(20);
     Config {
         segment_bytes: 256 << 10,
         log_keep: 512 << 10,
-        snapshots: Snapshots { grown: u64::MAX, every: 100, hour: 24, look },
+        snapshots: Snapshots { grown: u64::MAX, every: 100, hour: 24, look: interval },
         ..home.config()
     }
 }
 
-/// A tablet that makes no snapshots: it has those that it got.
+/// Returns a configuration that never creates snapshots, so any snapshot on the tablet came from its leader.
 fn follower(home: &Home) -> Config {
-    let look = Duration::from_millis(20);
-    Config { snapshots: Snapshots { grown: u64::MAX, every: 0, hour: 24, look }, ..forgetful(home) }
+    let interval = Duration::from_millis(20);
+    Config {
+        snapshots: Snapshots { grown: u64::MAX, every: 0, hour: 24, look: interval },
+        ..forgetful(home)
+    }
 }
 
-/// Two tablets, of which the first leads.
+/// Starts two tablets, with the first as leader.
 async fn pair() -> (FakeNameserver, [Home; 2], [Running; 2]) {
     let nameserver = FakeNameserver::start().await;
     let homes = [Home::new(&nameserver), Home::new(&nameserver)];
@@ -39,7 +42,7 @@ async fn pair() -> (FakeNameserver, [Home; 2], [Running; 2]) {
     let second = homes[1].start_with(follower(&homes[1])).await;
     nameserver.create(table(1, 2), &[1, 2]);
     nameserver.elect(TID, 1, &[1, 2]);
-    until("it serves", || nameserver.report(1, TID, 0).serving).await;
+    until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
     (nameserver, homes, [first, second])
 }
 
@@ -54,7 +57,8 @@ fn is_whole(nameserver: &FakeNameserver) -> bool {
         && (f.offset, f.commit) == (l.offset, l.commit)
 }
 
-/// Writes until the log of the leader no longer has what its follower needs.
+/// Writes until the leader has deleted its oldest log segment, which the follower needs. Returns the next unused
+/// timestamp.
 async fn outrun(home: &Home, leader: &mut Client, from: u64, value: &str) -> u64 {
     let first = fs::read_dir(home.path().join("log")).unwrap().into_iter().min().unwrap();
     let mut n = from;
@@ -85,7 +89,7 @@ async fn a_follower_that_is_too_far_behind_catches_up_while_the_leader_is_writte
     let (nameserver, homes, [first, second]) = pair().await;
     let mut leader = first.client().await;
     leader.store("k", 1, "before").await;
-    until("both have it", || is_whole(&nameserver)).await;
+    until("both replicas have the data", || is_whole(&nameserver)).await;
     second.kill().await;
     let n = outrun(&homes[0], &mut leader, 2, &"x".repeat(4000)).await;
 
@@ -99,26 +103,26 @@ async fn a_follower_that_is_too_far_behind_catches_up_while_the_leader_is_writte
         }
     });
     let second = homes[1].start_with(follower(&homes[1])).await;
-    until("it is in sync again", || nameserver.in_sync(TID, 0).len() == 2).await;
-    assert_eq!(installed(&homes[1]), 1, "by a snapshot");
+    until("the follower is in sync again", || nameserver.in_sync(TID, 0).len() == 2).await;
+    assert_eq!(installed(&homes[1]), 1, "the follower must catch up from a snapshot");
     stop.send(()).unwrap();
     writing.await.unwrap();
-    until("it has all", || is_whole(&nameserver)).await;
+    until("the follower catches up", || is_whole(&nameserver)).await;
     same_rows(&mut leader, &second).await;
-    assert!(homes[1].lost_and_found().is_empty(), "nothing of it was discarded");
+    assert!(homes[1].lost_and_found().is_empty(), "no entries may be discarded");
     assert!(incoming(&homes[1]).is_empty());
 
-    // And it is a copy as good as any, also after a restart.
+    // The rebuilt replica survives a restart and can become leader.
     second.kill().await;
     let second = homes[1].start_with(follower(&homes[1])).await;
-    until("it has all again", || is_whole(&nameserver)).await;
+    until("the restarted follower catches up", || is_whole(&nameserver)).await;
     first.kill().await;
     nameserver.elect(TID, 2, &[2]);
     let mut leader = second.client().await;
     leader.store("k", 1_000_000, "after").await;
 }
 
-/// The bytes that have arrived at a tablet, when it says so.
+/// Waits until the tablet reports that it has received `at_least` bytes of a snapshot, and returns the reported count.
 async fn arrived(client: &mut Client, at_least: u64) -> u64 {
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
     loop {
@@ -132,12 +136,12 @@ async fn arrived(client: &mut Client, at_least: u64) -> u64 {
     }
 }
 
-/// By the follower's end and by the leader's: what has arrived is not sent again.
+/// Bytes that were already received are not sent again, whether the follower or the leader crashes.
 #[tokio::test]
 async fn a_transfer_that_is_interrupted_goes_on_where_it_ended() {
     const MIB: u64 = 1 << 20;
     let (nameserver, homes, [first, second]) = pair().await;
-    // About a second for each three pieces.
+    // Throttle the transfer to about three chunks per second.
     let slow = || Config { transfer_bytes_s: 3 * MIB, ..forgetful(&homes[0]) };
     first.stop().await;
     let first = homes[0].start_with(slow()).await;
@@ -145,7 +149,7 @@ async fn a_transfer_that_is_interrupted_goes_on_where_it_ended() {
     let mut leader = first.client().await;
     leader.store("k", 1, "before").await;
     second.kill().await;
-    // No row is like another, so that nothing about it is small.
+    // Make every row different, so that the snapshot is large.
     for n in 2..=2000 {
         leader.store("k", n, &format!("{n:05}").repeat(1000)).await;
     }
@@ -155,21 +159,27 @@ async fn a_transfer_that_is_interrupted_goes_on_where_it_ended() {
 
     let second = homes[1].start_with(follower(&homes[1])).await;
     let mut follower = second.client().await;
-    assert!(arrived(&mut follower, 1).await >= so_far, "it does not start over");
+    assert!(
+        arrived(&mut follower, 1).await >= so_far,
+        "the transfer must resume after a follower restart"
+    );
     let so_far = arrived(&mut follower, so_far + MIB).await;
     first.kill().await;
     let first = homes[0].start_with(slow()).await;
     nameserver.elect(TID, 1, &[1]);
-    until("it serves", || nameserver.report(1, TID, 0).serving).await;
-    assert!(arrived(&mut follower, 1).await >= so_far, "nor with another run of the leader");
+    until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
+    assert!(
+        arrived(&mut follower, 1).await >= so_far,
+        "the transfer must resume after a leader restart"
+    );
     first.stop().await;
     let first = homes[0].start_with(forgetful(&homes[0])).await;
     nameserver.elect(TID, 1, &[1]);
-    until("it is in sync again", || is_whole(&nameserver)).await;
+    until("the follower is in sync again", || is_whole(&nameserver)).await;
     same_rows(&mut first.client().await, &second).await;
 }
 
-/// Changes a byte of a value in the log of a tablet that is stopped.
+/// Corrupts one byte of `value` in the log of a stopped tablet.
 fn corrupt(home: &Home, value: &[u8]) {
     let (path, at) = files(&home.path().join("log"))
         .into_iter()
@@ -190,31 +200,31 @@ async fn a_damaged_copy_is_rebuilt_by_itself() {
     for n in 2..50 {
         leader.store("k", n, "v").await;
     }
-    until("both have it", || is_whole(&nameserver)).await;
+    until("both replicas have the data", || is_whole(&nameserver)).await;
     second.stop().await;
     corrupt(&homes[1], b"a value that is damaged");
     let second = homes[1].start_with(follower(&homes[1])).await;
-    until("it is found to be damaged", || nameserver.in_sync(TID, 0) == [1]).await;
-    until("it is in sync again", || is_whole(&nameserver)).await;
+    until("the corrupt replica leaves the in-sync set", || nameserver.in_sync(TID, 0) == [1]).await;
+    until("the follower is in sync again", || is_whole(&nameserver)).await;
     same_rows(&mut leader, &second).await;
     assert_eq!(installed(&homes[1]), 1);
-    // What was damaged is of no consequence any more.
+    // The old corruption has no effect after the rebuild, even across a restart.
     leader.store("k", 100, "after").await;
     second.stop().await;
     let second = homes[1].start_with(follower(&homes[1])).await;
-    until("it is whole", || is_whole(&nameserver)).await;
+    until("the partition is fully replicated", || is_whole(&nameserver)).await;
     same_rows(&mut leader, &second).await;
-    assert_eq!(installed(&homes[1]), 1, "without another snapshot");
+    assert_eq!(installed(&homes[1]), 1, "no second snapshot should be needed");
 }
 
-/// A file that is whole, and of another table: what is here stays until the right one is there.
+/// The follower rejects an intact snapshot of another table, and keeps its own data until the right snapshot arrives.
 #[tokio::test]
 async fn a_snapshot_of_another_table_is_refused() {
     let (nameserver, homes, [first, second]) = pair().await;
     let other = stela_proto::common::Table { tid: TID + 1, name: "u".into(), ..table(1, 1) };
     nameserver.create(other, &[1]);
     nameserver.elect(TID + 1, 1, &[1]);
-    until("the other table is there", || nameserver.report(1, TID + 1, 0).serving).await;
+    until("the other table is served", || nameserver.report(1, TID + 1, 0).serving).await;
     let mut leader = first.client().await;
     let target = Some(pb::Target { tid: TID + 1, pid: 0, epoch: 0 });
     for n in 1..=150 {
@@ -222,10 +232,10 @@ async fn a_snapshot_of_another_table_is_refused() {
         let foreign = pb::PutRequest { target, ..foreign };
         assert_eq!(said(&leader.put(foreign).await.status), OK);
     }
-    // After a restart the tablet does not know that the last entry was committed.
+    // Write two rows, because a restarted tablet does not know that its last entry was committed.
     leader.store("k", 1, "before").await;
     leader.store("k", 2, "before").await;
-    until("both have it", || is_whole(&nameserver)).await;
+    until("both replicas have the data", || is_whole(&nameserver)).await;
     second.stop().await;
     outrun(&homes[0], &mut leader, 3, &"x".repeat(4000)).await;
 
@@ -239,51 +249,53 @@ async fn a_snapshot_of_another_table_is_refused() {
     fs::write(&planted, &bytes).unwrap();
 
     let second = homes[1].start_with(follower(&homes[1])).await;
-    until("it is refused", || !fs::exists(&planted)).await;
+    until("the foreign snapshot is discarded", || !fs::exists(&planted)).await;
     let mut follower = second.client().await;
     let rows = follower.rows("k", pb::ReadFrom::Any).await;
     assert!(rows.iter().all(|(_, v)| v != "foreign") && rows.iter().any(|(_, v)| v == "before"));
-    until("it is in sync again", || is_whole(&nameserver)).await;
+    until("the follower is in sync again", || is_whole(&nameserver)).await;
     same_rows(&mut leader, &second).await;
 }
 
-/// A leader refuses to send a snapshot of another creation of the table, to another cluster, or when it does not lead.
+/// A tablet sends a snapshot only while it leads, and only to a follower of the same table in the same cluster. A table
+/// with the same id but a different creation index does not count.
 #[tokio::test]
 async fn a_snapshot_is_given_to_followers_of_this_very_table_only() {
     let (nameserver, _homes, [first, _second]) = pair().await;
     let mut leader = first.client().await;
     leader.store("k", 1, "v").await;
-    let (created, runs) = {
+    let (created, incarnations) = {
         let state = nameserver.state.lock();
         let run = |id| state.tablets[&id].incarnation;
         (state.tables[&TID].created_index, (run(1), run(2)))
     };
-    let right = repl::FetchRequest {
+    let valid = repl::FetchRequest {
         cluster: crate::nameserver::CLUSTER.into(),
         tid: TID,
         pid: 0,
         created_index: created,
         tablet: 2,
-        incarnation: runs.1,
+        incarnation: incarnations.1,
         to_tablet: 1,
-        to_incarnation: runs.0,
+        to_incarnation: incarnations.0,
         snapshot_id: 0,
         offset: 0,
     };
     let mut client =
         ReplicationClient::connect(format!("http://{}", first.endpoint)).await.unwrap();
-    let wrong = [
-        repl::FetchRequest { cluster: "another".into(), ..right.clone() },
-        repl::FetchRequest { created_index: created + 1, ..right.clone() },
-        repl::FetchRequest { tid: TID + 1, ..right.clone() },
-        repl::FetchRequest { tablet: 3, ..right.clone() },
-        repl::FetchRequest { to_incarnation: 9, ..right.clone() },
+    let invalid = [
+        repl::FetchRequest { cluster: "another".into(), ..valid.clone() },
+        repl::FetchRequest { created_index: created + 1, ..valid.clone() },
+        repl::FetchRequest { tid: TID + 1, ..valid.clone() },
+        repl::FetchRequest { tablet: 3, ..valid.clone() },
+        repl::FetchRequest { to_incarnation: 9, ..valid.clone() },
     ];
-    for request in wrong {
-        let refused = client.fetch(request.clone()).await.expect_err("refused");
+    for request in invalid {
+        let refused =
+            client.fetch(request.clone()).await.expect_err("the request should be rejected");
         assert_eq!(refused.code(), tonic::Code::FailedPrecondition, "{request:?}");
     }
-    let mut chunks = client.fetch(right).await.unwrap().into_inner();
+    let mut chunks = client.fetch(valid).await.unwrap().into_inner();
     let chunk = chunks.message().await.unwrap().unwrap();
     assert_eq!((chunk.offset, chunk.data.len() as u64), (0, chunk.total));
     assert_ne!(chunk.data, Bytes::new());

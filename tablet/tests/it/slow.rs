@@ -1,4 +1,4 @@
-//! A disk that takes long to sync: the tablet stays alive for its nameserver, and its leaders go on.
+//! Tests a disk with slow syncs: the tablet keeps sending heartbeats, and its leaders keep serving.
 
 use std::io;
 use std::sync::Arc;
@@ -10,15 +10,15 @@ use stela_common::fs::{Disk, Handle, Hook, Op, Synced, Why};
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
 
-/// The lease, ms: short, so that it would end soon.
+/// The lease duration, which is short so that a missed renewal shows quickly.
 const LEASE: u32 = 1500;
 
-/// While it is stuck, no file that replaces another is synced. The log is not affected.
+/// A disk hook that, while stuck, blocks the syncs of atomic file replacements. Log syncs are not affected.
 #[derive(Default)]
 struct Files {
     stuck: Mutex<bool>,
     free: Condvar,
-    /// How many syncs wait.
+    /// The number of blocked syncs.
     waiting: Mutex<usize>,
 }
 
@@ -48,62 +48,65 @@ impl Hook for Files {
     }
 }
 
-/// A tablet that leads, with a short lease and one row.
+/// Starts a leader with a short lease and stores one row.
 async fn leading() -> (FakeNameserver, Arc<Files>, Home, Running, Client) {
     let nameserver = FakeNameserver::start().await;
     nameserver.state.lock().lease_ms = LEASE;
     let home = Home::new(&nameserver);
-    let files = Arc::new(Files::default());
-    let running = home.start_on(Disk::with_hook(files.clone())).await;
+    let blocker = Arc::new(Files::default());
+    let running = home.start_on(Disk::with_hook(blocker.clone())).await;
     nameserver.create(table(1, 1), &[1]);
     nameserver.elect(TID, 1, &[1]);
     let mut client = running.client().await;
     client.store("k", 1, "v").await;
-    (nameserver, files, home, running, client)
+    (nameserver, blocker, home, running, client)
 }
 
 #[tokio::test]
 async fn leases_and_reports_go_on_while_the_files_of_a_new_table_are_synced() {
     const NEW: u32 = 8;
-    let (nameserver, files, _home, _running, mut client) = leading().await;
+    let (nameserver, blocker, _home, _running, mut client) = leading().await;
 
-    files.stick(true);
+    blocker.stick(true);
     nameserver.create(stela_proto::common::Table { tid: NEW, ..table(1, 1) }, &[1]);
     nameserver.elect(NEW, 1, &[1]);
-    until("the disk works on it", || *files.waiting.lock() > 0).await;
+    until("a sync is blocked", || *blocker.waiting.lock() > 0).await;
     // A leader without followers acknowledges only while it has a lease (R9).
-    let until_then = Instant::now() + Duration::from_millis(u64::from(LEASE) * 2);
+    let end = Instant::now() + Duration::from_millis(u64::from(LEASE) * 2);
     let mut last = 1;
-    while Instant::now() < until_then {
+    while Instant::now() < end {
         last += 1;
         let stored = client.put(put(vec![row("k", last, "v")], (0, 0))).await;
         assert_eq!(said(&stored.status), OK, "after {last} rows");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    until("it reports them", || nameserver.report(1, TID, 0).offset == last).await;
-    assert_eq!(nameserver.report(1, NEW, 0).epoch, 0, "the new table still waits");
-    files.stick(false);
+    until("the tablet reports the new rows", || nameserver.report(1, TID, 0).offset == last).await;
+    assert_eq!(nameserver.report(1, NEW, 0).epoch, 0, "the new table should still be blocked");
+    blocker.stick(false);
     until("the new table is served", || nameserver.report(1, NEW, 0).serving).await;
 }
 
-/// R17: a lease holds for no partition that has yet to hear a decision.
+/// A lease does not cover a partition for which the tablet has not yet applied a decision (R17).
 #[tokio::test]
 async fn a_leader_that_is_replaced_gets_no_lease_while_the_disk_keeps_the_news_from_it() {
-    let (nameserver, files, _home, _running, mut client) = leading().await;
-    files.stick(true);
+    let (nameserver, blocker, _home, _running, mut client) = leading().await;
+    blocker.stick(true);
     nameserver.change(|s| {
         let index = s.index;
         let (changed, partition) = s.partitions.get_mut(&(TID, 0)).unwrap();
         (*changed, partition.version, partition.epoch) = (index, index, 2);
         (partition.leader, partition.leader_incarnation) = (2, 2);
     });
-    until("the disk works on it", || *files.waiting.lock() > 0).await;
+    until("a sync is blocked", || *blocker.waiting.lock() > 0).await;
     let deadline = Instant::now() + Duration::from_secs(20);
     let mut ts = 1;
     while said(&client.put(put(vec![row("k", ts, "v")], (0, 0))).await.status) == OK {
-        assert!(Instant::now() < deadline, "it goes on although another replica leads");
+        assert!(
+            Instant::now() < deadline,
+            "the old leader still acknowledges writes after being replaced"
+        );
         ts += 1;
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    files.stick(false);
+    blocker.stick(false);
 }

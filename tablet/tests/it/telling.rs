@@ -1,4 +1,4 @@
-//! The assignments that a tablet receives after its start, in each format.
+//! Tests how a starting tablet handles complete and incomplete partition assignments from the nameserver.
 
 use stela_common::fs::Disk;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -8,7 +8,7 @@ use crate::nameserver::{FakeNameserver, Tells};
 
 const PARTITIONS: u32 = 4;
 
-/// A tablet that leads all partitions of a table, and has ended.
+/// Runs a tablet that leads all partitions of a table, and then stops it.
 async fn held() -> (FakeNameserver, Home) {
     let nameserver = FakeNameserver::start().await;
     let home = Home::new(&nameserver);
@@ -19,7 +19,7 @@ async fn held() -> (FakeNameserver, Home) {
     (nameserver, home)
 }
 
-/// It is elected everywhere, and serves.
+/// Elects the tablet for all partitions and waits until it serves them.
 async fn lead(nameserver: &FakeNameserver) {
     nameserver.elect(TID, 1, &[1]);
     let epoch = nameserver.state.lock().partitions[&(TID, 0)].1.epoch;
@@ -27,19 +27,22 @@ async fn lead(nameserver: &FakeNameserver) {
         let report = nameserver.report(1, TID, pid);
         report.serving && report.epoch == epoch
     };
-    until("it serves all", || (0..PARTITIONS).all(serves)).await;
+    until("the leader serves all partitions", || (0..PARTITIONS).all(serves)).await;
 }
 
-/// Starts a tablet with a nameserver that does not send everything. The tablet reconnects repeatedly and does not
-/// become ready. Then it receives everything.
-async fn is_ready_when_it_was_told_all(at_first: Tells) {
+/// Starts a tablet against a nameserver that sends incomplete assignments. Asserts that the tablet keeps reconnecting,
+/// and becomes ready only once it receives complete assignments.
+async fn is_ready_when_it_was_told_all(initial_format: Tells) {
     let (nameserver, home) = held().await;
     let before = nameserver.change(|s| {
-        s.tells = at_first;
+        s.tells = initial_format;
         s.streams.len()
     });
     let (running, mut ready) = home.launch(Disk::real(), home.config());
-    until("it has come back", || nameserver.state.lock().streams.len() >= before + 3).await;
+    until("the tablet reconnects repeatedly", || {
+        nameserver.state.lock().streams.len() >= before + 3
+    })
+    .await;
     assert_eq!(ready.try_recv(), Err(TryRecvError::Empty));
     assert!(nameserver.state.lock().streams[before..].iter().all(|known| *known == 0));
     nameserver.change(|s| s.tells = Tells::Parts);

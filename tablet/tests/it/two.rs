@@ -1,4 +1,4 @@
-//! Two tablets: the follower replicates what the leader has.
+//! Tests replication between two tablets, a leader and a follower.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,35 +10,37 @@ use stela_types::code::Code;
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
 
-/// Two tablets with a replica each of the one partition of a table; tablet 1 leads, both are in sync.
+/// Starts two tablets that each hold a replica of the test table's only partition. Tablet 1 leads, and both are in
+/// sync.
 pub async fn pair() -> (FakeNameserver, [Home; 2], [Running; 2]) {
     pair_of(table(1, 2)).await
 }
 
-/// The same of that table.
+/// Starts a leader and a follower for the given table.
 pub async fn pair_of(
     table: stela_proto::common::Table,
 ) -> (FakeNameserver, [Home; 2], [Running; 2]) {
     pair_with(table, |_| {}).await
 }
 
-/// The same with another configuration of the leader.
+/// Starts a leader and a follower for the given table, after `configure` has adjusted the leader's configuration.
 async fn pair_with(
     table: stela_proto::common::Table,
-    change: impl FnOnce(&mut stela_tablet::Config),
+    configure: impl FnOnce(&mut stela_tablet::Config),
 ) -> (FakeNameserver, [Home; 2], [Running; 2]) {
     let nameserver = FakeNameserver::start().await;
     let homes = [Home::new(&nameserver), Home::new(&nameserver)];
     let mut config = homes[0].config();
-    change(&mut config);
+    configure(&mut config);
     let first = homes[0].start_with(config).await;
     let second = homes[1].start().await;
     nameserver.create(table, &[1, 2]);
     nameserver.elect(TID, 1, &[1, 2]);
-    until("it serves", || nameserver.report(1, TID, 0).serving).await;
+    until("the leader serves", || nameserver.report(1, TID, 0).serving).await;
     (nameserver, homes, [first, second])
 }
 
+/// Returns whether the leader is serving, and both replicas are in sync and have committed its entire log.
 pub fn is_whole(nameserver: &FakeNameserver, leader: u32, follower: u32) -> bool {
     let (l, f) = (nameserver.report(leader, TID, 0), nameserver.report(follower, TID, 0));
     let mut in_sync = nameserver.in_sync(TID, 0);
@@ -56,7 +58,7 @@ async fn an_acknowledged_row_is_on_both() {
     for n in 1..=200 {
         assert_eq!(leader.store("k", n, &format!("v{n}")).await.offset, n);
     }
-    until("the follower shows all", || {
+    until("the follower commits all entries", || {
         is_whole(&nameserver, 1, 2) && nameserver.report(2, TID, 0).commit == 200
     })
     .await;
@@ -64,7 +66,7 @@ async fn an_acknowledged_row_is_on_both() {
     assert_eq!(rows.len(), 200);
     assert_eq!(follower.rows("k", pb::ReadFrom::Any).await, rows);
 
-    // The follower names the leader.
+    // The follower rejects the request and returns the leader's address.
     let refused = follower.put(put(vec![row("k", 1, "v")], (0, 0))).await;
     assert_eq!(
         (said(&refused.status), refused.leader),
@@ -94,19 +96,19 @@ async fn a_snapshot_counts_as_sent_when_the_follower_has_it() {
     }
     let make = pb::MakeSnapshotRequest { tid: TID, pid: 0 };
     assert_eq!(leader.0.make_snapshot(make).await.unwrap().into_inner().offset, 20);
-    let one = pb::ReplicaRequest { tid: TID, pid: 0 };
-    leader.0.pause_snapshot(one).await.unwrap();
+    let replica = pb::ReplicaRequest { tid: TID, pid: 0 };
+    leader.0.pause_snapshot(replica).await.unwrap();
     let endpoint = second.endpoint.clone();
     let send = pb::SendSnapshotRequest { tid: TID, pid: 0, endpoint, wait_ms: 0 };
     let sent = leader.0.send_snapshot(send.clone()).await.unwrap().into_inner();
     assert_eq!(said(&sent.status), OK);
-    // Who is away has not got it.
+    // Sending fails if the follower is down and lacks entries of the snapshot.
     second.kill().await;
     leader.store("k", 21, "v").await;
     assert_eq!(nameserver.in_sync(TID, 0), [1]);
-    leader.0.recover_snapshot(one).await.unwrap();
+    leader.0.recover_snapshot(replica).await.unwrap();
     assert_eq!(leader.0.make_snapshot(make).await.unwrap().into_inner().offset, 21);
-    leader.0.pause_snapshot(one).await.unwrap();
+    leader.0.pause_snapshot(replica).await.unwrap();
     let soon = pb::SendSnapshotRequest { wait_ms: 100, ..send };
     let late = leader.0.send_snapshot(soon).await.unwrap().into_inner();
     let (code, text) = said(&late.status);
@@ -120,13 +122,13 @@ async fn a_follower_that_was_away_catches_up() {
     let mut leader = first.client().await;
     leader.store("k", 1, "before").await;
     second.kill().await;
-    // The leader goes on alone as soon as the removal is decided (R7).
+    // The leader continues alone as soon as the follower's removal from the in-sync set is committed (R7).
     for n in 2..=300u64 {
         leader.store("k", n, &"x".repeat(2000)).await;
     }
     assert_eq!(nameserver.in_sync(TID, 0), [1]);
     let second = homes[1].start().await;
-    until("it is in sync again", || is_whole(&nameserver, 1, 2)).await;
+    until("the follower is in sync again", || is_whole(&nameserver, 1, 2)).await;
     let mut follower = second.client().await;
     assert_eq!(
         follower.rows("k", pb::ReadFrom::Any).await,
@@ -135,7 +137,8 @@ async fn a_follower_that_was_away_catches_up() {
     assert!(homes[1].lost_and_found().is_empty());
 }
 
-/// A follower that heard of an index after entries that name it had arrived left their rows out of it for good.
+/// A follower can receive entries for a new index before it learns about that index. It must wait before applying them,
+/// or their rows would be missing from the index permanently.
 #[tokio::test]
 async fn a_follower_that_hears_late_of_an_index_has_its_rows() {
     let (nameserver, homes, [first, second]) = pair().await;
@@ -160,19 +163,20 @@ async fn a_follower_that_hears_late_of_an_index_has_its_rows() {
         }
         assert_eq!((said(&reply.status), reply.offset), (OK, n));
     }
-    let arrived = |s: pb::TableStatusRow| (s.offset, s.commit);
+    let offset_and_commit = |s: pb::TableStatusRow| (s.offset, s.commit);
     let mut follower = second.client().await;
     let make = pb::MakeSnapshotRequest { tid: TID, pid: 0 };
-    until("it shows the first", || nameserver.report(2, TID, 0).commit == 1).await;
-    assert_eq!(arrived(follower.status().await), (3, 1));
+    until("the follower commits the first entry", || nameserver.report(2, TID, 0).commit == 1)
+        .await;
+    assert_eq!(offset_and_commit(follower.status().await), (3, 1));
     assert_eq!(follower.0.make_snapshot(make).await.unwrap().into_inner().offset, 1);
 
-    // It starts as it was.
+    // The follower is in the same state after a restart.
     second.stop().await;
     let second = homes[1].start().await;
     let mut follower = second.client().await;
-    until("it follows again", || nameserver.report(2, TID, 0).offset == 3).await;
-    assert_eq!(arrived(follower.status().await), (3, 1));
+    until("the follower rejoins", || nameserver.report(2, TID, 0).offset == 3).await;
+    assert_eq!(offset_and_commit(follower.status().await), (3, 1));
     assert_eq!(follower.rows("k", pb::ReadFrom::Any).await, [(1, "v1".into())]);
     let scan = async |client: &mut Client, index, key: &'static str| {
         let scan = pb::ScanRequest {
@@ -184,26 +188,29 @@ async fn a_follower_that_hears_late_of_an_index_has_its_rows() {
         };
         client.0.scan(scan).await.unwrap().into_inner()
     };
-    // Whether there is such an index the leader knows.
+    // Only the leader can say for certain that an index does not exist.
     let refused = scan(&mut follower, 1, "other").await;
     assert_eq!(said(&refused.status).0, Code::Behind as i32);
     assert_eq!(said(&scan(&mut leader, 2, "other").await.status).0, Code::IndexNotFound as i32);
 
     nameserver.change(|s| s.unheard.clear());
-    until("it shows all", || nameserver.report(2, TID, 0).commit == 3).await;
-    let by = async |client: &mut Client, index, key: &'static str| {
+    until("the follower commits all entries", || nameserver.report(2, TID, 0).commit == 3).await;
+    let timestamps = async |client: &mut Client, index, key: &'static str| {
         let reply = scan(client, index, key).await;
         assert_eq!(said(&reply.status), OK);
         reply.rows.iter().map(|r| r.ts).collect::<Vec<_>>()
     };
-    assert_eq!(by(&mut follower, 0, "k").await, [3, 2, 1]);
-    assert_eq!(by(&mut follower, 1, "other").await, [3, 2]);
+    assert_eq!(timestamps(&mut follower, 0, "k").await, [3, 2, 1]);
+    assert_eq!(timestamps(&mut follower, 1, "other").await, [3, 2]);
     assert_eq!(follower.0.make_snapshot(make).await.unwrap().into_inner().offset, 3);
     second.stop().await;
     let second = homes[1].start().await;
     let mut follower = second.client().await;
-    until("it shows all again", || nameserver.report(2, TID, 0).commit == 3).await;
-    assert_eq!(by(&mut follower, 1, "other").await, [3, 2]);
+    until("the restarted follower commits all entries", || {
+        nameserver.report(2, TID, 0).commit == 3
+    })
+    .await;
+    assert_eq!(timestamps(&mut follower, 1, "other").await, [3, 2]);
 }
 
 #[tokio::test]
@@ -218,21 +225,21 @@ async fn the_follower_leads_when_the_leader_is_gone() {
     first.kill().await;
     nameserver.elect(TID, 2, &[2]);
     let mut leader = second.client().await;
-    // A repetition at the new leader (H13).
-    let mut again = leader.put(put(vec![row("k", 500, "once")], id)).await;
-    while said(&again.status) != OK {
+    // The new leader recognizes a retry of a write that the old leader accepted (H13).
+    let mut retry = leader.put(put(vec![row("k", 500, "once")], id)).await;
+    while said(&retry.status) != OK {
         assert!(
-            matches!(said(&again.status).0, c if c == Code::NotServing as i32 || c == 103),
-            "{again:?}"
+            matches!(said(&retry.status).0, c if c == Code::NotServing as i32 || c == 103),
+            "{retry:?}"
         );
         tokio::time::sleep(Duration::from_millis(5)).await;
-        again = leader.put(put(vec![row("k", 500, "once")], id)).await;
+        retry = leader.put(put(vec![row("k", 500, "once")], id)).await;
     }
-    assert_eq!((again.offset, again.epoch), (101, 2));
+    assert_eq!((retry.offset, retry.epoch), (101, 2));
     assert_eq!(leader.count("k").await, 101);
     leader.store("k", 600, "after").await;
     let first = homes[0].start().await;
-    until("both have all", || is_whole(&nameserver, 2, 1)).await;
+    until("the partition is fully replicated", || is_whole(&nameserver, 2, 1)).await;
     let mut follower = first.client().await;
     assert_eq!(
         follower.rows("k", pb::ReadFrom::Any).await,
@@ -245,8 +252,8 @@ async fn a_divergent_tail_goes_to_lost_and_found() {
     let (nameserver, homes, [first, second]) = pair().await;
     let mut leader = first.client().await;
     leader.store("k", 1, "both").await;
-    until("both have it", || is_whole(&nameserver, 1, 2)).await;
-    // The leader cannot get its follower removed, so what it writes now is never acknowledged.
+    until("both replicas have the data", || is_whole(&nameserver, 1, 2)).await;
+    // The leader cannot remove its follower from the in-sync set, so its next write is never acknowledged.
     nameserver.state.lock().deaf = true;
     second.kill().await;
     let mut writer = first.client().await;
@@ -256,7 +263,7 @@ async fn a_divergent_tail_goes_to_lost_and_found() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     first.kill().await;
-    assert!(tail.await.unwrap().is_err(), "nobody acknowledged it");
+    assert!(tail.await.unwrap().is_err(), "the write must not be acknowledged");
 
     nameserver.state.lock().deaf = false;
     let second = homes[1].start().await;
@@ -264,7 +271,7 @@ async fn a_divergent_tail_goes_to_lost_and_found() {
     let mut leader = second.client().await;
     leader.store("k", 3, "kept").await;
     let first = homes[0].start().await;
-    until("both have all", || is_whole(&nameserver, 2, 1)).await;
+    until("the partition is fully replicated", || is_whole(&nameserver, 2, 1)).await;
     let rows = vec![(3, "kept".to_owned()), (1, "both".into())];
     let mut follower = first.client().await;
     assert_eq!(leader.rows("k", pb::ReadFrom::Leader).await, rows);
@@ -277,7 +284,7 @@ async fn a_divergent_tail_goes_to_lost_and_found() {
     assert_eq!((records.len(), records[0].offset.0, records[0].epoch.0), (1, 2, 1));
     assert!(records[0].body.ends_with(b"lost"));
 
-    // The cut tail does not come back, and its request id is free again (R32).
+    // The truncated tail does not reappear, and its request id can be used again (R32).
     first.kill().await;
     second.kill().await;
     let first = homes[0].start().await;
@@ -285,8 +292,8 @@ async fn a_divergent_tail_goes_to_lost_and_found() {
     let mut leader = first.client().await;
     leader.store("k", 4, "x").await;
     assert_eq!(leader.rows("k", pb::ReadFrom::Leader).await[1..], rows);
-    let again = leader.put(put(vec![row("k", 2, "lost")], (5, 1))).await;
-    assert_eq!((said(&again.status), again.offset), (OK, 4));
+    let retry = leader.put(put(vec![row("k", 2, "lost")], (5, 1))).await;
+    assert_eq!((said(&retry.status), retry.offset), (OK, 4));
 }
 
 #[tokio::test]
@@ -296,13 +303,14 @@ async fn a_paused_follower_stops_reads_and_not_for_ever() {
     leader.store("k", 1, "v").await;
     assert_eq!(leader.get("k", 0).await.value, "v");
     second.kill().await;
-    // Without the follower's permit there is no read until it has left the set (R11); parked ones are served then.
+    // The leader needs the follower's read permit until the follower has left the in-sync set (R11). Waiting reads are
+    // served at that point.
     let reply = leader.get("k", 0).await;
     assert!(
         said(&reply.status) == OK || said(&reply.status).0 == Code::LeaseExpired as i32,
         "{reply:?}"
     );
-    until("it is removed", || nameserver.in_sync(TID, 0) == [1]).await;
+    until("the follower leaves the in-sync set", || nameserver.in_sync(TID, 0) == [1]).await;
     let mut reply = leader.get("k", 0).await;
     while said(&reply.status) != OK {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -311,18 +319,20 @@ async fn a_paused_follower_stops_reads_and_not_for_ever() {
     assert_eq!(reply.value, "v");
 }
 
-/// The writes of a log fail as on a full disk.
+/// Makes all file writes fail as they would on a full disk.
 fn fill(recorder: &Recorder) {
     recorder.inject(|op| {
         matches!(op, Op::Write { .. }).then(|| std::io::ErrorKind::StorageFull.into())
     });
 }
 
-/// R38: no read is answered by what a clock says; each batch of them asks the followers.
+/// With `read=confirm`, reads do not rely on clocks: the leader requests new permits from its followers for each batch
+/// of reads (R38).
 #[tokio::test]
 async fn r38_a_table_that_confirms_its_reads_asks_the_followers_each_time() {
     let table = stela_proto::common::Table { read_confirm: true, ..table(1, 2) };
-    // Without the follower in its set, the leader would rightly answer. By default that takes as long as a read waits.
+    // Keep the follower in the in-sync set, because the leader would correctly serve the read without it. By default,
+    // removing a follower takes as long as a read waits.
     let (_nameserver, _homes, [first, second]) =
         pair_with(table, |config| config.timing.replica_lag = Duration::from_secs(60)).await;
     let mut leader = first.client().await;
@@ -330,7 +340,7 @@ async fn r38_a_table_that_confirms_its_reads_asks_the_followers_each_time() {
     for _ in 0..20 {
         assert_eq!(leader.rows("k", pb::ReadFrom::Leader).await.len(), 1);
     }
-    // Permits of a moment ago are there, and are none: the follower does not answer.
+    // The leader holds recent permits, but they do not count, and the paused follower grants no new one.
     let paused = second.pause();
     let refused = leader.get("k", 0).await;
     assert_eq!(said(&refused.status).0, Code::LeaseExpired as i32, "{refused:?}");
@@ -357,11 +367,11 @@ async fn a_full_disk_makes_a_leader_read_only_until_space_is_back() {
         "{full:?}"
     );
     assert_eq!(leader.get("k", 0).await.value, "v");
-    // A refused write was not applied: its id is free.
+    // The rejected write was not applied, so its request id can be used again.
     recorder.heal();
     let stored = leader.put(put(vec![row("k", 2, "w")], (4, 1))).await;
     assert_eq!((said(&stored.status), stored.offset), (OK, 2));
-    until("both have all", || {
+    until("the partition is fully replicated", || {
         is_whole(&nameserver, 1, 2) && nameserver.report(2, TID, 0).commit == 2
     })
     .await;
@@ -376,15 +386,15 @@ async fn a_follower_whose_disk_was_full_catches_up() {
     let second = homes[1].start_on(Disk::recording(recorder.clone())).await;
     let mut leader = first.client().await;
     leader.store("k", 1, "v").await;
-    until("both have it", || is_whole(&nameserver, 1, 2)).await;
+    until("both replicas have the data", || is_whole(&nameserver, 1, 2)).await;
     fill(&recorder);
-    // The follower cannot keep up, and leaves the set.
+    // The follower cannot keep up and leaves the in-sync set.
     for n in 2..=20 {
         leader.store("k", n, &format!("v{n}")).await;
     }
     assert_eq!(nameserver.in_sync(TID, 0), [1]);
     recorder.heal();
-    until("it has caught up", || {
+    until("the follower catches up", || {
         is_whole(&nameserver, 1, 2) && nameserver.report(2, TID, 0).commit == 20
     })
     .await;
@@ -393,7 +403,7 @@ async fn a_follower_whose_disk_was_full_catches_up() {
         follower.rows("k", pb::ReadFrom::Any).await,
         leader.rows("k", pb::ReadFrom::Leader).await
     );
-    // What was acknowledged is in its log.
+    // Every entry that the follower acknowledged survives a crash.
     second.kill().await;
     let second = homes[1].start().await;
     let mut follower = second.client().await;
@@ -410,22 +420,22 @@ async fn an_activation_that_the_disk_refused_is_tried_again() {
     nameserver.elect(TID, 1, &[1]);
     let mut client = running.client().await;
     client.store("k", 1, "v").await;
-    // Only what goes to the log fails: the order itself is remembered.
+    // Fail only log writes, so that the tablet can still persist the nameserver's decision.
     recorder.inject(|op| {
         let to_log = matches!(op, Op::Write { bytes, .. } if bytes.starts_with(&0xBA7C_57E1u32.to_le_bytes()));
         to_log.then(|| std::io::ErrorKind::StorageFull.into())
     });
     nameserver.elect(TID, 1, &[1]);
-    until("it cannot lead", || !nameserver.report(1, TID, 0).serving).await;
+    until("the leader stops serving", || !nameserver.report(1, TID, 0).serving).await;
     recorder.heal();
-    until("it leads", || {
+    until("the tablet leads in the new epoch", || {
         nameserver.report(1, TID, 0).serving && nameserver.report(1, TID, 0).epoch == 2
     })
     .await;
     assert_eq!(client.store("k", 2, "w").await.offset, 2);
 }
 
-/// Changes a byte of the log of a tablet that runs, as a disk may.
+/// Corrupts one byte of `value` in the log of a running tablet, as a faulty disk might.
 fn corrupt(home: &Home, value: &[u8]) {
     let (path, at) = files(&home.path().join("log"))
         .into_iter()
@@ -445,12 +455,12 @@ async fn a_rotten_record_is_shipped_to_nobody_and_stops_no_other_partition() {
     let (first, second) = (homes[0].start().await, homes[1].start().await);
     nameserver.create(table(2, 2), &[1, 2]);
     nameserver.elect(TID, 1, &[1, 2]);
-    until("it serves", || (0..2).all(|pid| nameserver.report(1, TID, pid).serving)).await;
+    until("the leader serves", || (0..2).all(|pid| nameserver.report(1, TID, pid).serving)).await;
     second.kill().await;
     let mut leader = first.client().await;
     let [key, other] = [0, 1].map(|pid| key_in(pid, 2));
     leader.store(&key, 1, "a value that is damaged").await;
-    until("the other one is removed", || {
+    until("the follower leaves both in-sync sets", || {
         (0..2).all(|pid| nameserver.in_sync(TID, pid) == [1])
             && nameserver.report(1, TID, 1).serving
     })
@@ -460,12 +470,12 @@ async fn a_rotten_record_is_shipped_to_nobody_and_stops_no_other_partition() {
 
     corrupt(&homes[0], b"a value that is damaged");
     let _second = homes[1].start().await;
-    until("the copy is quarantined", || {
+    until("the replica is quarantined", || {
         let report = nameserver.report(1, TID, 0);
         report.quarantined && !report.serving && !report.leading
     })
     .await;
-    until("the other partition is on both", || {
+    until("the other partition is fully replicated", || {
         nameserver.in_sync(TID, 1).len() == 2 && nameserver.report(2, TID, 1).commit == 1
     })
     .await;

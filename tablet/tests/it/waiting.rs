@@ -1,4 +1,4 @@
-//! A new tablet whose nameservers are not there yet.
+//! Tests a new tablet whose nameservers are not reachable yet.
 
 use stela_common::fs::Disk;
 use stela_tablet::Config;
@@ -8,16 +8,16 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use crate::cluster::*;
 use crate::nameserver::FakeNameserver;
 
-/// The status of the answer to a request on a connection that stays open.
+/// Sends a GET request on a keep-alive connection and returns the status code of the response.
 async fn status(connection: &mut TcpStream, path: &str) -> String {
     let request = format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n");
     connection.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
-    // The body is one line, and the only one that ends without a carriage return.
-    while !answer.ends_with(b"\n") || answer.ends_with(b"\r\n") {
-        answer.push(connection.read_u8().await.unwrap());
+    let mut response = Vec::new();
+    // The body is a single line, and the only line that ends without a carriage return.
+    while !response.ends_with(b"\n") || response.ends_with(b"\r\n") {
+        response.push(connection.read_u8().await.unwrap());
     }
-    String::from_utf8_lossy(&answer[9..12]).into_owned()
+    String::from_utf8_lossy(&response[9..12]).into_owned()
 }
 
 async fn relay(listener: TcpListener, to: String) {
@@ -31,12 +31,12 @@ async fn relay(listener: TcpListener, to: String) {
 async fn it_lives_and_is_not_ready_until_one_answers() {
     let nameserver = FakeNameserver::start().await;
     let home = Home::new(&nameserver);
-    // Until it listens, this port refuses connections.
+    // This port refuses connections until the socket starts listening.
     let late = TcpSocket::new_v4().unwrap();
     late.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let nameservers = vec![late.local_addr().unwrap().to_string()];
     let (tablet, ready) = home.launch(Disk::real(), Config { nameservers, ..home.config() });
-    until("it listens", || std::net::TcpStream::connect(&home.endpoint).is_ok()).await;
+    until("the tablet listens", || std::net::TcpStream::connect(&home.endpoint).is_ok()).await;
     let mut probe = TcpStream::connect(&home.endpoint).await.unwrap();
     assert_eq!(status(&mut probe, "/livez").await, "200");
     assert_eq!(status(&mut probe, "/readyz").await, "503");
@@ -44,7 +44,11 @@ async fn it_lives_and_is_not_ready_until_one_answers() {
 
     tokio::spawn(relay(late.listen(16).unwrap(), nameserver.endpoint.clone()));
     ready.await.unwrap();
-    assert_eq!(probe.read(&mut [0]).await.unwrap(), 0, "it would never say that it is ready");
+    assert_eq!(
+        probe.read(&mut [0]).await.unwrap(),
+        0,
+        "the startup connection must be closed, since it would never report ready"
+    );
     let mut probe = TcpStream::connect(&home.endpoint).await.unwrap();
     assert_eq!(status(&mut probe, "/readyz").await, "200");
     tablet.stop().await;

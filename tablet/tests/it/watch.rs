@@ -1,4 +1,4 @@
-//! Puts with a condition on the newest row, and requests that wait for new rows.
+//! Tests puts that are conditional on a key's newest row, and long-polling for new rows.
 
 use std::time::{Duration, Instant};
 
@@ -26,7 +26,7 @@ async fn changes(client: &mut Client, request: pb::ChangesRequest) -> pb::Change
     client.0.changes(request).await.unwrap().into_inner()
 }
 
-/// The rows of a reply, each with its place behind an offset.
+/// Returns the value of each row in the reply, with its offset relative to `since`.
 fn new_rows_since(since: u64, reply: &pb::ChangesReply) -> Vec<(u64, String)> {
     assert_eq!(said(&reply.status), OK);
     let row = |r: &pb::NewRow| (r.offset - since, String::from_utf8(r.value.to_vec()).unwrap());
@@ -40,19 +40,19 @@ async fn a_row_is_replaced_by_one_of_those_that_have_read_it() {
     assert_eq!(refused.0, Code::LevelTooLow as i32, "{}", refused.1);
     raise(&nameserver, &mut client).await;
     let stored = (0, "ok".to_owned());
-    let other = (0, "exists but ignore".to_owned());
+    let ignored = (0, "exists but ignore".to_owned());
     assert_eq!(
         compare(&mut client, if_newest(Some((1, "a")), row("k", 1, "b"), (0, 0))).await,
-        other
+        ignored
     );
     assert_eq!(compare(&mut client, if_newest(None, row("k", 1, "a"), (0, 0))).await, stored);
-    assert_eq!(compare(&mut client, if_newest(None, row("k", 2, "b"), (0, 0))).await, other);
+    assert_eq!(compare(&mut client, if_newest(None, row("k", 2, "b"), (0, 0))).await, ignored);
     assert_eq!(
         compare(&mut client, if_newest(Some((1, "b")), row("k", 2, "b"), (0, 0))).await,
-        other
+        ignored
     );
 
-    // Many have read the same row.
+    // Many writers have read the same row, and only one of them succeeds.
     let mut session = Session::open(&mut client).await;
     let all = (0..50).map(|n| {
         call::Kind::PutIfNewest(if_newest(Some((1, "a")), row("k", 2, &format!("v{n}")), (0, 0)))
@@ -62,7 +62,7 @@ async fn a_row_is_replaced_by_one_of_those_that_have_read_it() {
         answers.iter().filter(|a| matches!(a, answer::Kind::Put(r) if said(&r.status) == OK));
     assert_eq!((first.count(), client.count("k").await), (1, 2));
 
-    // A repeated request gets the outcome of the first, if that can be known.
+    // A retry gets the outcome of the original request, if that outcome is still known.
     let newest = client.get("k", 0).await;
     let newest = Some((newest.ts, std::str::from_utf8(&newest.value).unwrap().to_owned()));
     let newest = newest.as_ref().map(|(ts, value)| (*ts, value.as_str()));
@@ -70,28 +70,28 @@ async fn a_row_is_replaced_by_one_of_those_that_have_read_it() {
     assert_eq!(compare(&mut client, request.clone()).await, stored);
     assert_eq!(compare(&mut client, request).await, stored);
     let refused = if_newest(newest, row("k", 4, "d"), (5, 2));
-    assert_eq!(compare(&mut client, refused.clone()).await, other);
-    assert_eq!(compare(&mut client, refused.clone()).await, other);
+    assert_eq!(compare(&mut client, refused.clone()).await, ignored);
+    assert_eq!(compare(&mut client, refused.clone()).await, ignored);
     let older = if_newest(Some((3, "c")), row("k", 2, "e"), (0, 0));
     assert_eq!(compare(&mut client, older).await.0, Code::InvalidParameter as i32);
 
-    // The decision is the same when the log is read again.
+    // Replaying the log yields the same outcomes.
     running.kill().await;
     let (running, mut client) = again(&nameserver, &home).await;
     assert_eq!(compare(&mut client, if_newest(newest, row("k", 3, "c"), (5, 1))).await, stored);
-    let again = compare(&mut client, refused).await;
-    assert!(again == other || again.0 == Code::UnknownOutcome as i32, "{again:?}");
+    let retried = compare(&mut client, refused).await;
+    assert!(retried == ignored || retried.0 == Code::UnknownOutcome as i32, "{retried:?}");
     let rows = client.rows("k", pb::ReadFrom::Leader).await;
     assert_eq!((rows.len(), &rows[0]), (3, &(3, "c".to_owned())));
     running.stop().await;
 }
 
-/// The cluster reaches the level from which on there are such puts.
+/// Raises the cluster to the format level that allows conditional puts, and waits until the tablet has learned it.
 async fn raise(nameserver: &FakeNameserver, client: &mut Client) {
     nameserver.change(|state| state.level = 2);
     let deadline = Instant::now() + Duration::from_secs(20);
     while compare(client, if_newest(Some((9, "x")), row("none", 9, "x"), (0, 0))).await.0 != 0 {
-        assert!(Instant::now() < deadline, "the tablet does not learn the level");
+        assert!(Instant::now() < deadline, "the tablet did not learn the format level");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -105,24 +105,25 @@ async fn new_rows_are_reported_once_and_in_order() {
     let since = present.offset;
     let new_rows = |reply: &pb::ChangesReply| new_rows_since(since, reply);
     assert_eq!(new_rows(&present), []);
-    let behind = |reply: &pb::ChangesReply| pb::ChangesRequest {
+    let resume_after = |reply: &pb::ChangesReply| pb::ChangesRequest {
         after: Some(reply.offset),
         uncleans: reply.uncleans,
         ..Default::default()
     };
 
-    // A request waits for the next row, and no longer.
-    let waits = pb::ChangesRequest { wait_ms: 10_000, ..behind(&present) };
+    // A long poll returns as soon as the next row is written.
+    let waits = pb::ChangesRequest { wait_ms: 10_000, ..resume_after(&present) };
     let (mut waiting, begin) = (client.clone(), Instant::now());
     let waiting = tokio::spawn(async move { changes(&mut waiting, waits).await });
     client.put(put(vec![row("k", 2, "a"), row("l", 2, "b")], (0, 0))).await;
     let first = waiting.await.unwrap();
     assert_eq!(new_rows(&first), [(1, "a".to_owned()), (1, "b".into())]);
     assert!(begin.elapsed() < Duration::from_secs(10));
-    let none = changes(&mut client, pb::ChangesRequest { wait_ms: 1, ..behind(&first) }).await;
+    let none =
+        changes(&mut client, pb::ChangesRequest { wait_ms: 1, ..resume_after(&first) }).await;
     assert_eq!((new_rows(&none), none.offset), (vec![], since + 1));
 
-    // What was not stored is not reported, nor are rows of other keys.
+    // Ignored puts are not reported, and a key filter excludes the rows of other keys.
     let absent =
         |value| pb::PutRequest { if_absent: true, ..put(vec![row("k", 2, value)], (0, 0)) };
     client.put(absent("a")).await;
@@ -130,21 +131,21 @@ async fn new_rows_are_reported_once_and_in_order() {
     compare(&mut client, if_newest(None, row("k", 9, "no"), (0, 0))).await;
     client.delete("l").await;
     client.put(put(vec![row("l", 3, "d")], (0, 0))).await;
-    let all = changes(&mut client, behind(&first)).await;
+    let all = changes(&mut client, resume_after(&first)).await;
     assert_eq!(new_rows(&all), [(3, "c".to_owned()), (6, "d".into())]);
-    let of_l = pb::ChangesRequest { keys: vec![bytes("l")], ..behind(&first) };
+    let of_l = pb::ChangesRequest { keys: vec![bytes("l")], ..resume_after(&first) };
     assert_eq!(new_rows(&changes(&mut client, of_l).await), [(6, "d".to_owned())]);
 
-    // The tablet starts again, and makes a snapshot of all of it.
+    // The rows are still reported after a restart. Then a snapshot covers the entire log.
     running.kill().await;
     let (running, mut client) = again(&nameserver, &home).await;
-    assert_eq!(new_rows(&changes(&mut client, behind(&first)).await), new_rows(&all));
+    assert_eq!(new_rows(&changes(&mut client, resume_after(&first)).await), new_rows(&all));
     client.0.make_snapshot(pb::MakeSnapshotRequest { tid: TID, pid: 0 }).await.unwrap();
-    let after = changes(&mut client, behind(&first)).await;
+    let after = changes(&mut client, resume_after(&first)).await;
     if said(&after.status).0 != Code::HistoryGone as i32 {
-        // The row that was put again looks as if it was stored then.
-        let again = (2, "a".to_owned());
-        assert_eq!(new_rows(&after), [vec![again], new_rows(&all)].concat());
+        // After the snapshot, the ignored duplicate put is reported as if it had been stored.
+        let duplicate = (2, "a".to_owned());
+        assert_eq!(new_rows(&after), [vec![duplicate], new_rows(&all)].concat());
     }
 
     let ahead = pb::ChangesRequest { after: Some(99), ..Default::default() };

@@ -13,7 +13,7 @@ use crate::disk::Fences;
 /// The directories of a tablet.
 const DIRS: [&str; 5] = ["", "tables", "log", "lost+found", "snapshots/7_1"];
 
-/// A tablet's disk at some moment of a recorded run.
+/// The state of a tablet's disk at one point of a recorded run.
 struct Disks(Vec<(&'static str, Image)>);
 
 impl Disks {
@@ -29,7 +29,7 @@ impl Disks {
         self.0.iter_mut().for_each(|(_, image)| image.apply(op));
     }
 
-    /// What is left after a power cut.
+    /// Returns a directory with the data that survives a power loss.
     fn cut(&self, cut: Cut, random: &mut StdRng) -> tempfile::TempDir {
         let to = tempfile::tempdir().unwrap();
         for (name, image) in &self.0 {
@@ -134,7 +134,7 @@ async fn a_power_cut_while_a_snapshot_is_installed_leaves_the_old_copy_or_the_ne
     assert!(was > 20 && is > 20, "{was} {is}");
 }
 
-/// A recorded run of a busy tablet: its disk operations, and after how many of them each row was acknowledged.
+/// A recorded run of a busy tablet: its disk operations, and the step at which each row was acknowledged.
 struct Busy {
     dir: tempfile::TempDir,
     ops: Vec<Op>,
@@ -189,7 +189,8 @@ impl Busy {
         Self { dir, ops, acknowledged }
     }
 
-    /// Of that many states, each a step and a way to lose unsynced data: in how many is something lost?
+    /// Samples `states` crash states, each a step and a way to lose unsynced data, and describes those that lost
+    /// something.
     fn lost(&self, states: usize, random: &mut StdRng) -> Vec<String> {
         let steps = self.ops.len();
         let mut chosen: Vec<(usize, Cut)> = (0..states)
@@ -213,14 +214,14 @@ impl Busy {
     }
 }
 
-/// The rows that are missing after a start from a directory.
+/// Starts a tablet from `dir`, and describes the first expected row that is missing, if any.
 fn missing<'a>(
     dir: &Path,
-    due: impl Iterator<Item = &'a (usize, &'static str, u64)>,
+    expected: impl Iterator<Item = &'a (usize, &'static str, u64)>,
 ) -> Option<String> {
     let files = Files::new(Disk::real(), dir.to_owned());
-    let mut due = due.peekable();
-    due.peek()?;
+    let mut expected = expected.peekable();
+    expected.peek()?;
     let node = match start::open(config(dir), Disk::real(), files, CancellationToken::new()) {
         Ok((node, pending)) => {
             node.load(pending);
@@ -241,7 +242,8 @@ fn missing<'a>(
     if there.len() < found.rows.len() {
         return Some("a row is there twice".into());
     }
-    due.find(|(_, key, ts)| !there.contains(&(key, *ts)))
+    expected
+        .find(|(_, key, ts)| !there.contains(&(key, *ts)))
         .map(|(_, key, ts)| format!("{key} at {ts} is lost"))
 }
 
@@ -258,7 +260,7 @@ async fn a_power_cut_at_any_step_of_a_busy_tablet_loses_nothing_that_was_acknowl
     println!("{} steps, {} of {states} states lost something", run.ops.len(), lost.len());
     assert!(lost.is_empty(), "{:#?}", &lost[..lost.len().min(5)]);
 
-    // The test finds a tablet that leaves a sync out.
+    // The test must detect a tablet that skips a sync.
     for skip in [Skip::Commit, Skip::Replace] {
         let run = Busy::record(seed, Some(skip), Replace::Nothing).await;
         assert!(!run.lost(states, &mut random).is_empty(), "{skip:?} is not noticed");

@@ -20,7 +20,7 @@ async fn another_definition_reaches_all_replicas_and_the_disk_and_no_other_creat
     };
     assert_eq!(define(&table), ([2, 2], 2));
     assert_eq!(run.node.control().tables[&KEY.tid].pids.len(), 2);
-    // The catalog was lost, and has assigned the number again (H26).
+    // The catalog was lost and has reused the table ID (H26).
     (table.created_index, table.options.min_insync) = (table.created_index + 1, 3);
     assert_eq!(define(&table), ([2, 2], 2));
     // This tablet has nothing of the new table.

@@ -1,4 +1,4 @@
-//! The gate for deletion, and what is saved before.
+//! Tests of the deletion check, and of the data that is saved before a deletion.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -30,7 +30,7 @@ async fn a_copy_that_is_not_saved_is_not_deleted() {
     assert!(!run.node.shard(KEY).partitions.contains_key(&KEY));
 }
 
-/// A copy with a snapshot up to 40. The log has only a part of that.
+/// Creates a replica with a snapshot up to offset 40 and a log that covers only part of it.
 async fn with_short_log(dir: &Path) -> Running {
     let mut config = config(dir);
     config.log_keep = 128 << 10;
@@ -71,7 +71,7 @@ async fn what_the_leader_does_not_have_is_saved_once_however_often_it_is_tried()
         assert_eq!(names.iter().filter(records).count(), 1, "{names:?}");
         assert!(names.iter().any(|name| name.ends_with("_40.snap")), "{names:?}");
     }
-    // The copy is as it was.
+    // The replica is unchanged.
     assert_eq!(seen(&run.node, KEY, &["k"]).rows.len(), 41);
     assert_eq!(snapshots(dir.path()).len(), 1);
 }
@@ -86,7 +86,7 @@ async fn of_a_copy_that_is_not_whole_all_is_saved_that_may_be_nowhere_else() {
     run.node.set_aside(KEY, &leader(1, 39)).unwrap();
     let names = saved(dir.path());
     assert!(names.len() == 3 && names.iter().any(|name| name.ends_with(".snap")), "{names:?}");
-    // Its own snapshots stay: one of them may have what another one lacks.
+    // A corrupt replica keeps its snapshots, because one may have data that another lacks.
     run.node.retire(KEY);
     assert_eq!(snapshots(dir.path()).len(), 1);
 }

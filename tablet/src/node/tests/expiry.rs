@@ -1,4 +1,4 @@
-//! Which replica removes expired rows, and what the log then has.
+//! Tests of which replica removes expired rows, and of the resulting log.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ fn latest(rows: u64) -> Table {
     table
 }
 
-/// Puts ten rows of one key, of which the time to live keeps three. Returns the last entry when the others are removed.
+/// Puts ten rows of one key, of which the TTL keeps three. Returns the last offset once the others have been removed.
 async fn removed(level: Level, dir: &Path) -> (Running, Offset) {
     let mut config = config(dir);
     config.sweep = Duration::from_millis(1);

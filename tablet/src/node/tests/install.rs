@@ -9,7 +9,7 @@ use crate::told::DropOrder;
 
 const LEADER: TabletId = TabletId(2);
 
-/// A leader's snapshot file, and its content.
+/// Writes a leader's snapshot file to `to`, and returns its content.
 pub(super) async fn foreign(to: &Path, puts: u64, change: impl FnOnce(&mut Table)) -> Seen {
     let dir = tempfile::tempdir().unwrap();
     let run = Running::on(Disk::real(), dir.path());
@@ -25,7 +25,7 @@ pub(super) async fn foreign(to: &Path, puts: u64, change: impl FnOnce(&mut Table
     seen(&run.node, KEY, &["k"])
 }
 
-/// A follower that has entries of its own.
+/// Turns the tablet into a follower that has entries of its own.
 pub(super) async fn behind(running: &Running, puts: u64) {
     running.lead(KEY, 1).await;
     for n in 1..=puts {
@@ -53,7 +53,7 @@ async fn a_leader_s_snapshot_takes_the_place_of_what_was_here() {
     assert!(!stela_common::fs::exists(&file), "it is the tablet's own now");
     let expected = Seen { applied: Offset(20), ..leader };
     assert_eq!(seen(&run.node, KEY, &["k"]), expected);
-    // Entries that the leader does not have are kept: of a snapshot all of them.
+    // Entries that the leader lacks are saved.
     assert_eq!(lost_and_found(dir.path()).len(), 1);
     assert_eq!(snapshots(dir.path()).len(), 1);
     until("its core is rebuilt", || {
@@ -130,8 +130,7 @@ async fn a_snapshot_that_does_not_fit_is_refused_and_the_copy_stays() {
     run.put("k", 99, b"goes on").await;
 }
 
-/// R26: the log says that a snapshot took effect, but it is missing.
-/// Rows of an index that the replica does not know would be missing for good: the file has to wait.
+/// Rows of an index that the replica does not know would be lost permanently, so the installation has to wait.
 #[tokio::test]
 async fn a_snapshot_waits_until_the_replica_is_told_of_its_indexes() {
     let dir = tempfile::tempdir().unwrap();
@@ -200,7 +199,7 @@ async fn a_dropped_table_leaves_no_snapshot() {
     assert!(node.keys().is_empty() && node.shards().all(|shard| shard.orphans.is_empty()));
 }
 
-/// R26: the record is synced before it takes effect, and before anything of the old copy is removed.
+/// The `Installed` record is synced before the snapshot takes effect and before old data is removed (R26).
 #[tokio::test]
 async fn a_snapshot_does_not_take_effect_before_the_log_says_so_durably() {
     let dir = tempfile::tempdir().unwrap();
@@ -217,7 +216,7 @@ async fn a_snapshot_does_not_take_effect_before_the_log_says_so_durably() {
     let installing =
         tokio::spawn(async move { node.install_snapshot(KEY, file, None, |_| true).await });
     until("it is in the log", || run.node.log.end() > end).await;
-    // Without the wait it would do so at once.
+    // Without the wait for the sync, the installation would finish immediately.
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert!(!installing.is_finished() && files.iter().all(stela_common::fs::exists));
     assert_eq!(run.node.shard(KEY).partitions[&KEY].store.base(), Offset(7));

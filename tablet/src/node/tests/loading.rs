@@ -13,7 +13,7 @@ use crate::told::DropOrder;
 
 const ROWS: u64 = 600;
 
-/// A tablet that was stopped with rows and started again: nothing is loaded yet.
+/// Restarts a tablet that has rows, without loading its replica.
 async fn waiting(dir: &Path) -> (Running, Vec<Pending>) {
     let run = Running::on(Disk::real(), dir);
     run.lead(KEY, 1).await;
@@ -57,7 +57,7 @@ async fn until_it_is_loaded_nobody_takes_it_for_empty_and_nobody_elects_it() {
     assert_eq!((inventory[0].last_offset, inventory[0].loading), (ROWS, true));
     assert!(!inventory[0].damaged);
 
-    // It can still be elected, by a nameserver that does not know: it leads when it is loaded.
+    // A nameserver with stale information can still elect the replica, which then leads once it is loaded.
     run.told(KEY, 2, ME, plain());
     run.node.shard(KEY).forget_reports();
     let report = report::changed(&run.node).pop().unwrap();
@@ -99,7 +99,7 @@ async fn what_changes_meanwhile_holds_when_it_is_loaded() {
     assert_eq!(seen(&run.node, KEY, &["k"]).rows.len(), 3);
 }
 
-/// Tables with `ack=leader` show at once what is in the log, but not before that is loaded.
+/// Tables with `ack=leader` make log entries visible immediately, but not while the replica is loading.
 #[tokio::test]
 async fn a_table_that_shows_all_at_once_does_not_so_while_it_is_loaded() {
     let dir = tempfile::tempdir().unwrap();

@@ -38,7 +38,7 @@ async fn a_start_from_a_snapshot_is_a_start_from_the_log() {
     assert_eq!(running.node.make_snapshot(KEY).await, Ok(Offset(103)));
     assert_eq!(seen(&running.node, KEY, &KEYS), before);
     assert_eq!(base(&running.node), 103);
-    // Behind a snapshot, and one on top of that.
+    // Write after the snapshot, then make a second one.
     fill(&running, 100, 200).await;
     assert_eq!(running.node.make_snapshot(KEY).await, Ok(Offset(205)));
     assert_eq!(snapshots(dir.path()).len(), 1, "the one before is gone");
@@ -82,7 +82,7 @@ async fn a_partition_is_written_and_read_while_its_snapshot_is_made() {
         }
         assert!(base(&running.node) >= began);
     }
-    // The last call may have been cancelled: this write is certainly behind it.
+    // The last call may have been cancelled, but this write is certainly ordered after it.
     running.put("k0", 1, b"last").await;
     let before = seen(&running.node, KEY, &KEYS);
     running.kill().await;
@@ -108,18 +108,18 @@ async fn a_partition_with_two_indexes_comes_back_from_its_snapshot() {
             .request(KEY, (0, 0), vec![pb::Row { time: n as u64, dimensions, value: value.into() }])
             .await;
     }
-    let look = |node: &Node| {
+    let scan_both = |node: &Node| {
         let shard = node.shard(KEY);
         let store = &shard.partitions[&KEY].store;
         let range = Range { bytes: 1 << 20, ..Range::default() };
         (0..2).map(|i| store.scan(&node.log, i, b"a1", range, 0).unwrap().rows).collect::<Vec<_>>()
     };
-    let before = look(&running.node);
+    let before = scan_both(&running.node);
     running.node.make_snapshot(KEY).await.unwrap();
-    assert_eq!(look(&running.node), before);
+    assert_eq!(scan_both(&running.node), before);
     running.kill().await;
     let node = open_on(Disk::real(), config(dir.path()));
-    assert_eq!((look(&node), base(&node)), (before, 39));
+    assert_eq!((scan_both(&node), base(&node)), (before, 39));
 }
 
 #[tokio::test]
@@ -217,7 +217,7 @@ async fn a_snapshot_of_another_creation_is_not_taken() {
     );
 }
 
-/// An unclean election that takes back committed entries also takes back their request ids (R32).
+/// An unclean election that rolls back committed entries also rolls back their request IDs (R32).
 #[tokio::test]
 async fn a_cut_below_the_commit_offset_makes_the_request_ids_anew() {
     let dir = tempfile::tempdir().unwrap();
@@ -238,7 +238,7 @@ async fn a_cut_below_the_commit_offset_makes_the_request_ids_anew() {
     assert_eq!(p.store.stored(0, b"k0"), Ok(2));
 }
 
-/// A store with many rows is filled again without the lock of its shard.
+/// A large store is rebuilt without holding its shard's lock.
 #[tokio::test]
 async fn after_a_cut_below_the_commit_offset_a_large_store_is_loaded_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -310,7 +310,7 @@ async fn an_error_of_the_disk_leaves_everything_as_it_was() {
     running.put("k0", 999, b"goes on").await;
 }
 
-/// R30: damage in the log concerns only the partitions that need the damaged entries.
+/// Corruption in the log affects only the partitions that need the corrupt entries (R30).
 #[tokio::test]
 async fn damage_before_a_snapshot_s_position_is_no_damage_of_its_partition() {
     let dir = tempfile::tempdir().unwrap();
@@ -344,7 +344,7 @@ async fn damage_before_a_snapshot_s_position_is_no_damage_of_its_partition() {
     assert!(mine.quarantine.is_some() && mine.last == Offset(1), "{mine:?}");
 }
 
-/// H12, R28: with `ack=leader`, readers see entries that are not committed. A snapshot does not contain them.
+/// With `ack=leader`, readers see uncommitted entries, but a snapshot must not contain them (H12, R28).
 #[tokio::test]
 async fn what_is_not_committed_is_in_no_snapshot() {
     let dir = tempfile::tempdir().unwrap();
@@ -372,15 +372,14 @@ async fn what_is_not_committed_is_in_no_snapshot() {
         let snapshot = p.store.snapshot().unwrap().header().clone();
         assert_eq!(Dedup::from(&snapshot.dedup).look(5, 1, true), Verdict::Committed(Offset(1)));
         assert_eq!(Dedup::from(&snapshot.dedup).look(5, 2, true), Verdict::New);
-        // They may be taken back.
+        // Uncommitted entries can still be truncated.
         p.truncated(&node.log, KEY, Offset(2), node.log.end());
         assert_eq!(p.health.quarantine(), None);
     }
     assert_eq!(seen(node, KEY, &KEYS).rows, before.rows[1..]);
 }
 
-/// An entry removes the rows of a deleted index. What was deleted by that index stays deleted in snapshots and after
-/// starts.
+/// Rows deleted through an index stay deleted after that index is dropped, also in snapshots and after a restart.
 #[tokio::test]
 async fn a_deletion_by_an_index_that_is_deleted_holds() {
     let dir = tempfile::tempdir().unwrap();
@@ -415,7 +414,7 @@ async fn a_deletion_by_an_index_that_is_deleted_holds() {
     assert_eq!(left(&node), (5, 0, None));
 }
 
-/// A forgotten call that filled an index continued when rows could be deleted again, and brought them back.
+/// Regression test: a stale backfill request ran after deletions were allowed again, and resurrected deleted rows.
 #[tokio::test]
 async fn an_index_is_filled_only_while_it_is_being_filled() {
     let dir = tempfile::tempdir().unwrap();

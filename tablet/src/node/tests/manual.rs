@@ -20,7 +20,7 @@ fn is(code: i32, text: &str) -> (i32, String) {
     (code, text.to_owned())
 }
 
-/// The commands, and the answer to each.
+/// A client that returns the status code and message of each command.
 struct Desk(Service);
 
 macro_rules! ask {

@@ -1,4 +1,4 @@
-//! A tablet without a port.
+//! A test harness that runs a tablet without networking.
 
 mod crash;
 mod define;
@@ -100,12 +100,12 @@ impl Running {
         Self::new(open_on(disk, config(dir)))
     }
 
-    /// Tells it of a partition with this table, led by `leader`.
+    /// Applies a view in which `leader` leads a partition of `table`.
     fn told(&self, key: PartitionKey, epoch: u64, leader: TabletId, table: Table) {
         self.told_in_sync(key, (epoch, epoch), &[leader], table);
     }
 
-    /// The same with an in-sync set, whose first member leads, and a version.
+    /// Applies a view with the given version and in-sync set, whose first member is the leader.
     fn told_in_sync(
         &self,
         key: PartitionKey,
@@ -113,7 +113,7 @@ impl Running {
         in_sync: &[TabletId],
         table: Table,
     ) {
-        // Every key belongs anywhere, so that each test can use any.
+        // Disable the check of a key's partition, so that tests can use any key.
         let table = Table { partition_num: 0, ..table };
         let mine = self.node.incarnation;
         let run = |tablet| if tablet == ME { mine } else { Incarnation(9) };
@@ -175,7 +175,7 @@ impl Running {
         assert_eq!(self.say(Request::Delete(delete)).await.status.unwrap().code, 0);
     }
 
-    /// Ends like a crash, when no task uses the node any more.
+    /// Simulates a crash, and waits until no task uses the node.
     async fn kill(self) {
         let node = self.node.clone();
         drop(self);
@@ -191,10 +191,10 @@ impl Running {
     }
 }
 
-/// What can be read of a partition, and its state.
+/// The readable rows and the state of a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Seen {
-    /// Of each row its key, its time, and the length and checksum of its value.
+    /// Each row's key, timestamp, and value length and checksum.
     rows: Vec<(String, u64, (usize, u32))>,
     last: Offset,
     applied: Offset,
@@ -206,7 +206,7 @@ fn sum(value: &[u8]) -> (usize, u32) {
     (value.len(), crc32c::crc32c(value))
 }
 
-/// Makes everything in the log readable: after a start the replica does not know how much is committed.
+/// Applies the entire log and returns the state. After a start, a replica does not know how much is committed.
 fn all_of(node: &Node, keys: &[&str]) -> Seen {
     {
         let mut shard = node.shard(KEY);

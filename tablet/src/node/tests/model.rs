@@ -1,4 +1,4 @@
-//! A replica against a model: a list of rows.
+//! Tests a replica against a simple model: a list of rows.
 //!
 //! Random puts, deletions of all kinds, reads of all kinds, snapshots, sweeps, clean restarts and crashes. The seed is
 //! printed; `STELA_SEED` and `STELA_STEPS` set another seed and another length.
@@ -14,13 +14,13 @@ use crate::store::tests::remove_expired;
 use crate::store::traverse::PageRow;
 use crate::store::traverse::Pages;
 
-/// Some of them are the same when they are joined without escapes.
+/// Some of these keys collide if they are joined without escaping.
 const KEYS: [&str; 12] =
     ["k1", "k2", "k3", "k4", "k5", "k6", "-", r"\-", "|", "k1|", "|k1", r"k1\"];
 const TIMES: u64 = 40;
-/// The most rows of a key in the third index.
+/// The number of rows per key that the third index keeps.
 const LATEST: usize = 5;
-/// How many requests run at once.
+/// The maximum number of concurrent requests.
 const AT_ONCE: usize = 64;
 
 /// The indexes: `a`, with the time of the request; `b`, with the time in `t`; both, with only the newest few rows. Where
@@ -63,7 +63,7 @@ struct Row {
     /// Its key and time in each index.
     keys: [(String, u64); 3],
     value: Bytes,
-    /// Whether it still exists.
+    /// Whether the row still exists in each index.
     there: [bool; 3],
 }
 
@@ -179,7 +179,7 @@ impl Scene {
         Request::Put(pb::PutRequest { target: target(), rows, ..Default::default() })
     }
 
-    /// A row that existed once, and may still exist.
+    /// Builds a put-if-absent of a row that existed once and may still exist.
     fn put_again(&mut self) -> Option<Request> {
         let at = self.rng.random_range(0..self.model.rows.len().max(1));
         let Row { keys, value, .. } = self.model.rows.get(at)?.clone();

@@ -1,4 +1,4 @@
-//! What a leader refuses: the answer gives the reason, and nothing is stored.
+//! Requests that a leader rejects: the reply gives the reason, and nothing is stored.
 
 use stela_common::fs::Recorder;
 use stela_types::code::Code;
@@ -27,7 +27,7 @@ fn code(reply: &pb::PutReply) -> Option<Code> {
     reply.status.as_ref().and_then(|s| Code::from_number(s.code))
 }
 
-/// R36: a write that could not be acknowledged is not admitted.
+/// A write that could not be acknowledged is not admitted (R36).
 #[tokio::test]
 async fn a_write_below_min_insync_is_refused_and_leaves_nothing() {
     let dir = tempfile::tempdir().unwrap();
@@ -40,7 +40,7 @@ async fn a_write_below_min_insync_is_refused_and_leaves_nothing() {
     assert_eq!((seen.rows, seen.last), (vec![], Offset(0)));
 }
 
-/// A leader that cannot read for a long time does not collect an unlimited number of reads.
+/// A leader that cannot serve reads for a long time does not queue an unbounded number of them.
 #[tokio::test]
 async fn more_reads_than_may_wait_are_answered_busy_at_once() {
     let dir = tempfile::tempdir().unwrap();
@@ -62,7 +62,7 @@ async fn more_reads_than_may_wait_are_answered_busy_at_once() {
     assert_eq!(said, Some(Code::Busy));
 }
 
-/// The inbox is not emptied: its size in bytes is limited.
+/// The inbox is limited in bytes. Nothing drains it in this test.
 #[tokio::test]
 async fn a_full_inbox_answers_busy_at_once() {
     let inbox = Inbox::new(2);
@@ -104,7 +104,7 @@ async fn a_partition_on_which_too_many_wait_answers_busy_and_goes_on() {
     assert!(run.put("k", 2, b"room again").await > WAITING as u64);
 }
 
-/// Promise 5. Its leader may have rows that this replica has not received yet.
+/// The leader may have rows that this replica has not received yet (promise 5).
 #[tokio::test]
 async fn a_replica_that_waits_for_its_first_copy_is_not_read_as_an_empty_one() {
     let dir = tempfile::tempdir().unwrap();
@@ -120,12 +120,12 @@ async fn a_replica_that_waits_for_its_first_copy_is_not_read_as_an_empty_one() {
     };
     running.told_in_sync(KEY, (1, 1), &[TabletId(2)], plain());
     assert_eq!(code().await, Some(Code::TableLoading));
-    // A member of the in-sync set has everything, here nothing.
+    // A member of the in-sync set has all rows, so here the partition really is empty.
     running.told_in_sync(KEY, (1, 2), &[TabletId(2), ME], plain());
     assert_eq!(code().await, Some(Code::Ok));
 }
 
-/// What it had before stays readable for whoever looks into the copy, and the reason says that no other copy helps.
+/// Earlier rows stay readable for inspection, and the reason states that no other replica can help.
 #[tokio::test]
 async fn an_entry_that_every_replica_refuses_is_told_from_a_damaged_one() {
     let dir = tempfile::tempdir().unwrap();

@@ -15,7 +15,7 @@ fn running(dir: &Path) -> Running {
     Running::new(open_on(Disk::real(), short(dir)))
 }
 
-/// KiB in bytes.
+/// Writes `kib` KiB of rows.
 async fn write(running: &Running, kib: u64, seed: u64) {
     for n in 0..kib / 4 {
         running.put(&format!("k{}", n % 10), seed + n + 1, &[b'x'; 4096]).await;
@@ -70,7 +70,7 @@ async fn the_log_is_given_back_behind_snapshots() {
     assert_eq!(seen(&run.node, KEY, &["k0", "k7"]), before);
 }
 
-/// H23.
+/// An idle partition must not keep the shared log from being trimmed (H23).
 #[tokio::test]
 async fn a_partition_that_writes_rarely_or_never_does_not_pin_the_log() {
     let dir = tempfile::tempdir().unwrap();
@@ -104,7 +104,8 @@ async fn a_partition_that_writes_rarely_or_never_does_not_pin_the_log() {
     assert_eq!(run.node.shard(OTHER).partitions[&OTHER].last(), Offset(2));
 }
 
-/// H23, R29: its content is kept, as a snapshot and as records, and it stays damaged.
+/// The data of a corrupt replica is preserved as a snapshot and as records, and the replica stays marked as corrupt
+/// (H23, R29).
 #[tokio::test]
 async fn a_damaged_copy_does_not_pin_the_log_for_ever() {
     let dir = tempfile::tempdir().unwrap();
@@ -128,7 +129,7 @@ async fn a_damaged_copy_does_not_pin_the_log_for_ever() {
     assert_eq!(after.quarantine.as_deref(), Some("for a test"));
 }
 
-/// R37: nothing of it is lost.
+/// The data of an orphaned replica is preserved (R37).
 #[tokio::test]
 async fn a_copy_without_a_table_does_not_pin_the_log_for_ever() {
     let dir = tempfile::tempdir().unwrap();
@@ -193,7 +194,7 @@ async fn snapshots_are_made_when_they_are_due() {
     run.node.keep_short(&mut |_| panic!("nothing is due")).await;
 }
 
-/// The log was deleted up to the middle of entries that were already void: that is no damage.
+/// Trimming the log in the middle of already truncated entries is not corruption.
 #[tokio::test]
 async fn void_entries_of_which_a_part_is_gone_are_no_damage() {
     let dir = tempfile::tempdir().unwrap();

@@ -12,7 +12,7 @@ fn file(dir: &Path) -> PathBuf {
     dir.join("index.checkpoint")
 }
 
-/// A stopped tablet with a snapshot, rows behind it, a deletion, and entries that are not committed.
+/// Creates a stopped tablet with a snapshot, later rows, a deletion and uncommitted entries.
 async fn stopped(dir: &Path) -> Seen {
     let run = Running::on(Disk::real(), dir);
     run.lead(KEY, 1).await;
@@ -89,7 +89,7 @@ async fn the_next_start_reads_no_entry_and_finds_the_same() {
     assert_eq!(state, from_log);
 }
 
-/// Damage to any byte neither makes the start fail nor changes its result.
+/// Corruption of any byte neither fails the start nor changes its result.
 #[tokio::test]
 async fn a_checkpoint_that_rots_does_not_count() {
     let dir = tempfile::tempdir().unwrap();
@@ -164,8 +164,8 @@ fn copy_of(dir: &Path) -> tempfile::TempDir {
     copy
 }
 
-/// R14b: each start adds to the log. An older image of the disk would seem to be newer after some starts without a
-/// nameserver.
+/// Every start appends to the log, so a stale disk would otherwise look current after a few starts without a nameserver
+/// (R14b).
 #[test]
 fn what_counts_is_the_log_at_the_first_start_since_the_last_registered_run() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Puts of a table in which a row takes the place of the earlier one with its key and time.
+//! Puts for tables in which a row replaces the earlier row with the same key and timestamp.
 //!
 //! ```text
 //! put (kind 9): now u64 | when u8, ts u64, hash u64 | times to live: count u16, each as in a deletion, by index
@@ -6,23 +6,23 @@
 //! when: 0 always, 1 if absent, 2 if there is no newest row, 3 if it has this time and hash
 //! ```
 //!
-//! It has the time to live of every index, as a deletion has, since the earlier row is removed from all of them. From
-//! level 3 on.
+//! Like a deletion, the entry records the TTL of every index, because the earlier row is removed from all of them. This
+//! kind requires format level 3.
 
 use stela_types::time_unit::Retention;
 
 use super::{Cursor, Expected, REPLACING, Rows, When, Writer};
 
-/// The times to live that count when earlier rows are removed, one for each index.
+/// The time and the TTL of each index that apply when replaced rows are removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Terms<'a> {
-    /// When it was admitted, wall time in ms.
+    /// The wall-clock time of admission, in milliseconds.
     pub now: u64,
     ttls: Cursor<'a>,
 }
 
 impl<'a> Terms<'a> {
-    /// The times to live, in the order of the indexes.
+    /// Returns the TTLs in index order.
     pub fn ttls(self) -> impl Iterator<Item = Retention> + use<'a> {
         let mut cursor = self.ttls;
         (0..self.ttls.left).map_while(move |_| cursor.ttl())
@@ -30,7 +30,7 @@ impl<'a> Terms<'a> {
 }
 
 impl Writer {
-    /// A put, at wall time `now` (ms), of rows that take the place of earlier ones. `ttls`: the time to live of each
+    /// Starts a put whose rows replace earlier ones, at the wall-clock time `now` (ms). `ttls` yields the TTL of each
     /// index.
     #[must_use]
     pub fn replacing(
@@ -59,7 +59,7 @@ impl Writer {
     }
 }
 
-/// The rows of an entry whose head was read.
+/// Parses the remainder of an entry after its common header.
 pub(super) fn parse(mut cursor: Cursor<'_>) -> Option<Rows<'_>> {
     let now = cursor.u64()?;
     let [when] = cursor.array()?;
@@ -80,7 +80,7 @@ pub(super) fn parse(mut cursor: Cursor<'_>) -> Option<Rows<'_>> {
 }
 
 impl<'a> Rows<'a> {
-    /// What counts when earlier rows are removed; `None`: these rows replace none.
+    /// Returns the terms for removing replaced rows, or `None` if this put replaces none.
     #[must_use]
     pub fn terms(&self) -> Option<Terms<'a>> {
         self.terms

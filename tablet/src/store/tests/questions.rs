@@ -1,25 +1,24 @@
-//! Questions that take several requests.
+//! Tests of aggregate queries that take several requests.
 
 use stela_query::{Aggregate, Answer, Every, Function, Question};
 
 use super::*;
 use crate::store::aggregate::Asked;
 
-/// Asks until there is nothing more to ask. Returns the number of rows in each bucket, and that of requests.
+/// Runs a query to completion. Returns the row count of each bucket and the number of requests.
 fn ask(store: &Store, log: &Log, key: Option<&[u8]>) -> (Vec<(u64, i64)>, usize) {
     let columns = store.table().columns.clone();
     let rows = Aggregate { function: Function::Count, column: None };
-    let least = Aggregate { function: Function::Min, column: Some(0) };
+    let min = Aggregate { function: Function::Min, column: Some(0) };
     let every = Every::parse("1ms").unwrap();
-    let question = Question::new(&columns, vec![rows, least], vec![], every, None).unwrap();
-    let (mut answer, mut cursor, mut requests) =
-        (Answer::new(&question, &columns), Bytes::new(), 0);
+    let query = Question::new(&columns, vec![rows, min], vec![], every, None).unwrap();
+    let (mut answer, mut cursor, mut requests) = (Answer::new(&query, &columns), Bytes::new(), 0);
     loop {
-        let asked = Asked { key, cursor: &cursor, ..Asked::default() };
-        let found = store.find_for_question(log, 0, &(&question).into(), asked, 0).unwrap();
+        let range = Asked { key, cursor: &cursor, ..Asked::default() };
+        let found = store.find_for_question(log, 0, &(&query).into(), range, 0).unwrap();
         let reply = found.answer().unwrap().unwrap();
         assert!(reply.buckets.len() < 50, "a reply is bounded");
-        answer.merge(question.read_parts(&reply.buckets, &columns).unwrap()).unwrap();
+        answer.merge(query.read_parts(&reply.buckets, &columns).unwrap()).unwrap();
         requests += 1;
         cursor = reply.cursor;
         if cursor.is_empty() {
@@ -64,7 +63,8 @@ fn a_question_goes_on_among_rows_of_one_time() {
     assert_eq!(ask(&store, &scene.log, None).0, times(1..=60));
 }
 
-/// Otherwise a row that is deleted between two requests would make another one count twice.
+/// If a request ended among rows with equal timestamps, a deletion between two requests could cause a row to be counted
+/// twice.
 #[test]
 fn a_request_ends_between_two_times_unless_very_many_rows_have_one() {
     let requests = |rows: usize, bytes: usize| {
@@ -81,13 +81,13 @@ fn a_request_ends_between_two_times_unless_very_many_rows_have_one() {
         let store = scene.store(with_times());
         let columns = &store.table().columns;
         let all = Aggregate { function: Function::Count, column: Some(0) };
-        let question =
+        let query =
             Question::new(columns, vec![all; 64], vec![], Every::parse("1d").unwrap(), None)
                 .unwrap();
         let (mut counts, mut cursor) = (Vec::new(), Bytes::new());
         while counts.is_empty() || !cursor.is_empty() {
-            let asked = Asked { cursor: &cursor, beside_writes: true, ..Asked::default() };
-            let found = store.find_for_question(&scene.log, 0, &(&question).into(), asked, 0);
+            let range = Asked { cursor: &cursor, beside_writes: true, ..Asked::default() };
+            let found = store.find_for_question(&scene.log, 0, &(&query).into(), range, 0);
             let reply = found.unwrap().answer().unwrap().unwrap();
             counts.push(reply.buckets[0].parts[0].count);
             cursor = reply.cursor;

@@ -1,10 +1,10 @@
-//! Rows that take the place of earlier ones.
+//! Tests of tables with `replace=time`.
 
 use stela_types::schema::{Added, Replace};
 
 use super::*;
 
-/// Readings of sensors, which are found by sensor, by city and, if `added`, by their number.
+/// Returns a table of sensor readings, indexed by sensor, by city and, if `added` is set, by number.
 fn readings(latest: u64, added: bool) -> Table {
     let column = |name: &str, kind| Column { name: name.into(), kind, not_null: true };
     let index = |name: &str, lat| {
@@ -29,15 +29,20 @@ fn readings(latest: u64, added: bool) -> Table {
     }
 }
 
-/// A reading with its keys in these indexes.
-fn reading(table: &Table, (sensor, city, n): (&str, &str, i64), time: u64, of: &[u32]) -> pb::Row {
+/// Builds a reading with its keys for the given indexes.
+fn reading(
+    table: &Table,
+    (sensor, city, n): (&str, &str, i64),
+    time: u64,
+    index_numbers: &[u32],
+) -> pb::Row {
     let values = [Value::Varchar(sensor.into()), Value::Varchar(city.into()), Value::BigInt(n)];
     let dimension = |index: &u32| {
         let key = table.key(&table.indexes[*index as usize], &values);
         pb::Dimension { index: *index, key }
     };
     let value = row::encode(&table.columns, &values).unwrap().into();
-    pb::Row { time, dimensions: of.iter().map(dimension).collect(), value }
+    pb::Row { time, dimensions: index_numbers.iter().map(dimension).collect(), value }
 }
 
 struct Readings {
@@ -63,7 +68,7 @@ impl Readings {
         self.say(&pb::PutRequest { rows, ..Default::default() })
     }
 
-    /// The times and numbers of the rows of a key, newest first.
+    /// Returns the timestamp and number of each row of a key, newest first.
     fn rows(&self, index: u32, key: &str) -> Vec<(u64, i64)> {
         let range = Range { bytes: 1 << 20, ..Range::default() };
         let found = self.store.scan(&self.scene.log, index, key.as_bytes(), range, 0).unwrap();
@@ -74,7 +79,7 @@ impl Readings {
         found.rows.into_iter().map(|(ts, value)| (ts, number(&value))).collect()
     }
 
-    /// The same entries lead to the same rows in a store that is made of the log alone.
+    /// Asserts that a store rebuilt from the log alone has the same rows.
     fn same_from_the_log(&self) {
         let again = self.scene.store(self.table.clone());
         let mut loaded = self.scene.loaded();
@@ -96,11 +101,11 @@ impl Readings {
 fn a_corrected_reading_is_there_once() {
     let mut readings = Readings::new(readings(0, false));
     readings.put(&[(("a", "Rome", 1), 5), (("b", "Rome", 2), 5), (("a", "Rome", 3), 6)]);
-    // Another sensor of the city that measured at the same time stays.
+    // The reading of another sensor with the same city and timestamp is kept.
     readings.put(&[(("a", "Rome", 4), 5)]);
     assert_eq!(readings.rows(0, "a"), [(6, 3), (5, 4)]);
     assert_eq!(readings.rows(1, "Rome"), [(6, 3), (5, 4), (5, 2)]);
-    // The sensor was in another city.
+    // The correction moves the sensor to another city.
     readings.put(&[(("a", "Oslo", 5), 5)]);
     assert_eq!(readings.rows(1, "Rome"), [(6, 3), (5, 2)]);
     assert_eq!(readings.rows(1, "Oslo"), [(5, 5)]);
@@ -149,7 +154,7 @@ fn conditions_are_about_the_row_that_is_there() {
     let table = readings.table.clone();
     let row = |n| reading(&table, ("a", "Rome", n), 5, &[0, 1]);
     readings.put(&[(("a", "Rome", 4), 5)]);
-    // With the newest row as the condition, it is replaced too.
+    // A put that is conditional on the newest row also replaces that row.
     let newest = entry::Expected::Row { ts: 5, hash: entry::hash(&row(4).value) };
     let request = pb::PutRequest { rows: vec![row(6)], ..Default::default() };
     for (applied, n) in [(Applied::Done, 6), (Applied::Existed, 6)] {
@@ -159,7 +164,7 @@ fn conditions_are_about_the_row_that_is_there() {
         assert_eq!(readings.store.apply(&readings.scene.log, at, &body), Ok(applied));
         assert_eq!(readings.rows(0, "a"), [(5, n)]);
     }
-    // What is there already is not stored again; a row with other bytes takes its place.
+    // An identical row is not stored again, but a row with a different value replaces the existing one.
     let absent = |n| pb::PutRequest { rows: vec![row(n)], if_absent: true, ..Default::default() };
     assert_eq!(readings.say(&absent(6)), Applied::Existed);
     assert_eq!(readings.say(&absent(7)), Applied::Done);
@@ -167,7 +172,7 @@ fn conditions_are_about_the_row_that_is_there() {
     readings.same_from_the_log();
 }
 
-/// What fills an index reads a row, which is replaced before it puts it there.
+/// The backfill reads a row, and the row is replaced before the backfill writes it to the new index.
 #[test]
 fn a_replaced_row_does_not_come_back_through_an_added_index() {
     let mut readings = Readings::new(readings(0, true));
@@ -178,7 +183,8 @@ fn a_replaced_row_does_not_come_back_through_an_added_index() {
         filling,
         ..Default::default()
     };
-    // Some clients send the new key on its own, and it may come first: the leader adds it to the others.
+    // Some clients send the key for the new index separately, and it may arrive first. The leader adds that key to the
+    // put with the other keys.
     assert_eq!(readings.say(&filled(1, false)), Applied::Existed);
     readings.put(&[(("a", "Rome", 1), 5)]);
     assert_eq!(readings.say(&filled(1, true)), Applied::Existed);

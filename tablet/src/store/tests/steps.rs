@@ -1,18 +1,18 @@
-//! Entries that concern many rows are applied in steps.
+//! Tests that entries which affect many rows are applied in steps.
 
 use super::*;
 
 const ROWS_PER_KEY: u64 = 5000;
 const OTHERS: u64 = 7;
 
-/// A log that takes large entries.
+/// Returns a log whose segments are big enough for large entries.
 fn large() -> Scene {
     let dir = tempfile::tempdir().unwrap();
     let (log, _) = open_with(dir.path(), 4 << 20);
     Scene { log, dir, entries: vec![], session: (0, 0) }
 }
 
-/// A table whose rows are found by two columns.
+/// Returns a table with an index on each of its two columns.
 fn by_two_columns() -> Table {
     let column =
         |name: &str| Column { name: name.into(), kind: ColumnType::Varchar, not_null: true };
@@ -34,17 +34,17 @@ fn row(table: &Table, a: &str, b: &str, time: u64) -> pb::Row {
     }
 }
 
-/// The number of steps that an entry took. After each, `look` sees the store.
+/// Applies an entry and returns the number of steps that it took. Calls `inspect` after each step.
 fn steps(
     scene: &Scene,
     store: &mut Store,
     body: &Bytes,
     at: Position,
-    look: impl Fn(&Store),
+    inspect: impl Fn(&Store),
 ) -> usize {
     for step in 1.. {
         let applied = store.apply_step(&scene.log, at, body).unwrap();
-        look(store);
+        inspect(store);
         if applied != Applied::Partly {
             return step;
         }
@@ -52,7 +52,7 @@ fn steps(
     unreachable!()
 }
 
-/// A log with one large put of rows of two keys, and the store that has it.
+/// Appends one large put with the rows of two keys, and returns a store that has applied it.
 fn filled(scene: &mut Scene, table: &Table) -> Store {
     let mut store = Store::new(Arc::new(table.clone()));
     let row = |n: u64| {
@@ -89,7 +89,7 @@ fn a_key_with_many_rows_is_deleted_from_all_indexes_step_by_step() {
         let left = store.stored(0, b"even").unwrap_or(0);
         assert!([0, ROWS_PER_KEY].contains(&left), "{left}");
     };
-    // A part is applied, and then the entry is begun again.
+    // Apply one step, and then restart the entry from the beginning.
     assert_eq!(store.apply_step(&scene.log, at, &body), Ok(Applied::Partly));
     assert!(store.is_partly_applied() && by_b(&store) < 2 * ROWS_PER_KEY);
     store.progress = EntryProgress::default();
@@ -99,7 +99,7 @@ fn a_key_with_many_rows_is_deleted_from_all_indexes_step_by_step() {
     assert_eq!((store.stored(0, b"odd"), by_b(&store)), (Ok(ROWS_PER_KEY), ROWS_PER_KEY));
 }
 
-/// Each of them was looked for among all others.
+/// Regression test: the deletion scanned all rows with the same timestamp for each row that it deleted.
 #[test]
 fn rows_with_one_time_are_deleted_one_by_one_without_reading_all_for_each() {
     let (mut scene, table) = (large(), by_two_columns());
@@ -119,9 +119,9 @@ fn rows_with_one_time_are_deleted_one_by_one_without_reading_all_for_each() {
     store.apply(&scene.log, at, &body).unwrap();
     let body = deletion(&store, pb::DeleteRequest { rows: named, ..Default::default() });
     let at = scene.entry(1, 0, body.clone());
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     steps(&scene, &mut store, &body, at, |_| ());
-    assert!(began.elapsed() < std::time::Duration::from_secs(5), "{:?}", began.elapsed());
+    assert!(started.elapsed() < std::time::Duration::from_secs(5), "{:?}", started.elapsed());
     assert_eq!((store.stored(0, b"a"), store.stored(1, b"b0")), (Ok(1), Ok(1)));
 }
 
@@ -135,7 +135,7 @@ fn a_range_of_time_is_deleted_from_many_keys_step_by_step() {
     let body = store.put(&request, None, Format::Summed, 0, Level::FIRST).unwrap();
     let at = scene.entry(1, 0, body.clone());
     store.apply(&scene.log, at, &body).unwrap();
-    // The newer one of two rows of each key.
+    // Delete the newer of the two rows of each key.
     let newer = pb::DeleteRequest { ts: Some(2), end_ts: Some(1), ..Default::default() };
     let body = deletion(&store, newer);
     let at = scene.entry(1, 0, body.clone());
