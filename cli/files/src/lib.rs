@@ -1,4 +1,5 @@
-//! `stela import` and `stela export`: tables from and to CSV, JSON and Parquet files.
+//! `stela import` and `stela export`: load tables from CSV, JSON and Parquet files, and write them to CSV and Parquet
+//! files.
 
 pub mod export;
 pub mod import;

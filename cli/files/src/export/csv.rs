@@ -1,6 +1,5 @@
-//! CSV as `stela import` and other programs read it: a header, commas, quotes where they are needed. Null is an empty
-//! field, and an empty text is a quoted one. In a text column of a key null is `\N`, as an import does not take a key that
-//! is left out for one that is null.
+//! Writes CSV with a header, commas, and quotes where needed. Null is an empty field, and the empty string is `""`. In
+//! a string column of a key, null is `\N`, because the import treats an empty key field as missing rather than null.
 
 use std::io::{self, BufWriter, Write};
 
@@ -12,14 +11,14 @@ use crate::import::time::exact;
 
 pub(super) struct Csv<W: Write> {
     out: BufWriter<W>,
-    /// Whether each column has a text of the key.
+    /// For each column, whether it is a string column of a key.
     keys: Vec<bool>,
     for_spreadsheet: bool,
     /// The text for null in all columns, instead of the default ones.
     null: Option<Vec<u8>>,
 }
 
-/// Null in a key.
+/// The marker for null in a key column.
 const NONE: &[u8] = br"\N";
 
 /// Adds `.0` to a float that is an integer. Programs that infer types from the first rows would otherwise round the column.
@@ -27,7 +26,8 @@ fn with_point(number: String) -> String {
     if number.bytes().all(|b| b.is_ascii_digit() || b == b'-') { number + ".0" } else { number }
 }
 
-/// A text as a spreadsheet shows it: it would calculate one that begins like a formula. Numbers may have a sign.
+/// Prefixes an apostrophe to a string that a spreadsheet would evaluate as a formula. Signed numbers are left
+/// unchanged.
 fn shown(text: Vec<u8>) -> Vec<u8> {
     let is_formula = text.first().is_some_and(|first| b"=+-@\t\r".contains(first));
     let is_number = || std::str::from_utf8(&text).is_ok_and(|text| text.parse::<f64>().is_ok());
@@ -35,7 +35,7 @@ fn shown(text: Vec<u8>) -> Vec<u8> {
 }
 
 impl<W: Write> Csv<W> {
-    /// `keys`: whether each column belongs to a key.
+    /// Writes the header. `keys` states for each column whether it belongs to a key.
     pub(super) fn new(
         out: W,
         columns: &[Column],
@@ -61,7 +61,7 @@ impl<W: Write> Csv<W> {
         if self.for_spreadsheet { shown(text) } else { text }
     }
 
-    /// Writes one line. `None` is null.
+    /// Writes one line, with `None` for null fields.
     fn line(&mut self, fields: Vec<Option<Vec<u8>>>) -> io::Result<()> {
         for (at, field) in fields.into_iter().enumerate() {
             if at > 0 {
@@ -77,9 +77,14 @@ impl<W: Write> Csv<W> {
             };
             let special = |b: &u8| matches!(b, b',' | b'"' | b'\n' | b'\r');
             let blank = |b: Option<&u8>| b.is_none_or(u8::is_ascii_whitespace);
-            // In the first line, the sign would begin a comment.
-            let odd = field == NONE || self.null.as_ref() == Some(field) || field.starts_with(b"#");
-            if !odd && !field.iter().any(special) && !blank(field.first()) && !blank(field.last()) {
+            // An unquoted `#` in the first line would start a comment.
+            let is_ambiguous =
+                field == NONE || self.null.as_ref() == Some(field) || field.starts_with(b"#");
+            if !is_ambiguous
+                && !field.iter().any(special)
+                && !blank(field.first())
+                && !blank(field.last())
+            {
                 self.out.write_all(field)?;
                 continue;
             }

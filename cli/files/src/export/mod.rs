@@ -1,9 +1,11 @@
-//! `stela export`: all rows of a table into a file, for other programs.
+//! `stela export`: writes all rows of a table to a CSV or Parquet file.
 //!
-//! Invariants: each row is there once, as its first index has it, while others are written. `stela import` reads the same
-//! rows: null and empty text differ, each row has its time, and those with the same key and time are in the order in which
-//! they were written. The file appears under its name when it is complete. Memory is bounded by a group of rows, and by
-//! those with the same key and time.
+//! Invariants: each row is exported once, as the table's first index holds it, even under concurrent writes.
+//! `stela import` reads the same rows back: null differs from the empty string, each row keeps its timestamp, and rows
+//! with the same key and timestamp keep their write order.
+//!
+//! The file appears under its final name only when it is complete. Memory is bounded by one row group, plus the rows
+//! that share a key and timestamp.
 
 mod csv;
 mod parquet;
@@ -27,15 +29,14 @@ use crate::import::time::{column_name, exact};
 use stela_terminal::of_table::OfTable;
 use stela_terminal::print::Cell;
 
-/// The rows that are read at a time.
+/// The number of rows fetched per request.
 const PAGE: u32 = 1000;
-/// The interval at which progress is shown.
 const SHOW: Duration = Duration::from_secs(2);
 
 /// The arguments of `stela export`.
 #[derive(clap::Args, Clone, Debug)]
 #[command(after_help = "\
-The ending of the file says how it is written: .csv or .parquet, and .gz behind .csv packs it. stela import reads it again.
+The file extension selects the format: .csv, .csv.gz (compressed) or .parquet. stela import can read the file back.
 
 A table without a schema has the columns key, time and value. If no column has the time of a row, there is one more: time, \
 or row_time if the table has a column of that name.
@@ -44,29 +45,29 @@ Example: stela export --table flow --to flow.parquet --nameservers 10.0.0.1:6527
 pub struct Args {
     #[command(flatten)]
     of: OfTable,
-    /// The file; - is standard output, as CSV
+    /// The output file, or - for CSV on standard output
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
-    /// Write what a spreadsheet would calculate (a text that begins with =, +, - or @) with an apostrophe before it. Such
-    /// a file is to be looked at, and not imported again
+    /// Prefix an apostrophe to strings that a spreadsheet would evaluate as formulas (those starting with =, +, - or
+    /// @). Such a file is for viewing and should not be imported again
     #[arg(long)]
     for_spreadsheet: bool,
     /// The text for null in CSV (default: an empty field, and \N in a key). A string that equals it is quoted
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     null: Option<String>,
-    /// Leave out the times of rows that no column has, for programs that take the table's own columns only
+    /// Do not add a column for row timestamps, for applications that accept only the table's own columns
     #[arg(long)]
     without_time: bool,
 }
 
-/// What becomes of the time of a row.
+/// Where the timestamp of a row goes in the file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Time {
-    /// A column of the table has it.
+    /// One of the table's own columns holds the timestamp.
     Own,
-    /// The file has one more column for it.
+    /// The file gets an extra column for the timestamp.
     Added,
-    /// It is left out where no column of the table has it.
+    /// The timestamp is omitted unless a table column holds it.
     LeftOut,
 }
 
@@ -77,11 +78,11 @@ struct Column {
     kind: Kind,
 }
 
-/// What a column has.
+/// The type of a column in the file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Kind {
     Value(ColumnType),
-    /// Any bytes.
+    /// Arbitrary bytes: the key or value of a table without a schema.
     Bytes,
 }
 
@@ -92,7 +93,7 @@ enum Field {
     Bytes(Bytes),
 }
 
-/// A format of files.
+/// Writes rows in one file format.
 trait Rows {
     fn row(&mut self, row: Vec<Field>) -> io::Result<()>;
 
@@ -100,7 +101,7 @@ trait Rows {
     fn finish(self: Box<Self>) -> io::Result<()>;
 }
 
-/// The columns of the file. `row_time`: the name of the one with the time of the row, if there is one.
+/// Returns the columns of the file. `row_time` names the extra timestamp column, if there is one.
 fn columns(table: &Table, row_time: Option<&str>) -> Vec<Column> {
     let column = |name: &str, kind| Column { name: name.to_owned(), kind };
     let time = |name| column(name, Kind::Value(ColumnType::Timestamp));
@@ -111,13 +112,14 @@ fn columns(table: &Table, row_time: Option<&str>) -> Vec<Column> {
     own.chain(row_time.map(time)).collect()
 }
 
-/// The name of the column with the times of the rows; `None`: columns of the table have them, at least so far.
+/// Returns the name of the extra timestamp column, or `None` if the table's own columns are expected to hold the
+/// timestamps.
 fn row_time(table: &Table) -> Option<String> {
     let timed = table.first_index().is_some_and(|at| table.indexes[at].ts.is_some());
     (table.has_schema() && !timed).then(|| column_name(table, false))
 }
 
-/// The fields of a row. `None`: its time would be lost.
+/// Decodes a row into fields. Returns `None` if its timestamp would be lost because its time column is null.
 fn fields(
     table: &Table,
     times: Time,
@@ -140,7 +142,7 @@ fn fields(
 /// Runs the command.
 ///
 /// # Errors
-/// The cause and the cure.
+/// Fails if the table cannot be read or the file cannot be written. The message states the cause and the remedy.
 pub fn run(args: &Args) -> Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(Box::pin(export(args)))
@@ -151,17 +153,18 @@ async fn export(args: &Args) -> Result<ExitCode> {
     let client = Client::connect(options).await?;
     let handle = client.table(&args.of.db, &args.of.table).await;
     let handle = handle.map_err(|e| anyhow!("table {}: {}", args.of.table, e.text))?;
-    let shown = client.admin().show_table(&args.of.db, &args.of.table, false).await;
-    let shown = shown.map_err(|e| anyhow!("table {}: {}", args.of.table, e.text))?.tables;
-    let table = shown.first().and_then(|row| row.table.as_ref()).context("the table is gone")?;
+    let listing = client.admin().show_table(&args.of.db, &args.of.table, false).await;
+    let listing = listing.map_err(|e| anyhow!("table {}: {}", args.of.table, e.text))?.tables;
+    let table = listing.first().and_then(|row| row.table.as_ref()).context("the table is gone")?;
     let table = Table::try_from(table)?;
 
-    let (mut row_time, mut unclear) = (row_time(&table).filter(|_| !args.without_time), None);
+    let (mut row_time, mut ambiguous_column) =
+        (row_time(&table).filter(|_| !args.without_time), None);
     let (written, file) = loop {
         let mut file = Target::create(&args.to)?;
         let columns = columns(&table, row_time.as_deref());
         let rows = file.rows(&table, &columns, args.for_spreadsheet, args.null.as_deref())?;
-        let mut rows = Watched { rows, table: &table, unclear: &mut unclear };
+        let mut rows = Watched { rows, table: &table, unclear: &mut ambiguous_column };
         let times = match &row_time {
             Some(_) => Time::Added,
             None if args.without_time => Time::LeftOut,
@@ -173,15 +176,15 @@ async fn export(args: &Args) -> Result<ExitCode> {
                 break (written, file);
             }
             None if file.aside.is_none() => bail!(
-                "a row has no time in its time column: give a file, which then gets a column for it"
+                "a row has no time in its time column: export to a file, so that a timestamp column can be added"
             ),
-            // It begins again, with one more column.
+            // Start over with an extra timestamp column.
             None => row_time = Some(column_name(&table, true)),
         }
     };
-    if let Some(column) = unclear {
+    if let Some(column) = ambiguous_column {
         stela_terminal::tell(&format!(
-            "the numbers of column {column} may be taken for other times: import them with --time-unit ms"
+            "the time unit of column {column} is ambiguous: import it with --time-unit ms"
         ));
     }
     if let Some(bytes) = file.publish()? {
@@ -191,12 +194,12 @@ async fn export(args: &Args) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Rows on their way to a file. Numbers are written as they are, also those that `stela import` would not take for
-/// milliseconds since 1970.
+/// Wraps a row writer and detects ambiguous timestamps. Numbers are written unchanged, even those that `stela import`
+/// would not recognize as milliseconds since 1970.
 struct Watched<'a> {
     rows: Box<dyn Rows>,
     table: &'a Table,
-    /// The first column of an index's times that has such a number.
+    /// The first index time column in which an ambiguous number was seen.
     unclear: &'a mut Option<String>,
 }
 
@@ -209,43 +212,44 @@ impl Watched<'_> {
     }
 }
 
+/// Returns the first index time column whose number in `row` would not be imported as milliseconds.
 fn unclear(table: &Table, row: &[Field]) -> Option<String> {
     let undeclared = table.live_indexes().filter(|(_, index)| index.time_unit.is_none());
     let mut times = undeclared.filter_map(|(_, index)| index.ts.as_ref());
-    let is_unclear = |name: &&String| match table.column(name).and_then(|at| row.get(at)) {
+    let is_ambiguous = |name: &&String| match table.column(name).and_then(|at| row.get(at)) {
         Some(Field::Value(Value::BigInt(ms))) => exact(*ms) != ms.to_string(),
         _ => false,
     };
-    times.find(is_unclear).cloned()
+    times.find(is_ambiguous).cloned()
 }
 
-/// Writes the rows of all partitions. Returns their number; `None`: the time of one would be lost.
+/// Writes the rows of all partitions and returns their count, or `None` if a row's timestamp would be lost.
 async fn write_all(
     client: &Client,
     handle: &TableHandle,
     table: &Table,
     times: Time,
-    to: &mut Watched<'_>,
+    writer: &mut Watched<'_>,
 ) -> Result<Option<u64>> {
-    let (mut written, mut said) = (0u64, Instant::now());
+    let (mut written, mut last_progress) = (0u64, Instant::now());
     for pid in 0..table.partition_num {
         let mut cursor = Bytes::new();
-        // The newest comes first.
-        let mut same: Vec<(Bytes, u64, Bytes)> = Vec::new();
+        // Rows with the same key and timestamp, newest first.
+        let mut duplicates: Vec<(Bytes, u64, Bytes)> = Vec::new();
         loop {
             let page = client.traverse(handle, pid, handle.first_index(), PAGE, cursor).await;
             let page = page.map_err(|e| anyhow!("partition {pid} cannot be read: {}", e.text))?;
             for row in page.rows {
-                if same.first().is_some_and(|first| (&first.0, first.1) != (&row.0, row.1)) {
-                    let Some(rows) = write(table, times, &mut same, to)? else {
+                if duplicates.first().is_some_and(|first| (&first.0, first.1) != (&row.0, row.1)) {
+                    let Some(rows) = write(table, times, &mut duplicates, writer)? else {
                         return Ok(None);
                     };
                     written += rows;
                 }
-                same.push(row);
+                duplicates.push(row);
             }
-            if said.elapsed() >= SHOW {
-                said = Instant::now();
+            if last_progress.elapsed() >= SHOW {
+                last_progress = Instant::now();
                 stela_terminal::tell(&format!(
                     "{written} rows, {pid} of {} partitions",
                     table.partition_num
@@ -256,30 +260,32 @@ async fn write_all(
                 None => break,
             }
         }
-        let Some(rows) = write(table, times, &mut same, to)? else { return Ok(None) };
+        let Some(rows) = write(table, times, &mut duplicates, writer)? else { return Ok(None) };
         written += rows;
     }
     Ok(Some(written))
 }
 
-/// Writes rows with the same key and time, the oldest first. Returns their number; `None`: see [`fields`].
+/// Writes rows that share a key and timestamp, oldest first. Returns their count, or `None` if a timestamp would be
+/// lost (see [`fields`]).
 fn write(
     table: &Table,
     times: Time,
-    same: &mut Vec<(Bytes, u64, Bytes)>,
-    to: &mut Watched<'_>,
+    duplicates: &mut Vec<(Bytes, u64, Bytes)>,
+    writer: &mut Watched<'_>,
 ) -> Result<Option<u64>> {
-    let number = same.len() as u64;
-    for row in same.drain(..).rev() {
+    let number = duplicates.len() as u64;
+    for row in duplicates.drain(..).rev() {
         let Some(fields) = fields(table, times, row)? else { return Ok(None) };
-        to.row(fields)?;
+        writer.row(fields)?;
     }
     Ok(Some(number))
 }
 
-/// The file, which is written under another name at first; `None`: standard output.
+/// The output. A file is written under a temporary name and renamed when complete.
 struct Target {
     path: PathBuf,
+    /// The temporary file, or `None` for standard output.
     aside: Option<PathBuf>,
 }
 
@@ -291,9 +297,9 @@ impl Target {
         if fs::exists(path) {
             bail!("{} exists already: name another file", path.display());
         }
-        let mut aside = path.as_os_str().to_owned();
-        aside.push(".part");
-        Ok(Self { path: path.to_owned(), aside: Some(aside.into()) })
+        let mut temp_path = path.as_os_str().to_owned();
+        temp_path.push(".part");
+        Ok(Self { path: path.to_owned(), aside: Some(temp_path.into()) })
     }
 
     fn rows(
@@ -305,7 +311,7 @@ impl Target {
     ) -> Result<Box<dyn Rows>> {
         let is_key = |c: &Column| table.live_indexes().any(|(_, i)| i.columns.contains(&c.name));
         let keys = columns.iter().map(is_key).collect();
-        let Some(aside) = &self.aside else {
+        let Some(temp_path) = &self.aside else {
             return Ok(Box::new(
                 Csv::new(io::stdout(), columns, keys, for_spreadsheet)?.with_null(null),
             ));
@@ -314,17 +320,17 @@ impl Target {
         let known = [".csv", ".csv.gz", ".parquet"];
         if !known.iter().any(|ending| name.ends_with(ending)) {
             bail!(
-                "{} has no ending that says how to write it: {}",
+                "{} has no supported file extension: use one of {}",
                 self.path.display(),
                 known.join(", ")
             );
         }
-        let created = || format!("{} cannot be written", aside.display());
-        let file = fs::create(aside).with_context(created)?;
+        let created = || format!("{} cannot be written", temp_path.display());
+        let file = fs::create(temp_path).with_context(created)?;
         if name.ends_with(".parquet") {
             ensure!(
                 !for_spreadsheet,
-                "--for-spreadsheet is for CSV: a spreadsheet takes Parquet as it is"
+                "--for-spreadsheet is for CSV: spreadsheets do not evaluate Parquet strings"
             );
             ensure!(null.is_none(), "--null is for CSV: Parquet has null values of its own");
             return Ok(Box::new(Parquet::new(file, columns)?));
@@ -336,22 +342,22 @@ impl Target {
         Ok(Box::new(Csv::new(out, columns, keys, for_spreadsheet)?.with_null(null)))
     }
 
-    /// Gives the complete file its name. Returns its length.
+    /// Syncs the complete file and renames it to its final name. Returns its size, or `None` for standard output.
     fn publish(mut self) -> Result<Option<u64>> {
-        let Some(aside) = self.aside.take() else { return Ok(None) };
+        let Some(temp_path) = self.aside.take() else { return Ok(None) };
         let disk = fs::Disk::real();
-        let file = disk.open_write(&aside)?;
+        let file = disk.open_write(&temp_path)?;
         file.sync(fs::Why::Replace)?;
-        disk.rename(&aside, &self.path)?;
+        disk.rename(&temp_path, &self.path)?;
         Ok(Some(file.len()?))
     }
 }
 
 impl Drop for Target {
     fn drop(&mut self) {
-        if let Some(aside) = self.aside.take().filter(|aside| fs::exists(aside)) {
-            // It is incomplete.
-            let _ = fs::remove_file(aside);
+        if let Some(temp_path) = self.aside.take().filter(|temp_path| fs::exists(temp_path)) {
+            // The export did not finish, so remove the partial file.
+            let _ = fs::remove_file(temp_path);
         }
     }
 }
@@ -402,11 +408,11 @@ mod tests {
     #[test]
     fn a_number_that_looks_like_another_time_is_told() {
         let table = table(&[("a", ColumnType::Varchar), ("at", ColumnType::BigInt)], Some("at"));
-        let told = |ms| {
+        let reported = |ms| {
             let row = [Value::Varchar("x".into()), Value::BigInt(ms)].map(Field::Value);
             unclear(&table, &row)
         };
-        assert_eq!(told(1_709_212_455), Some("at".into()), "it may be seconds");
-        assert_eq!(told(1_709_212_455_000), None);
+        assert_eq!(reported(1_709_212_455), Some("at".into()), "it may be seconds");
+        assert_eq!(reported(1_709_212_455_000), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Parquet, compressed by zstd.
+//! Writes zstd-compressed Parquet.
 
 use std::fs::File;
 use std::io;
@@ -16,9 +16,9 @@ use stela_types::schema::ColumnType;
 
 use super::{Column, Field, Kind, Rows};
 
-/// The rows that are written at a time.
+/// The maximum number of rows in a row group.
 const GROUP: usize = 50_000;
-/// The bytes of texts that are written at a time.
+/// The amount of buffered data at which a row group is written.
 const BYTES: usize = 64 << 20;
 
 pub(super) struct Parquet {
@@ -56,8 +56,8 @@ impl Parquet {
             columns.iter().map(column).collect::<Result<_, _>>().map_err(io::Error::other)?;
         let schema = Type::group_type_builder("rows").with_fields(fields).build();
         let schema = Arc::new(schema.map_err(io::Error::other)?);
-        let packed = Compression::ZSTD(ZstdLevel::default());
-        let properties = Arc::new(WriterProperties::builder().set_compression(packed).build());
+        let compression = Compression::ZSTD(ZstdLevel::default());
+        let properties = Arc::new(WriterProperties::builder().set_compression(compression).build());
         let to = SerializedFileWriter::new(file, schema, properties).map_err(io::Error::other)?;
         let kinds = columns.iter().map(|c| c.kind).collect();
         Ok(Self { to, kinds, rows: Vec::new(), bytes: 0 })
@@ -100,7 +100,7 @@ impl Rows for Parquet {
 
 type Written = parquet::errors::Result<()>;
 
-/// Writes one column of a group. A field of another type than its column counts as null.
+/// Writes one column of a row group. A field whose type differs from its column's is written as null.
 fn column<'a>(
     group: &mut SerializedRowGroupWriter<'_, File>,
     kind: Kind,
@@ -138,10 +138,11 @@ fn write<T: DataType>(
     fields: impl Iterator<Item = Option<T::T>>,
 ) -> Written {
     let fields: Vec<Option<T::T>> = fields.collect();
-    let there: Vec<i16> = fields.iter().map(|field| i16::from(field.is_some())).collect();
+    let definition_levels: Vec<i16> =
+        fields.iter().map(|field| i16::from(field.is_some())).collect();
     let values: Vec<T::T> = fields.into_iter().flatten().collect();
     if let Some(mut column) = group.next_column()? {
-        column.typed::<T>().write_batch(&values, Some(&there), None)?;
+        column.typed::<T>().write_batch(&values, Some(&definition_levels), None)?;
         column.close()?;
     }
     Ok(())

@@ -1,6 +1,6 @@
-//! The reading thread: converts records to rows, gathers rows into batches, and reports invalid records.
+//! The reader thread: converts records to rows, collects rows into batches, and reports invalid records.
 //!
-//! The channel is bounded, so reading waits for the cluster.
+//! The channel is bounded, so a slow cluster applies backpressure to the reader.
 
 use std::io;
 use std::sync::Arc;
@@ -25,16 +25,17 @@ const WAITING: usize = 4;
 pub(super) struct Batch {
     pub(super) lines: Vec<u64>,
     pub(super) rows: Vec<Row>,
-    /// The number of rows that are expired already.
+    /// The number of rows that have already expired.
     pub(super) expired: u64,
     /// The number of rows whose last fields are missing.
     pub(super) short: u64,
-    /// Its first row has the same key and time as the last one before. The order of such rows counts.
+    /// Whether the first row has the same key and timestamp as the last row of the previous batch. Such rows must be
+    /// written in order.
     pub(super) follows: bool,
 }
 
 impl Batch {
-    /// The first and the last line.
+    /// Returns the range of input lines that the batch covers.
     pub(super) fn range(&self) -> LineRange {
         LineRange {
             first: self.lines.first().copied().unwrap_or_default(),
@@ -55,13 +56,13 @@ pub(super) struct LineRange {
 pub(super) struct Done {
     /// The number of stored rows.
     pub(super) stored: u64,
-    /// Rows that the table does not accept, with their lines.
+    /// The rows that the table rejected, as line number and reason.
     pub(super) bad: Vec<(u64, String)>,
-    /// Lines that are not known to be stored.
+    /// The lines that are not known to be stored, and the error.
     pub(super) failed: Option<(LineRange, WriteError)>,
 }
 
-/// The results of reading.
+/// A message from the reader thread.
 #[derive(Debug)]
 pub(super) enum Read {
     Batch(Batch),
@@ -76,24 +77,24 @@ pub(super) enum Read {
     Failed(String),
 }
 
-/// What is read.
+/// A source of records, with the mapping that converts them to rows.
 pub(super) struct Rows {
     pub(super) source: Source,
     pub(super) mapping: Mapping,
-    /// The line from which there are no more rows.
+    /// The line at which reading stops, if the file has a trailer.
     pub(super) end: Option<u64>,
-    /// The encoding that the flags name.
+    /// The encoding given by `--encoding`.
     pub(super) encoding: Option<&'static encoding_rs::Encoding>,
 }
 
 impl Rows {
-    /// Reads the next record. `None`: there are no more.
+    /// Reads the next record. Returns `None` at the end of the rows.
     pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<NextRecord>> {
         let Some((line, found)) = self.source.next(record)? else { return Ok(None) };
         if self.end.is_some_and(|end| line >= end) {
             return Ok(None);
         }
-        // What a decoder puts in place of bytes that it cannot read.
+        // The decoder substitutes U+FFFD for bytes that it cannot decode.
         let replaced = || memchr::memmem::find(record.bytes(), "\u{fffd}".as_bytes()).is_some();
         let found = found.and_then(|()| match self.encoding {
             Some(encoding) if replaced() => Err(InvalidRecord::Undecodable { encoding }),
@@ -103,20 +104,20 @@ impl Rows {
     }
 }
 
-/// How rows are gathered.
+/// Controls how rows are batched.
 #[derive(Clone, Copy)]
 pub(super) struct Gather {
-    /// The most rows of a batch.
+    /// The maximum number of rows in a batch.
     pub(super) most: usize,
-    /// Whether a bad row ends the import.
+    /// Whether a bad row stops the import.
     pub(super) strict: bool,
 }
 
-/// Starts the thread.
+/// Starts the reader thread and returns the channel of its events.
 pub(super) fn read(
     rows: Rows,
     table: Arc<TableHandle>,
-    gather: Gather,
+    options: Gather,
 ) -> Result<mpsc::Receiver<Read>> {
     let (sender, receiver) = mpsc::channel(WAITING);
     let run = move || {
@@ -124,8 +125,8 @@ pub(super) fn read(
         let mapping = rows.mapping.clone();
         let row = |record: &Record| mapping.row(&table, record, wall_ms());
         let next = |record: &mut Record| rows.next(record);
-        // If the receiver is gone, nobody needs the result.
-        let _ = gathered(next, row, gather, |read| sender.blocking_send(read));
+        // A send fails only if the receiver is gone, in which case the result is not needed.
+        let _ = gathered(next, row, options, |read| sender.blocking_send(read));
     };
     std::thread::Builder::new()
         .name("stela-import".into())
@@ -134,7 +135,7 @@ pub(super) fn read(
     Ok(receiver)
 }
 
-/// Gathers the rows of all records that `next` reads.
+/// Converts the records from `next` to rows and passes them to `send` in batches.
 fn gathered<E>(
     mut next: impl FnMut(&mut Record) -> io::Result<Option<NextRecord>>,
     row: impl Fn(&Record) -> Result<Placed, InvalidRow>,
@@ -142,7 +143,7 @@ fn gathered<E>(
     mut send: impl FnMut(Read) -> Result<(), E>,
 ) -> Result<(), E> {
     let (mut batch, mut bytes, mut record) = (Batch::default(), 0, Record::default());
-    // The key and the time of the last row.
+    // The key and timestamp of the previous row.
     let mut last: Option<(Bytes, u64)> = None;
     let end = loop {
         let (line, found) = match next(&mut record) {
@@ -152,9 +153,9 @@ fn gathered<E>(
         };
         match found.map_err(InvalidRow::from).and_then(|()| row(&record)) {
             Ok(Placed { row, time, expired, short }) => {
-                let place = row.dimensions.first().map(|(_, key)| (key.clone(), time));
-                batch.follows |= batch.rows.is_empty() && place == last;
-                last = place;
+                let key_and_time = row.dimensions.first().map(|(_, key)| (key.clone(), time));
+                batch.follows |= batch.rows.is_empty() && key_and_time == last;
+                last = key_and_time;
                 bytes += row.value.len()
                     + row.dimensions.iter().map(|(_, key)| key.len()).sum::<usize>();
                 batch.expired += u64::from(expired);
@@ -185,8 +186,8 @@ mod tests {
     use super::super::csv::tests::text;
     use super::*;
 
-    /// Reads a file of values, of which those that begin with `x` are bad.
-    fn gather(csv: &str, most: usize, strict: bool) -> Vec<String> {
+    /// Batches a file with one value per line. Values that start with `x` are invalid.
+    fn gather(csv: &str, max_rows: usize, strict: bool) -> Vec<String> {
         let row = |record: &Record| {
             let value = record.get(0).to_vec();
             if value.starts_with(b"x") {
@@ -198,9 +199,9 @@ mod tests {
             Ok(Placed { row, time, expired: false, short: false })
         };
         let mut source = text(csv);
-        let mut told = Vec::new();
+        let mut events = Vec::new();
         let send = |read| {
-            told.push(match read {
+            events.push(match read {
                 Read::Batch(batch) if batch.follows => format!("follows: {:?}", batch.lines),
                 Read::Batch(batch) => format!("{:?}", batch.lines),
                 Read::Bad { line, .. } => format!("bad {line}"),
@@ -209,8 +210,9 @@ mod tests {
             });
             Ok::<(), ()>(())
         };
-        gathered(|record| source.next(record), row, Gather { most, strict }, send).unwrap();
-        told
+        gathered(|record| source.next(record), row, Gather { most: max_rows, strict }, send)
+            .unwrap();
+        events
     }
 
     #[test]
@@ -221,8 +223,8 @@ mod tests {
 
     #[test]
     fn rows_of_one_key_and_time_stay_in_order() {
-        let told = gather("a1\na2\na3\nb\nc\nc\n", 2, false);
-        assert_eq!(told, ["[1, 2]", "follows: [3, 4]", "[5, 6]"]);
+        let events = gather("a1\na2\na3\nb\nc\nc\n", 2, false);
+        assert_eq!(events, ["[1, 2]", "follows: [3, 4]", "[5, 6]"]);
     }
 
     #[test]
@@ -233,7 +235,7 @@ mod tests {
     #[test]
     fn a_batch_is_bounded_in_bytes() {
         let big = "v".repeat(BYTES / 2);
-        let told = gather(&format!("{big}\n{big}\n{big}\n"), 100, false);
-        assert_eq!(told, ["[1, 2]", "follows: [3]"]);
+        let events = gather(&format!("{big}\n{big}\n{big}\n"), 100, false);
+        assert_eq!(events, ["[1, 2]", "follows: [3]"]);
     }
 }

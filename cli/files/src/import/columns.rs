@@ -4,7 +4,7 @@ use anyhow::{Result, anyhow, ensure};
 
 use super::record::Record;
 
-/// The words of a name in lower case: `Adj Close`, `adj-close` and `Adj_Close` have the same ones.
+/// Splits a name into lowercase words, so that `Adj Close`, `adj-close` and `Adj_Close` compare equal.
 fn words(name: &str) -> impl Iterator<Item = String> {
     let is_separator = |c: char| c.is_whitespace() || "_-./()[]:,".contains(c);
     name.split(is_separator).filter(|word| !word.is_empty()).map(str::to_lowercase)
@@ -18,12 +18,12 @@ pub(super) struct Columns {
 }
 
 impl Columns {
-    /// Columns with these names, or with none.
+    /// Creates `width` columns. `names` is empty if they are unnamed.
     pub(super) fn new(names: Vec<String>, width: usize) -> Self {
         Self { names, width }
     }
 
-    /// The columns that a header names. It may begin with the sign of a comment.
+    /// Takes the column names from a header, ignoring a leading `#`.
     pub(super) fn of_header(header: &Record) -> Self {
         let mut names = header.texts();
         if let Some(first) = names.first_mut() {
@@ -46,7 +46,7 @@ impl Columns {
         !self.names.is_empty()
     }
 
-    /// The names of the columns, for messages.
+    /// Formats the column names for messages.
     pub(super) fn list(&self) -> String {
         let names = self.names.join(", ");
         if self.named() {
@@ -56,19 +56,19 @@ impl Columns {
         }
     }
 
-    /// The name of a column, or its number.
+    /// Returns the name of a column, or its 1-based number if it has none.
     pub(super) fn name(&self, at: usize) -> String {
         self.names.get(at).cloned().unwrap_or_else(|| format!("{}", at + 1))
     }
 
-    /// The column with this name, or else the one whose name differs only in case, or else only in what separates its
-    /// words. `None` if there is none, or more than one.
+    /// Finds a column by name: first an exact match, then ignoring case, then ignoring word separators. Returns `None`
+    /// if there is no match or the match is ambiguous.
     pub(super) fn by_name(&self, name: &str) -> Option<usize> {
         let one = |same: &dyn Fn(&str) -> bool| {
             let mut found = (0..).zip(&self.names).filter(|(_, n)| same(n)).map(|(at, _)| at);
             found.next().map(|at| found.next().is_none().then_some(at))
         };
-        // A header that is a comment begins with a sign that is no part of the name.
+        // A commented-out header starts with `#`, which is not part of the name.
         let bare = name.trim_start_matches('#');
         let similar = || one(&|n| words(bare).next().is_some() && words(n).eq(words(bare)));
         one(&|n| n == name)
@@ -77,7 +77,7 @@ impl Columns {
             .flatten()
     }
 
-    /// The column that a flag refers to, by its name or by its number from 1.
+    /// Resolves the value of a flag to a column, by name or by 1-based number.
     pub(super) fn find(&self, flag: &str, text: &str) -> Result<usize> {
         if let Some(at) = self.by_name(text) {
             return Ok(at);
@@ -97,7 +97,7 @@ impl Columns {
         })
     }
 
-    /// The columns that a flag refers to: one, or several separated by commas.
+    /// Resolves the value of a flag to one column, or to several separated by commas.
     pub(super) fn find_all(&self, flag: &str, text: &str) -> Result<Vec<usize>> {
         if self.by_name(text).is_some() || !text.contains(',') {
             return Ok(vec![self.find(flag, text)?]);
@@ -129,8 +129,8 @@ mod tests {
     fn a_column_that_is_not_there_is_refused_with_those_that_are() {
         let columns = columns(&["a", "b", "b"]);
         for bad in ["c", "0", "4", ""] {
-            let told = columns.find("key", bad).unwrap_err().to_string();
-            assert!(told.contains("a, b, b") && told.contains("1 to 3"), "{told}");
+            let message = columns.find("key", bad).unwrap_err().to_string();
+            assert!(message.contains("a, b, b") && message.contains("1 to 3"), "{message}");
         }
         assert!(columns.find("key", "b").unwrap_err().to_string().contains("two columns"));
         assert_eq!(columns.find("key", "3").unwrap(), 2);

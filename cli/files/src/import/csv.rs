@@ -1,9 +1,9 @@
-//! Splits lines into fields (RFC 4180), as people write them.
+//! Splits lines into fields (RFC 4180), tolerating common mistakes.
 //!
-//! * A quoted field may contain line ends. If its quote is never closed, only the line that opens it is a bad record:
-//!   reading goes on behind it.
-//! * A quote within a field is text: `5" pipe`, and `"a 5" pipe"`.
-//! * Lines without any text, and lines of separators alone, are skipped.
+//! * A quoted field may contain line breaks. If its quote is never closed, only the line that opens it is a bad record,
+//!   and parsing resumes at the next line.
+//! * A quote inside a field is literal text: `5" pipe`, and `"a 5" pipe"`.
+//! * Blank lines and lines that contain only separators are skipped.
 
 use std::io;
 
@@ -11,11 +11,11 @@ use super::lines::{LONGEST, Lines};
 use super::record::{InvalidRecord, Kind, NextRecord, Record};
 use stela_terminal::print;
 
-/// The separator of fields.
+/// The field separator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Delimiter {
     pub(super) byte: u8,
-    /// Whether several in a row count as one, as in columns that are aligned with blanks.
+    /// Whether consecutive separators count as one, as in space-aligned columns.
     pub(super) runs: bool,
 }
 
@@ -24,10 +24,10 @@ impl Delimiter {
         Self { byte, runs: false }
     }
 
-    /// Any number of blanks.
+    /// Any run of spaces.
     pub(super) const BLANKS: Self = Self { byte: b' ', runs: true };
 
-    /// The separator for messages.
+    /// Returns the name of the separator for messages.
     pub(super) fn name(self) -> String {
         match self.byte {
             b'\t' => "tabs".into(),
@@ -37,11 +37,12 @@ impl Delimiter {
     }
 }
 
-/// The records of a text.
+/// Reads CSV records.
 pub(super) struct Csv {
     lines: Lines,
     delimiter: Delimiter,
-    /// No quote that a line before this one leaves open is closed. So each line is searched for a quote once.
+    /// A quote opened before this line is known to stay unclosed. Remembering this means that each line is searched for
+    /// a closing quote only once.
     open_until: u64,
 }
 
@@ -50,17 +51,17 @@ impl Csv {
         Self { lines, delimiter, open_until: 0 }
     }
 
-    /// Whether fields are separated by any number of blanks, so that an empty one does not show.
+    /// Whether fields are separated by runs of spaces, which makes empty fields undetectable.
     pub(super) fn hides_empty_fields(&self) -> bool {
         self.delimiter.runs
     }
 
-    /// Whether the text ended in the middle of a line, and that line was the last record.
+    /// Whether the last record was an unterminated line at the end of the input.
     pub(super) fn is_cut(&self) -> bool {
         self.lines.is_cut()
     }
 
-    /// Reads the next record. Returns the number of its first line, and the mistake in it.
+    /// Reads the next record. Returns the number of its first line and whether it is valid.
     pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<NextRecord>> {
         loop {
             let number = self.lines.number();
@@ -86,7 +87,8 @@ impl Csv {
         }
     }
 
-    /// The number of lines of a record that the next line does not complete. `None`: its quote is not closed.
+    /// Returns the number of lines in a record whose first line ends inside a quoted field, or `None` if the quote is
+    /// never closed.
     fn closed(&mut self) -> io::Result<Option<usize>> {
         let mut count = 1;
         if self.lines.number() < self.open_until {
@@ -111,11 +113,11 @@ impl Csv {
 enum Quote {
     Open,
     Closed,
-    /// There is a quote where none can be, so the field cannot have begun in an earlier line.
+    /// The line has a misplaced quote, so the field cannot have started on an earlier line.
     Astray,
 }
 
-/// Reads a line that begins within a quoted field.
+/// Scans a line that starts inside a quoted field.
 fn goes_on(line: &[u8], delimiter: Delimiter) -> Quote {
     let mut rest = line;
     loop {
@@ -136,7 +138,7 @@ fn goes_on(line: &[u8], delimiter: Delimiter) -> Quote {
     }
 }
 
-/// Splits a text into fields. `false`: it ends within a quoted field.
+/// Splits `text` into fields. Returns `false` if it ends inside a quoted field.
 fn split(text: &[u8], delimiter: Delimiter, record: &mut Record) -> bool {
     record.clear();
     let mut rest = if delimiter.runs { text.trim_ascii() } else { text };
@@ -148,16 +150,16 @@ fn split(text: &[u8], delimiter: Delimiter, record: &mut Record) -> bool {
     }
 }
 
-/// Adds the first field of a text to the record. Returns where it ends. `None`: it is quoted, and the quote is not
-/// closed. `open`: see [`closing`].
+/// Appends the first field of `text` to the record and returns its end offset, or `None` if it has an unclosed quote.
+/// See [`closing`] for `open`.
 fn field(text: &[u8], delimiter: Delimiter, record: &mut Record, open: &mut bool) -> Option<usize> {
     let end = find(delimiter.byte, text).unwrap_or(text.len());
     let inner = after_blanks(text, delimiter);
     if let Some(quoted) = inner.strip_prefix(b"\"") {
         if let Some(length) = closing(quoted, delimiter, open) {
             unquote(&quoted[..length], record);
-            let behind = after_blanks(&quoted[length + 1..], delimiter);
-            return Some(text.len() - behind.len());
+            let rest = after_blanks(&quoted[length + 1..], delimiter);
+            return Some(text.len() - rest.len());
         }
         let quotes = text[..end].iter().filter(|c| **c == b'"').count();
         if quotes % 2 == 1 && inner.len() == text.len() {
@@ -168,10 +170,12 @@ fn field(text: &[u8], delimiter: Delimiter, record: &mut Record, open: &mut bool
     Some(end)
 }
 
-/// The place of the quote that closes a field: behind it is a separator or the end. Others are text.
+/// Returns the position of the quote that closes a field, which is one followed by a separator or the end of the text.
+/// Other quotes are literal.
 ///
-/// `open`: an earlier field of the text was not closed. Then only the quotes with which this one begins can close it, as
-/// the search for the earlier one has seen all others. So a text is searched once, however many quotes it has.
+/// `open` is set once an earlier field of the text was found to be unclosed. That search has already seen all later
+/// quotes, so only the quotes at the start of this field can close it. This keeps parsing linear, however many quotes
+/// the text has.
 fn closing(text: &[u8], delimiter: Delimiter, open: &mut bool) -> Option<usize> {
     let mut at = 0;
     loop {
@@ -183,10 +187,10 @@ fn closing(text: &[u8], delimiter: Delimiter, open: &mut bool) -> Option<usize> 
             return None;
         };
         at += next;
-        let behind = &text[at + 1..];
-        if behind.first() == Some(&b'"') {
+        let rest = &text[at + 1..];
+        if rest.first() == Some(&b'"') {
             at += 2;
-        } else if after_blanks(behind, delimiter).first().is_none_or(|c| *c == delimiter.byte) {
+        } else if after_blanks(rest, delimiter).first().is_none_or(|c| *c == delimiter.byte) {
             return Some(at);
         } else {
             at += 1;
@@ -194,7 +198,7 @@ fn closing(text: &[u8], delimiter: Delimiter, open: &mut bool) -> Option<usize> 
     }
 }
 
-/// Adds a field whose quotes are doubled.
+/// Appends a field to the record, replacing each doubled quote with a single one.
 fn unquote(mut text: &[u8], record: &mut Record) {
     while let Some(at) = find(b'"', text) {
         record.add(&text[..=at]);
@@ -204,7 +208,7 @@ fn unquote(mut text: &[u8], record: &mut Record) {
     record.push(text, Kind::Exact);
 }
 
-/// The text without the blanks that may stand beside a quote.
+/// Skips the spaces that are allowed next to a quote.
 fn after_blanks(text: &[u8], delimiter: Delimiter) -> &[u8] {
     let blanks = text.iter().take_while(|c| **c == b' ' && delimiter.byte != b' ').count();
     &text[blanks..]
@@ -228,7 +232,7 @@ pub(super) mod tests {
         Csv::new(Lines::new(input, b'\n'), delimiter)
     }
 
-    /// The line and the fields of each record. A bad record has no fields.
+    /// Returns the line number and fields of each record. A bad record has no fields.
     fn all(mut csv: Csv) -> Vec<(u64, Vec<String>)> {
         let (mut rows, mut record) = (Vec::new(), Record::default());
         while let Some((line, found)) = csv.next(&mut record).unwrap() {
@@ -281,7 +285,7 @@ pub(super) mod tests {
             all(text("k,v\na,\"5 inch\nb,2\nc,3\n")),
             [row(1, &["k", "v"]), row(2, &[]), b.clone(), c.clone()]
         );
-        // Each of several, and beside fields that are quoted well.
+        // Several unclosed quotes, mixed with correctly quoted fields.
         assert_eq!(
             all(text("\"k\",v\na,\"5\nb,\"2\"\nc,3\nd,\"4\ne,\"\"\nf,\"6")),
             [row(1, &["k", "v"]), row(2, &[]), b, c, row(5, &[]), row(6, &["e", ""]), row(7, &[])]
@@ -307,7 +311,7 @@ pub(super) mod tests {
         }
     }
 
-    /// Found while the fuzz target `imported` was written: each quote was searched for up to the end of the line.
+    /// Guards against searching to the end of the line for every quote.
     #[test]
     fn many_quotes_in_a_line_take_no_longer_than_it() {
         for fields in ["\"a\"b,", " \"a,"] {
@@ -316,7 +320,7 @@ pub(super) mod tests {
         }
     }
 
-    /// All short lines: what is known of earlier fields must not change the others.
+    /// Checks exhaustively on short lines that state carried over from earlier fields does not change later ones.
     #[test]
     fn a_line_is_split_as_if_each_field_was_searched_for_itself() {
         let (letters, comma) = (b"\", a", Delimiter::byte(b','));
@@ -334,8 +338,8 @@ pub(super) mod tests {
             let letter = |at: u32| letters[number / letters.len().pow(at) % letters.len()];
             let line: Vec<u8> = (0..7).map(letter).collect();
             let mut together = Record::default();
-            let whole = split(&line, comma, &mut together);
-            assert_eq!((whole, together), alone(&line), "{}", String::from_utf8_lossy(&line));
+            let complete = split(&line, comma, &mut together);
+            assert_eq!((complete, together), alone(&line), "{}", String::from_utf8_lossy(&line));
         }
     }
 

@@ -1,5 +1,5 @@
-//! Reads the rows of a JSON document: the objects of a list, wherever it is, as web services answer, or objects that
-//! follow each other over several lines.
+//! Reads rows from a JSON document: either the objects of an array at any depth, as in web API responses, or a sequence
+//! of multi-line objects.
 
 use std::fmt;
 use std::io::{self, BufReader, Read};
@@ -11,40 +11,40 @@ use serde_json::value::RawValue;
 use super::json::Fields;
 use super::record::{NextRecord, Record};
 
-/// How many rows may wait to be taken.
+/// The number of parsed rows that may wait in the channel.
 const WAITING: usize = 64;
 
-/// Where the rows of a document are.
+/// The location of the rows in a document.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Place {
     /// The document is a sequence of objects, and each is a row.
     Top,
-    /// In the list with this path, as `jq` writes it: `.data`. The document itself is `.`.
+    /// The rows are in the array at this `jq` path, such as `.data`. The root is `.`.
     List(String),
 }
 
-/// The rows of a document, which another thread reads.
+/// Reads the rows of a document, which a background thread parses.
 pub(super) struct Document {
     rows: Receiver<io::Result<Box<RawValue>>>,
     fields: Fields,
-    /// The number of the next row, from 1.
+    /// The 1-based number of the next row.
     number: u64,
 }
 
 impl Document {
     pub(super) fn new(
         text: Box<dyn Read + Send>,
-        place: Place,
+        location: Place,
         columns: &[String],
     ) -> io::Result<Self> {
         let (send, rows) = sync_channel(WAITING);
         let run = move || {
-            let mut take = |path: &str, row: Box<RawValue>| match &place {
+            let mut take = |path: &str, row: Box<RawValue>| match &location {
                 Place::List(list) if path != list => true,
-                // If the receiver is gone, nobody needs the rest.
+                // If the receiver is gone, the remaining rows are not needed.
                 _ => send.send(Ok(row)).is_ok(),
             };
-            if let Err(error) = self::rows(text, &place, &mut take) {
+            if let Err(error) = self::rows(text, &location, &mut take) {
                 let _ = send.send(Err(error));
             }
         };
@@ -52,7 +52,7 @@ impl Document {
         Ok(Self { rows, fields: Fields::new(columns), number: 1 })
     }
 
-    /// Reads the next record. Returns its number, and the mistake in it.
+    /// Reads the next record. Returns its number and whether it is valid.
     pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<NextRecord>> {
         let Ok(row) = self.rows.recv() else { return Ok(None) };
         let found = self.fields.read(row?.get().as_bytes(), record);
@@ -61,14 +61,14 @@ impl Document {
     }
 }
 
-/// Calls `take` with each row of a document. It returns whether more are wanted.
+/// Calls `take` with each row of a document until it returns `false`.
 pub(super) fn rows(
     text: Box<dyn Read + Send>,
-    place: &Place,
+    location: &Place,
     take: &mut dyn FnMut(&str, Box<RawValue>) -> bool,
 ) -> io::Result<()> {
     let text = BufReader::with_capacity(256 << 10, text);
-    if *place == Place::Top {
+    if *location == Place::Top {
         for row in serde_json::Deserializer::from_reader(text).into_iter() {
             if !take("", row?) {
                 break;
@@ -82,19 +82,19 @@ pub(super) fn rows(
     Ok(from.end()?)
 }
 
-/// What is in a document.
+/// The arrays found in a document.
 #[derive(Default, Debug)]
 pub(super) struct Contents {
-    /// The lists that have objects, and how many.
+    /// The path and object count of each array that contains objects.
     pub(super) lists: Vec<(String, u64)>,
-    /// The first list that has something else, and whether that is lists.
+    /// The path of the first array with non-object elements, and whether those are arrays.
     pub(super) other: Option<(String, bool)>,
 }
 
-/// Finds out which lists a document has. `row` is called with the objects in them.
+/// Records the arrays of a document in `contents`, and calls `row` with each object in them.
 ///
 /// # Errors
-/// It is not JSON, or ends too early. `contents` has what was read before.
+/// Fails if the text is not JSON or is truncated. `contents` keeps what was found before the error.
 pub(super) fn look(
     text: Box<dyn Read + Send>,
     contents: &mut Contents,
@@ -120,24 +120,24 @@ pub(super) fn look(
     Ok(from.end()?)
 }
 
-/// Whether a text, which may be the beginning of a longer one, has several objects that follow each other.
+/// Whether `head`, which may be a prefix of the input, contains several consecutive objects.
 pub(super) fn is_sequence(head: &[u8]) -> bool {
     let values = serde_json::Deserializer::from_slice(head).into_iter::<&RawValue>();
     values.take(2).filter(|value| value.as_ref().is_ok_and(|v| v.get().starts_with('{'))).count()
         == 2
 }
 
-/// Takes the path of a list that has something else than objects, and whether those are lists.
+/// A callback that receives the path of an array with a non-object element, and whether that element is an array.
 type Other<'a> = dyn FnMut(&str, bool) + 'a;
 
-/// What is done with the lists of a document.
+/// The callbacks for the array elements of a document.
 struct Lists<'a> {
     take: &'a mut dyn FnMut(&str, Box<RawValue>) -> bool,
-    /// Takes what is no object. `None`: it counts as a row, which is a bad one.
+    /// Receives non-object elements. If `None`, they are passed to `take` and become bad rows.
     other: Option<&'a mut Other<'a>>,
 }
 
-/// A part of a document, and its path.
+/// Visits the value at `path` in a document.
 struct Part<'a, 'b> {
     path: String,
     seen: &'a mut Lists<'b>,
@@ -205,7 +205,7 @@ impl<'de> Visitor<'de> for Part<'_, '_> {
     }
 }
 
-/// The command that makes rows of a document without a list of objects, if one is known.
+/// Suggests a `jq` command that extracts rows from a document that has no array of objects.
 pub(super) fn cure(contents: &Contents, file: &str) -> String {
     let rest = format!("{file} | stela import ... -");
     match &contents.other {
@@ -233,8 +233,8 @@ mod tests {
         look(of(text), &mut contents, &mut |_, _| {}).map(|()| contents)
     }
 
-    fn rows(text: &str, place: Place) -> Vec<String> {
-        let mut document = Document::new(of(text), place, &["t".into(), "v".into()]).unwrap();
+    fn rows(text: &str, location: Place) -> Vec<String> {
+        let mut document = Document::new(of(text), location, &["t".into(), "v".into()]).unwrap();
         let (mut record, mut rows) = (Record::default(), vec![]);
         loop {
             match document.next(&mut record) {
@@ -273,10 +273,12 @@ mod tests {
 
     #[test]
     fn what_has_no_rows_is_told_with_the_command_that_makes_them() {
-        let told = |text| cure(&contents(text).unwrap(), "x.json");
-        let columns = told("{\"hourly\":{\"time\":[1,2],\"celsius\":[3,4]}}");
+        let suggestion = |text| cure(&contents(text).unwrap(), "x.json");
+        let columns = suggestion("{\"hourly\":{\"time\":[1,2],\"celsius\":[3,4]}}");
         assert!(columns.contains("jq -c '.hourly | range(.time | length) as $i"), "{columns}");
-        assert!(told("{\"prices\":[[1,2],[3,4]]}").contains("jq -r '.prices[] | @csv' x.json"));
+        assert!(
+            suggestion("{\"prices\":[[1,2],[3,4]]}").contains("jq -r '.prices[] | @csv' x.json")
+        );
         assert!(contents("{\"a\":").is_err());
     }
 }

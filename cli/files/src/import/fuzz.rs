@@ -1,4 +1,4 @@
-//! Checks for fuzzing: files that are imported, and the times in them.
+//! Fuzz targets for the import: whole files, CSV parsing and time parsing.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,10 +26,10 @@ pub struct Importer {
 }
 
 impl Importer {
-    /// Starts servers that know the tables. Files are written to `dir`.
+    /// Starts mock servers that serve the metadata of the tables. Input files are written to `dir`.
     ///
     /// # Panics
-    /// They cannot be started.
+    /// Panics if the servers cannot be started.
     #[must_use]
     pub fn new(dir: &Path) -> Self {
         let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
@@ -61,10 +61,10 @@ impl Importer {
         Self { dir: dir.to_owned(), tables, _client: client, _servers }
     }
 
-    /// Imports a file. The first bytes of the input stand for the flags.
+    /// Imports a file. The first four bytes of the input select the table and the flags.
     ///
     /// # Panics
-    /// Lines do not ascend.
+    /// Panics if line numbers do not increase.
     pub fn file(&self, input: &[u8]) {
         let Some(([table, shape, text, times], bytes)) = input.split_first_chunk() else { return };
         let path = self.dir.join("rows");
@@ -114,10 +114,10 @@ impl Importer {
     }
 }
 
-/// Reads a text as CSV, and again what has all fields of it in quotes.
+/// Parses the input as CSV, writes it back with every field quoted, and parses it again.
 ///
 /// # Panics
-/// That has other fields.
+/// Panics if the round trip changes any field.
 pub fn csv(input: &[u8]) {
     let read = |bytes: Vec<u8>| {
         let lines = Lines::new(Box::new(std::io::Cursor::new(bytes)), b'\n');
@@ -151,7 +151,7 @@ pub fn csv(input: &[u8]) {
     assert_eq!(bytes(&read(again)), bytes(&records), "fields in quotes are what they were");
 }
 
-/// Reads a time in every way.
+/// Parses a time with every combination of unit and format.
 pub fn time(text: &str) {
     let (first, rest) = text.split_once('\n').unwrap_or((text, "%Y-%m-%d"));
     for unit in [None, Some(Unit::Seconds), Some(Unit::Days), Some(Unit::Date), Some(Unit::Nanos)] {

@@ -1,4 +1,4 @@
-//! Opens the files that an import names, and makes text of them: decompressed, and in UTF-8.
+//! Opens the input files, decompresses them and converts them to UTF-8.
 
 use std::io::{self, IsTerminal as _, Read};
 use std::path::{Path, PathBuf};
@@ -10,21 +10,21 @@ use stela_common::fs;
 
 use super::{lines, pipe};
 
-/// The bytes of a text that are looked at before its first row is read.
+/// The size of the prefix that is inspected to detect the format.
 const HEAD: u64 = 1 << 20;
-/// The files of a directory that are read. Others are named.
+/// The extensions of the files that are imported from a directory. Other files are reported and skipped.
 const ENDS: [&str; 9] =
     [".csv", ".tsv", ".tab", ".txt", ".dat", ".json", ".jsonl", ".ndjson", ".parquet"];
 const PACKED: [&str; 3] = [".gz", ".zst", ".zstd"];
 
-/// The encoding of a text.
+/// The encoding of the input.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Text {
-    /// UTF-8, or UTF-16 if the text shows it.
+    /// UTF-8, or UTF-16 if detected.
     Unicode,
-    /// UTF-8, whatever the text shows.
+    /// UTF-8, without guessing UTF-16 from the content.
     Utf8,
-    /// Any bytes, which are stored as they are.
+    /// Arbitrary bytes, which are stored unchanged.
     Binary,
     Other(&'static Encoding),
 }
@@ -35,22 +35,22 @@ pub(super) fn encoding(name: &str) -> Result<Text> {
         "binary" => Ok(Text::Binary),
         _ if Encoding::for_label(name.as_bytes()) == Some(UTF_8) => Ok(Text::Utf8),
         _ => Encoding::for_label(name.as_bytes()).map(Text::Other).context(
-            "it is not known: give for example windows-1252, iso-8859-2, shift_jis, or binary",
+            "unknown encoding: use for example windows-1252, iso-8859-2, shift_jis, or binary",
         ),
     }
 }
 
-/// What an import reads.
+/// The input of an import.
 pub(super) enum Input {
     /// A file, which can be read more than once.
     File(PathBuf),
-    /// Standard input or a pipe: its first bytes, which are read again, and the rest.
+    /// Standard input or a pipe. `head` buffers the first bytes so that they can be read again.
     Stream { head: Vec<u8>, rest: Option<Box<dyn Read + Send>> },
 }
 
 impl Input {
     /// Opens a file or, without a path, standard input.
-    pub(super) fn open(path: Option<&Path>, text: Text) -> Result<Self> {
+    pub(super) fn open(path: Option<&Path>, encoding: Text) -> Result<Self> {
         let raw: Box<dyn Read + Send> = match path {
             None => {
                 if io::stdin().is_terminal() {
@@ -69,24 +69,25 @@ impl Input {
             }
         };
         let name = path.map_or_else(|| "standard input".into(), |path| path.display().to_string());
-        let (head, rest) = pipe::begin(decoded(raw, text, &name)?, |head| missing(head).is_none())
-            .with_context(|| format!("cannot read {name}"))?;
+        let (head, rest) =
+            pipe::begin(decoded(raw, encoding, &name)?, |head| missing(head).is_none())
+                .with_context(|| format!("cannot read {name}"))?;
         Ok(Self::Stream { head, rest: Some(Box::new(rest)) })
     }
 
-    /// Whether all of it can be looked at before the import.
+    /// Whether the input is a regular file, which can be scanned completely before the import.
     pub(super) fn is_file(&self) -> bool {
         matches!(self, Self::File(_))
     }
 
-    /// The beginning of the text, up to the end of a line if there is more.
-    pub(super) fn head(&self, text: Text) -> Result<Vec<u8>> {
+    /// Returns the start of the decoded text. If more follows, it is truncated to the last complete line.
+    pub(super) fn head(&self, encoding: Text) -> Result<Vec<u8>> {
         let mut head = match self {
             Self::Stream { head, .. } => head.clone(),
             Self::File(path) => {
                 let mut head = Vec::new();
                 let name = path.display().to_string();
-                let mut from = decoded(Box::new(fs::open_read(path)?), text, &name)?;
+                let mut from = decoded(Box::new(fs::open_read(path)?), encoding, &name)?;
                 while let Some(wanted) = missing(&head) {
                     let read = (&mut from).take(wanted).read_to_end(&mut head);
                     if read.with_context(|| format!("cannot read {name}"))? == 0 {
@@ -104,29 +105,32 @@ impl Input {
         Ok(head)
     }
 
-    /// The whole text, to be read once more. Of a stream, this is only what was looked at.
-    pub(super) fn again(&self, text: Text) -> Result<Box<dyn Read + Send>> {
+    /// Returns a reader from the start of the text without consuming the input. For a stream, it covers only the
+    /// buffered head.
+    pub(super) fn again(&self, encoding: Text) -> Result<Box<dyn Read + Send>> {
         match self {
             Self::File(path) => {
-                decoded(Box::new(fs::open_read(path)?), text, &path.display().to_string())
+                decoded(Box::new(fs::open_read(path)?), encoding, &path.display().to_string())
             }
-            Self::Stream { .. } => Ok(Box::new(io::Cursor::new(self.head(text)?))),
+            Self::Stream { .. } => Ok(Box::new(io::Cursor::new(self.head(encoding)?))),
         }
     }
 
-    /// The whole text. A stream can be read only once.
-    pub(super) fn whole(&mut self, text: Text) -> Result<Box<dyn Read + Send>> {
+    /// Returns a reader over the entire text. For a stream, this works only once.
+    pub(super) fn whole(&mut self, encoding: Text) -> Result<Box<dyn Read + Send>> {
         match self {
             Self::Stream { head, rest } => {
-                let (head, rest) =
-                    (std::mem::take(head), rest.take().context("it was read before")?);
+                let (head, rest) = (
+                    std::mem::take(head),
+                    rest.take().context("the input stream was already consumed")?,
+                );
                 Ok(Box::new(io::Cursor::new(head).chain(rest)))
             }
-            Self::File(_) => self.again(text),
+            Self::File(_) => self.again(encoding),
         }
     }
 
-    /// Opens the file itself, if it is Parquet.
+    /// Opens the raw file if it is Parquet.
     pub(super) fn parquet(&self) -> Result<Option<std::fs::File>> {
         let Self::File(path) = self else { return Ok(None) };
         let mut file = fs::open_read(path)?;
@@ -136,8 +140,8 @@ impl Input {
     }
 }
 
-/// The number of bytes that the head of a text still lacks, if any. A long first line is read to its end, because the format
-/// is recognized from it.
+/// Returns how many more bytes to read into the head, if any. A long first line is read to its end, because the format
+/// is detected from it.
 fn missing(head: &[u8]) -> Option<u64> {
     let length = head.len() as u64;
     if length < HEAD {
@@ -148,7 +152,7 @@ fn missing(head: &[u8]) -> Option<u64> {
     .then_some(HEAD)
 }
 
-/// The text of a file: decompressed, and converted to UTF-8.
+/// Wraps `raw` in a reader that decompresses it and converts it to UTF-8.
 fn decoded(raw: Box<dyn Read + Send>, text: Text, name: &str) -> Result<Box<dyn Read + Send>> {
     let (magic, raw) = begin(raw).with_context(|| format!("cannot read {name}"))?;
     let plain: Box<dyn Read + Send> = match magic[..] {
@@ -157,7 +161,7 @@ fn decoded(raw: Box<dyn Read + Send>, text: Text, name: &str) -> Result<Box<dyn 
         [b'P', b'K', 3, 4] => {
             bail!("{name} is an archive or a workbook: unpack it, or save its sheet as CSV")
         }
-        [0xd0, 0xcf, 0x11, 0xe0] => bail!("{name} is a workbook of Excel: save its sheet as CSV"),
+        [0xd0, 0xcf, 0x11, 0xe0] => bail!("{name} is an Excel workbook: save its sheet as CSV"),
         [b'P', b'A', b'R', b'1'] => bail!("{name}: give Parquet as a file, not as a stream"),
         [b'B', b'Z', b'h', _] | [0xfd, b'7', b'z', b'X'] => {
             bail!(
@@ -170,7 +174,7 @@ fn decoded(raw: Box<dyn Read + Send>, text: Text, name: &str) -> Result<Box<dyn 
     let encoding = match (text, &magic[..]) {
         (Text::Binary, _) => return Ok(plain),
         (Text::Other(encoding), _) => Some(encoding),
-        // UTF-16 without a byte-order mark: the other half of ASCII characters is 0.
+        // UTF-16 without a byte-order mark: every other byte of ASCII text is 0.
         (Text::Unicode, [first, 0, third, 0]) if *first != 0 && *third != 0 => Some(UTF_16LE),
         (Text::Unicode, [0, second, 0, fourth]) if *second != 0 && *fourth != 0 => Some(UTF_16BE),
         (Text::Unicode | Text::Utf8, _) => None,
@@ -184,20 +188,20 @@ fn decoded(raw: Box<dyn Read + Send>, text: Text, name: &str) -> Result<Box<dyn 
     Ok(Box::new(decoder))
 }
 
-/// Returns the first four bytes, and the reader with them.
+/// Returns the first four bytes and a reader that still yields them.
 fn begin(mut from: Box<dyn Read + Send>) -> io::Result<(Vec<u8>, Box<dyn Read + Send>)> {
     let mut magic = Vec::new();
     (&mut from).take(4).read_to_end(&mut magic)?;
     Ok((magic.clone(), Box::new(io::Cursor::new(magic).chain(from))))
 }
 
-/// The files that the arguments name, and files of directories that are not read. A directory stands for its files, in
-/// the order of their names. `None` is standard input.
+/// Expands the arguments into the files to import and the directory entries to skip. A directory expands to its files,
+/// sorted by name. `None` stands for standard input.
 pub(super) fn files(named: &[PathBuf]) -> Result<(Vec<Option<PathBuf>>, Vec<PathBuf>)> {
     if named.is_empty() {
         return Ok((vec![None], Vec::new()));
     }
-    let (mut found, mut others) = (Vec::new(), Vec::new());
+    let (mut found, mut skipped) = (Vec::new(), Vec::new());
     for path in named {
         if path == Path::new("-") {
             found.push(None);
@@ -209,7 +213,7 @@ pub(super) fn files(named: &[PathBuf]) -> Result<(Vec<Option<PathBuf>>, Vec<Path
                 if file.is_file() && stem(&file).is_some() {
                     found.push(Some(file));
                 } else {
-                    others.push(file);
+                    skipped.push(file);
                 }
             }
             if found.len() == before {
@@ -223,10 +227,11 @@ pub(super) fn files(named: &[PathBuf]) -> Result<(Vec<Option<PathBuf>>, Vec<Path
             found.push(Some(path.clone()));
         }
     }
-    Ok((found, others))
+    Ok((found, skipped))
 }
 
-/// The name of a file without the end that says what it is. `None`: it has no such end, or is hidden.
+/// Returns the file name without its data and compression extensions, or `None` if it has no data extension or is
+/// hidden.
 pub(super) fn stem(path: &Path) -> Option<String> {
     let name = path.file_name()?.to_string_lossy().into_owned();
     let without = |name: &str, ends: &[&str]| {
@@ -287,8 +292,8 @@ mod tests {
         assert_eq!(read(&gz.repeat(2), Text::Unicode).unwrap(), "a,b\na,b\n", "of several parts");
         let zst = zstd::encode_all(&b"a,b\n"[..], 0).unwrap();
         assert_eq!(read(&zst, Text::Unicode).unwrap(), "a,b\n");
-        let told = read(b"PK\x03\x04xxxx", Text::Unicode).unwrap_err().to_string();
-        assert!(told.contains("CSV"), "{told}");
+        let message = read(b"PK\x03\x04xxxx", Text::Unicode).unwrap_err().to_string();
+        assert!(message.contains("CSV"), "{message}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Reads lines of JSON, each an object. The fields of objects within it are named `outer.inner`.
+//! Reads JSON Lines with one object per line. Fields of nested objects are named `outer.inner`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,12 +11,12 @@ use serde_json::value::RawValue;
 use super::lines::Lines;
 use super::record::{InvalidRecord, Kind, NextRecord, Record};
 
-/// The most names of columns that are looked for.
+/// The maximum number of column names that are collected.
 const COLUMNS: usize = 10_000;
-/// The deepest object whose fields are columns.
+/// The maximum nesting depth at which object fields become columns.
 const DEPTH: usize = 8;
 
-/// An object with its fields in order, whose values are not read yet.
+/// The fields of an object in order, with unparsed values.
 struct Object<'a>(Vec<(Cow<'a, str>, &'a RawValue)>);
 
 impl<'de: 'a, 'a> Deserialize<'de> for Object<'a> {
@@ -43,7 +43,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Object<'a> {
 #[derive(serde::Deserialize)]
 struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
 
-/// The fields of objects, each at the place of its column.
+/// Converts objects to records, placing each field at the position of its column.
 pub(super) struct Fields {
     columns: BTreeMap<String, usize>,
     values: Vec<Option<(Vec<u8>, Kind)>>,
@@ -51,8 +51,8 @@ pub(super) struct Fields {
 
 impl Fields {
     pub(super) fn new(columns: &[String]) -> Self {
-        let places = columns.iter().cloned().zip(0..).collect();
-        Self { columns: places, values: vec![None; columns.len()] }
+        let positions = columns.iter().cloned().zip(0..).collect();
+        Self { columns: positions, values: vec![None; columns.len()] }
     }
 
     /// Reads an object into a record.
@@ -74,7 +74,7 @@ impl Fields {
     }
 }
 
-/// The records of lines.
+/// Reads records from JSON Lines.
 pub(super) struct Json {
     lines: Lines,
     fields: Fields,
@@ -85,7 +85,7 @@ impl Json {
         Self { lines, fields: Fields::new(columns) }
     }
 
-    /// Reads the next record. Returns the number of its line, and the mistake in it.
+    /// Reads the next record. Returns its line number and whether it is valid.
     pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<NextRecord>> {
         loop {
             let number = self.lines.number();
@@ -100,24 +100,24 @@ impl Json {
     }
 }
 
-/// The text of a value, and what it is.
+/// The text of a value and its kind.
 type Text<'a> = (Cow<'a, [u8]>, Kind);
 
-/// Calls `take` with the name and the text of each field. Null has no text.
+/// Calls `take` with the name and text of each field. The text is `None` for null.
 fn each(
     object: &[u8],
     prefix: &str,
     depth: usize,
     take: &mut dyn FnMut(&str, Option<Text<'_>>),
 ) -> Result<(), InvalidRecord> {
-    let wrong = |e: serde_json::Error| InvalidRecord::InvalidJson { reason: e.to_string() };
-    for (name, value) in serde_json::from_slice::<Object<'_>>(object).map_err(wrong)?.0 {
+    let invalid = |e: serde_json::Error| InvalidRecord::InvalidJson { reason: e.to_string() };
+    for (name, value) in serde_json::from_slice::<Object<'_>>(object).map_err(invalid)?.0 {
         let name = if prefix.is_empty() { name } else { format!("{prefix}.{name}").into() };
         let text = value.get();
         match text.as_bytes().first() {
             Some(b'{') if depth > 1 => each(text.as_bytes(), &name, depth - 1, take)?,
             Some(b'"') => {
-                let text: String = serde_json::from_str(text).map_err(wrong)?;
+                let text: String = serde_json::from_str(text).map_err(invalid)?;
                 take(&name, Some((text.into_bytes().into(), Kind::Exact)));
             }
             Some(b'n') => take(&name, None),
@@ -137,7 +137,7 @@ pub(super) struct Names {
 
 impl Names {
     pub(super) fn add(&mut self, object: &[u8]) {
-        // An object with a mistake is reported when it is read.
+        // An invalid object is reported later, when it is read as a row.
         let _ = each(object, "", DEPTH, &mut |name, _| {
             if self.names.len() < COLUMNS && self.known.insert(name.to_owned()) {
                 self.names.push(name.to_owned());
@@ -149,7 +149,7 @@ impl Names {
         self.names
     }
 
-    /// Adds the fields of all lines.
+    /// Collects the field names of all lines.
     pub(super) fn of_lines(mut lines: Lines) -> io::Result<Self> {
         let mut names = Self::default();
         while let Some(line) = lines.get(0)? {

@@ -1,34 +1,34 @@
-//! The lines of a text. Lines can be looked at before they are taken, so that a reader can go back.
+//! Reads text line by line. Lines can be peeked at before they are consumed, so that a parser can backtrack.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead as _, BufReader, Read};
 
-/// The most bytes of a line, or of lines that are looked at together: more than any row can have.
+/// The limit on one line, and on the lines buffered for lookahead. It is larger than any valid row.
 pub(super) const LONGEST: usize = 32 << 20;
 
-/// The lines of a text, each with its number.
+/// A line reader with lookahead and line numbers.
 pub(super) struct Lines {
     input: BufReader<Box<dyn Read + Send>>,
-    /// The last byte of a line: `\n`, or `\r` in files of old Macs.
+    /// The line terminator: `\n`, or `\r` in classic Mac OS files.
     end: u8,
-    /// The lines that were read and not taken, and before them some that were.
+    /// The lookahead lines, possibly preceded by lines that were already consumed.
     text: Vec<u8>,
-    /// The end of each line in `text` that was not taken.
+    /// The end offset in `text` of each unconsumed line.
     ends: VecDeque<usize>,
-    /// The bytes of `text` that were taken.
+    /// The number of consumed bytes at the start of `text`.
     taken: usize,
     /// The number of the next line.
     number: u64,
-    /// The last line that was read has no end.
+    /// Whether the last line read has no terminator.
     cut: bool,
 }
 
 impl Lines {
-    pub(super) fn new(input: Box<dyn Read + Send>, end: u8) -> Self {
+    pub(super) fn new(input: Box<dyn Read + Send>, terminator: u8) -> Self {
         let input = BufReader::with_capacity(256 << 10, input);
         Self {
             input,
-            end,
+            end: terminator,
             text: Vec::new(),
             ends: VecDeque::new(),
             taken: 0,
@@ -37,12 +37,13 @@ impl Lines {
         }
     }
 
-    /// The number of the next line, from 1.
+    /// Returns the 1-based number of the next line.
     pub(super) fn number(&self) -> u64 {
         self.number
     }
 
-    /// Returns a line without its end, counted from the next one, and takes nothing. `None`: there are not so many.
+    /// Returns the line `at` positions ahead, without its terminator and without consuming it. Returns `None` past the
+    /// end of the input.
     pub(super) fn get(&mut self, at: usize) -> io::Result<Option<&[u8]>> {
         while self.ends.len() <= at {
             if !self.read()? {
@@ -53,22 +54,22 @@ impl Lines {
         Ok(Some(self.without_end(start, self.ends[at])))
     }
 
-    /// The next lines as one text, without the last line end. They must have been looked at.
+    /// Returns the next `count` lines as one slice, without the final terminator. They must have been peeked at.
     pub(super) fn joined(&self, count: usize) -> &[u8] {
         self.without_end(self.taken, self.ends[count - 1])
     }
 
-    /// The bytes of the lines that were looked at and not taken.
+    /// Returns the size of the lines that were peeked at but not consumed.
     pub(super) fn ahead(&self) -> usize {
         self.text.len() - self.taken
     }
 
-    /// Whether the last line has been read, and ends without a line end.
+    /// Whether the last line has been consumed and had no terminator.
     pub(super) fn is_cut(&self) -> bool {
         self.cut && self.ends.is_empty()
     }
 
-    /// Takes lines. `false`: there are not so many.
+    /// Consumes `count` lines. Returns `false` if the input ends first.
     pub(super) fn take(&mut self, count: u64) -> io::Result<bool> {
         for _ in 0..count {
             if self.get(0)?.is_none() {
@@ -91,8 +92,8 @@ impl Lines {
             self.text.clear();
             self.taken = 0;
         }
-        let most = LONGEST as u64;
-        let read = (&mut self.input).take(most).read_until(self.end, &mut self.text)?;
+        let limit = LONGEST as u64;
+        let read = (&mut self.input).take(limit).read_until(self.end, &mut self.text)?;
         if read == 0 {
             return Ok(false);
         }

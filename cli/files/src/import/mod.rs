@@ -1,18 +1,19 @@
-//! `stela import`: rows of files, or of standard input, into a table.
+//! `stela import`: loads rows from files or standard input into a table.
 //!
 //! ```text
 //! input (text in UTF-8) -> source (records, lines) -> mapping (record -> row) -> batches ==channel==> sender -> report
 //!                                         one thread                                                  the client
 //! ```
 //!
-//! Before a row is stored, a [`Plan`] for each input finds out how it is to be read.
+//! Before any row is stored, a [`Plan`] for each input determines how to parse it.
 //!
 //! Invariants:
 //! * Memory is bounded by the batches in flight and by the longest record, not by the size of the file.
-//! * Every row of the file is counted once: as stored, as bad, or in a range of lines whose outcome is reported. A bad
-//!   row is reported with its line number and does not stop the import, unless `--strict` is given.
-//! * What a file leaves open is recognized from all of its rows and said, or asked for. It is never guessed in silence.
-//! * The status is 0 only if every row of the files is stored.
+//! * Every row of the file is counted once: as stored, as bad, or within a range of lines whose outcome is reported. A
+//!   bad row is reported with its line number and does not stop the import, unless `--strict` is given.
+//! * Anything ambiguous about a file is either inferred from all of its rows and reported, or must be given by a flag.
+//!   Nothing is guessed silently.
+//! * The exit status is 0 only if every row of every file is stored.
 
 mod batch;
 mod columns;
@@ -58,21 +59,21 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// The arguments of `stela import`.
 #[derive(clap::Args, Clone, Debug)]
 #[command(after_help = "\
-Files are CSV, lines of JSON, or Parquet; .gz and .zst are unpacked, and a directory stands for its files.
+Supported formats are CSV, JSON Lines and Parquet. .gz and .zst files are decompressed, and a directory is expanded to its files.
 
 Columns are named by the file's header, or by --columns, or by their number from 1. \
 A table without a schema takes --key, --time and --value (by default the columns key, time and value). \
 A table with a schema takes for each of its columns the file's column of the same name; where the names differ, \
 --key, --time and --value name the file's columns for its key, its time and its one other column.
 
-Times are numbers since 1970, in a unit that the whole column shows, or dates and times as people write them; \
-without an offset they are UTC. An empty field is null, and \"\" is an empty text.
+Times are numbers since 1970, in a unit inferred from the whole column, or dates and times in common formats; \
+without an offset they are UTC. An empty field is null, and \"\" is an empty string.
 
 --dry-run shows how the first rows are read, and stores nothing.
 
-The status is 0 if every row is stored, 3 if some were bad or left out, and 1 if the import failed or all rows were bad.")]
+The exit status is 0 if every row is stored, 3 if some were bad or left out, and 1 if the import failed or all rows were bad.")]
 pub struct Args {
-    /// The files or directories; without any, or as -, standard input
+    /// The files or directories to import; - or none reads standard input
     #[arg(value_name = "FILE")]
     file: Vec<PathBuf>,
     #[command(flatten)]
@@ -80,19 +81,19 @@ pub struct Args {
     /// Show how the first rows are read, and store nothing
     #[arg(long, short = 'n')]
     dry_run: bool,
-    /// The column of the key; several columns, separated by commas, are one key
+    /// The key column; several comma-separated columns form a composite key
     #[arg(long, value_name = "COL")]
     key: Option<String>,
-    /// The key of all rows
+    /// A constant key for all rows
     #[arg(long, value_name = "KEY", conflicts_with = "key")]
     key_value: Option<String>,
-    /// The name of each file, without its ending, is the key of its rows
+    /// Use the name of each file, without its extension, as the key of its rows
     #[arg(long, conflicts_with_all = ["key", "key_value"])]
     key_from_name: bool,
-    /// The column of the time, or those of date and time
+    /// The time column, or separate date and time columns
     #[arg(long, value_name = "COL")]
     time: Option<String>,
-    /// The column of the value
+    /// The value column
     #[arg(long, value_name = "COL")]
     value: Option<String>,
     /// Names for the file's columns, instead of those in its header
@@ -101,42 +102,41 @@ pub struct Args {
     /// The first line is a row, not a header
     #[arg(long)]
     no_header: bool,
-    /// The lines above the header (default: those that have other fields than the rows)
+    /// The number of lines to skip before the header (default: the leading lines whose fields do not match the rows)
     #[arg(long, value_name = "LINES")]
     skip: Option<u64>,
-    /// The separator of fields: one character, or \t or tab, or blanks for any number of them. Others than a comma are
-    /// recognized
+    /// The field separator: one character, \t or tab, or blanks for runs of spaces. If not given, it is detected
     #[arg(long, value_name = "CHAR", default_value = ",", value_parser = delimiter)]
     delimiter: Delimiter,
-    /// The encoding of the text, such as windows-1252, or binary (default: UTF-8, or UTF-16 if the text shows it)
+    /// The text encoding, such as windows-1252, or binary (default: UTF-8, or UTF-16 if detected)
     #[arg(long, value_name = "NAME", value_parser = input::encoding)]
     encoding: Option<Text>,
-    /// What numbers are as times (default: what the column shows)
+    /// The unit of numeric times (default: inferred from the column)
     #[arg(long, value_name = "UNIT")]
     time_unit: Option<Unit>,
     /// Read numbers as milliseconds in every time column, as OpenMLDB exports them, instead of recognizing their unit
     #[arg(long, conflicts_with_all = ["time_unit", "time_format"])]
     raw_times: bool,
-    /// How times are written: day-first, month-first, interval (of which the beginning counts), offset, or a pattern such
-    /// as '%d.%m.%y %H:%M'
+    /// The time format: day-first, month-first, interval (its start is used), offset, or a pattern such as '%d.%m.%y
+    /// %H:%M'
     #[arg(long, value_name = "FORMAT")]
     time_format: Option<String>,
-    /// The zone of times that do not name one, as Europe/Vienna (default: UTC)
+    /// The time zone for times without one, such as Europe/Vienna (default: UTC)
     #[arg(long, value_name = "ZONE", allow_hyphen_values = true, value_parser = time::zones::parse)]
     time_zone: Option<time::Tz>,
-    /// The moment that numbers as times count from, as a logger's that begins with 0
+    /// The point in time from which numeric times count, such as the start of a logger that counts from 0
     #[arg(long, value_name = "TIME", requires = "time_unit")]
     time_start: Option<String>,
-    /// What begins the decimals of a number
+    /// The decimal separator
     #[arg(long, value_name = "SIGN")]
     decimal: Option<Decimal>,
-    /// Texts that mean that there is no value, as ? or NA
+    /// Strings that stand for null, such as ? or NA
     #[arg(long, value_name = "TEXT,...", value_delimiter = ',', allow_hyphen_values = true)]
     null: Vec<String>,
     /// Stop at the first bad row
     #[arg(long)]
     strict: bool,
-    /// Rows that are sent together
+    /// The number of rows per batch
     #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     batch: u32,
     /// Show progress even if standard error is not a terminal
@@ -151,14 +151,14 @@ fn delimiter(text: &str) -> Result<Delimiter> {
     match text.as_bytes() {
         br"\t" | b"tab" => Ok(Delimiter::byte(b'\t')),
         b"blanks" => Ok(Delimiter::BLANKS),
-        [b'\n' | b'\r' | b'"'] => bail!("a line end or a quote cannot stand between fields"),
+        [b'\n' | b'\r' | b'"'] => bail!("the delimiter must not be a line break or a quote"),
         [one] if one.is_ascii() => Ok(Delimiter::byte(*one)),
         _ => bail!(r"give one ASCII character, \t for a tab, or blanks"),
     }
 }
 
 impl Args {
-    /// What the flags say of the files. `delimiter_given`: the delimiter is not the default.
+    /// Collects the flags that control parsing. `delimiter_given` is true if `--delimiter` was passed explicitly.
     fn flags(&self, delimiter_given: bool) -> Result<Flags> {
         let times = if self.raw_times {
             Ok(Some(Reading::raw()))
@@ -166,8 +166,8 @@ impl Args {
             Reading::given(self.time_unit, self.time_format.as_deref())
         };
         let start = self.time_start.as_deref().map(|start| {
-            let moment = Reading::default().in_zone(self.time_zone).parse(start);
-            moment.map_err(|e| anyhow!("--time-start: {e}"))
+            let timestamp = Reading::default().in_zone(self.time_zone).parse(start);
+            timestamp.map_err(|e| anyhow!("--time-start: {e}"))
         });
         let start = start.transpose()?;
         Ok(Flags {
@@ -192,14 +192,14 @@ impl Args {
     }
 }
 
-/// Runs the import. The summary goes to standard output, everything else to standard error. `delimiter_given`: the
-/// delimiter is not the default.
+/// Runs the import. The summary goes to standard output, everything else to standard error. `delimiter_given` is true
+/// if `--delimiter` was passed explicitly.
 ///
 /// # Errors
-/// Nothing could be imported. The text has the cause and the cure.
+/// Fails if nothing could be imported. The message states the cause and the remedy.
 pub fn run(args: &Args, delimiter_given: bool) -> Result<ExitCode> {
     let flags = args.flags(delimiter_given)?;
-    let (files, others) = input::files(&args.file)?;
+    let (files, skipped_files) = input::files(&args.file)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -220,8 +220,11 @@ pub fn run(args: &Args, delimiter_given: bool) -> Result<ExitCode> {
             return preview::show(plans, &table);
         }
         let mut report = Report::new(&args.of.db, &args.of.table, args.progress, args.quiet);
-        for other in others {
-            report.note(&format!("{} is not read: name it, if it is a table", other.display()));
+        for other in skipped_files {
+            report.note(&format!(
+                "{} is not read: pass it as an argument to import it",
+                other.display()
+            ));
         }
         let several = plans.len() > 1;
         for plan in plans {
@@ -233,15 +236,15 @@ pub fn run(args: &Args, delimiter_given: bool) -> Result<ExitCode> {
             unused.retain(|name| !name.is_empty());
             if !unused.is_empty() {
                 report.note(&format!(
-                    "columns that table {} has not: {}",
+                    "columns that are not in table {}: {}",
                     args.of.table,
                     unused.join(", ")
                 ));
             }
             report.left_out(plan.totals.map_or(0, |totals| totals.records));
             let rows = plan.into_rows()?;
-            let gather = Gather { most: args.batch as usize, strict: args.strict };
-            let batches = batch::read(rows, table.clone(), gather)?;
+            let batching = Gather { most: args.batch as usize, strict: args.strict };
+            let batches = batch::read(rows, table.clone(), batching)?;
             if !send::all(&client, &table, batches, &mut report).await? {
                 break;
             }

@@ -1,18 +1,18 @@
-//! Reads from a pipe whose rows may come slowly: the first ones are looked at, but not waited for.
+//! Reads from a pipe whose rows may arrive slowly. Format detection uses what has arrived instead of waiting for a full
+//! sample.
 
 use std::io::{self, Cursor, Read};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long more bytes are waited for once there is a whole line.
+/// How long to wait for more data after the first complete line.
 const NEXT_BYTES_WAIT: Duration = Duration::from_secs(1);
-/// The bytes that are read at a time.
+/// The size of one read.
 const PART: usize = 64 << 10;
-/// The number of parts that may wait.
 const WAITING: usize = 4;
 
-/// The bytes that a thread reads.
+/// A reader that is fed by a background thread.
 pub(super) struct Pipe {
     parts: Receiver<io::Result<Vec<u8>>>,
     part: Cursor<Vec<u8>>,
@@ -30,25 +30,26 @@ impl Read for Pipe {
     }
 }
 
-/// Returns the first bytes of an input, until they are enough, and the rest.
+/// Reads the start of an input until `is_enough` accepts it or the wait times out. Returns those bytes and a reader for
+/// the rest.
 pub(super) fn begin(
     mut from: Box<dyn Read + Send>,
     is_enough: impl Fn(&[u8]) -> bool,
 ) -> io::Result<(Vec<u8>, Pipe)> {
-    let (send, parts) = sync_channel(WAITING);
+    let (send, chunks) = sync_channel(WAITING);
     let read = move || {
         loop {
-            let mut part = vec![0; PART];
-            let read = from.read(&mut part);
+            let mut chunk = vec![0; PART];
+            let read = from.read(&mut chunk);
             if read.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::Interrupted) {
                 continue;
             }
             let end = matches!(read, Ok(0));
             let read = read.map(|n| {
-                part.truncate(n);
-                part
+                chunk.truncate(n);
+                chunk
             });
-            // If the receiver is gone, nobody needs the rest.
+            // If the receiver is gone, the rest is not needed.
             if end || send.send(read).is_err() {
                 return;
             }
@@ -58,17 +59,17 @@ pub(super) fn begin(
     let (mut head, mut deadline) = (Vec::new(), None);
     while !is_enough(&head) {
         let left = deadline.map(|at: Instant| at.saturating_duration_since(Instant::now()));
-        let part = match left {
-            Some(left) => parts.recv_timeout(left),
-            None => parts.recv().map_err(|_| RecvTimeoutError::Disconnected),
+        let chunk = match left {
+            Some(left) => chunks.recv_timeout(left),
+            None => chunks.recv().map_err(|_| RecvTimeoutError::Disconnected),
         };
-        let Ok(part) = part else { break };
-        head.extend(part?);
+        let Ok(chunk) = chunk else { break };
+        head.extend(chunk?);
         if deadline.is_none() && head.contains(&b'\n') {
             deadline = Some(Instant::now() + NEXT_BYTES_WAIT);
         }
     }
-    Ok((head, Pipe { parts, part: Cursor::default() }))
+    Ok((head, Pipe { parts: chunks, part: Cursor::default() }))
 }
 
 #[cfg(test)]
@@ -78,10 +79,10 @@ mod tests {
     #[test]
     fn all_bytes_arrive_in_order() {
         let bytes: Vec<u8> = (0..1_000_000u32).flat_map(u32::to_le_bytes).collect();
-        for most in [0, 100, 1 << 20, usize::MAX] {
+        for wanted in [0, 100, 1 << 20, usize::MAX] {
             let (mut head, mut rest) =
-                begin(Box::new(Cursor::new(bytes.clone())), |head| head.len() >= most).unwrap();
-            assert!(head.len() >= most.min(bytes.len()));
+                begin(Box::new(Cursor::new(bytes.clone())), |head| head.len() >= wanted).unwrap();
+            assert!(head.len() >= wanted.min(bytes.len()));
             rest.read_to_end(&mut head).unwrap();
             assert!(head == bytes);
         }

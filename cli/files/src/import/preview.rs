@@ -1,4 +1,4 @@
-//! `--dry-run`: shows how the files are read.
+//! `--dry-run`: shows how the files would be imported.
 
 use std::process::ExitCode;
 
@@ -12,12 +12,12 @@ use super::record::Record;
 use super::time;
 use stela_terminal::print::{self, Answer, Cell, Part, Style, Table};
 
-/// The rows that are shown of each file.
+/// The number of rows shown per file.
 const SHOWN: usize = 5;
-/// The bad rows that are shown of each file.
+/// The number of bad rows shown per file.
 const BAD: u64 = 5;
 
-/// Shows for each file what was recognized, which column is what, the first rows, and the number of all.
+/// Prints for each file what was detected, the column mapping, the first rows and the row counts.
 pub(super) fn show(plans: Vec<Plan>, table: &TableHandle) -> Result<ExitCode> {
     for plan in plans {
         let answer = file(plan, table)?;
@@ -44,7 +44,7 @@ fn file(plan: Plan, table: &TableHandle) -> Result<Answer> {
     } else {
         names.push("value");
     }
-    let mut shown = Table::new(&names);
+    let mut preview = Table::new(&names);
     let (mut rows, mut bad, mut expired) = (0u64, 0u64, 0u64);
     let (mut source, mut record, now) = (plan.into_rows()?, Record::default(), wall_ms());
     while let Some((line, found)) = source.next(&mut record)? {
@@ -52,20 +52,20 @@ fn file(plan: Plan, table: &TableHandle) -> Result<Answer> {
             .map_err(InvalidRow::from)
             .and_then(|()| source.mapping.row(table, &record, now))
         {
-            Ok(placed) => {
+            Ok(mapped) => {
                 rows += 1;
-                expired += u64::from(placed.expired);
-                placed.row
+                expired += u64::from(mapped.expired);
+                mapped.row
             }
-            Err(why) => {
+            Err(error) => {
                 bad += 1;
                 if bad <= BAD {
-                    parts.push(Part::Line(format!("line {line}: {why}")));
+                    parts.push(Part::Line(format!("line {line}: {error}")));
                 }
                 continue;
             }
         };
-        if shown.rows.len() < SHOWN {
+        if preview.rows.len() < SHOWN {
             let values = table.decode(&row.value).unwrap_or_default();
             let times = schema.live_indexes().next();
             let time = times.and_then(|(_, index)| schema.time(index, &values)).unwrap_or(row.time);
@@ -80,10 +80,10 @@ fn file(plan: Plan, table: &TableHandle) -> Result<Answer> {
             } else {
                 cells.push(Cell::text(String::from_utf8_lossy(&row.value)));
             }
-            shown.push(cells);
+            preview.push(cells);
         }
     }
-    parts.push(Part::Plain(shown));
+    parts.push(Part::Plain(preview));
     let expired = if expired > 0 {
         format!(", {expired} of them older than the table keeps")
     } else {

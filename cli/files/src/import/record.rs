@@ -16,35 +16,35 @@ pub(super) enum InvalidRecord {
     #[error("the file ends in the middle of a line, after {actual} of {expected} fields")]
     Truncated { actual: usize, expected: usize },
     #[error(
-        "{actual} fields instead of {expected}, and blanks do not show which is missing: write \\N there"
+        "{actual} fields instead of {expected}, and with spaces as separators the missing one is unknown: write \\N there"
     )]
     AmbiguousMissingField { actual: usize, expected: usize },
-    #[error("it has bytes that are not {}", encoding.name().to_lowercase())]
+    #[error("the record has bytes that are not {}", encoding.name().to_lowercase())]
     Undecodable { encoding: &'static encoding_rs::Encoding },
 }
 
-/// A record that was read: its line, or its row in a file without lines, and the mistake in it.
+/// The result of reading a record: its line number (its row number in a format without lines), and whether it is valid.
 pub(super) type NextRecord = (u64, Result<(), InvalidRecord>);
 
-/// What the bytes of a field are.
+/// How the bytes of a field are interpreted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Kind {
-    /// A text as it stands in the file. Without any bytes it is no value.
+    /// Unquoted text. An empty field is null.
     #[default]
     Plain,
-    /// Exactly the value: a text in quotes, or of a format that has types.
+    /// The exact value: quoted text, or a string from a typed format.
     Exact,
     /// Like `Exact`, but not necessarily text.
     Bytes,
-    /// No value.
+    /// A null value.
     Null,
-    /// A number as programs write it.
+    /// A number in machine format, to which `--decimal` does not apply.
     Number,
-    /// A moment, as the digits of its milliseconds since 1970.
+    /// A UTC timestamp, as decimal milliseconds since 1970.
     Moment,
-    /// The same of a clock on the wall, whose time zone is not known.
+    /// A local timestamp in an unknown time zone, as decimal milliseconds since 1970.
     Wall,
-    /// The number of days since 1970.
+    /// A date, as the number of days since 1970.
     Day,
 }
 
@@ -56,19 +56,19 @@ pub(super) struct Field<'a> {
 }
 
 impl Field<'_> {
-    /// The number of a field that is one.
+    /// Parses the field as an integer.
     pub(super) fn number(&self) -> Option<i64> {
         std::str::from_utf8(self.bytes).ok()?.parse().ok()
     }
 }
 
-/// The fields of a record, in one buffer that is used again for the next record.
+/// The fields of a record, in a buffer that is reused for the next record.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub(super) struct Record {
     bytes: Vec<u8>,
-    /// The end of each field, and what it is.
+    /// The end offset and kind of each field.
     ends: Vec<(usize, Kind)>,
-    /// Its last fields are missing in the file.
+    /// Whether trailing fields were missing in the file.
     short: bool,
 }
 
@@ -87,17 +87,17 @@ impl Record {
         self.short = short;
     }
 
-    /// Adds bytes to the field that is being written.
+    /// Appends bytes to the current field.
     pub(super) fn add(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Ends the field.
+    /// Completes the current field.
     pub(super) fn end(&mut self, kind: Kind) {
         self.ends.push((self.bytes.len(), kind));
     }
 
-    /// Adds a whole field.
+    /// Appends a complete field.
     pub(super) fn push(&mut self, field: &[u8], kind: Kind) {
         self.add(field);
         self.end(kind);
@@ -107,7 +107,7 @@ impl Record {
         self.ends.len()
     }
 
-    /// A field, or no value if the record is shorter.
+    /// Returns the field at `at`, or null if the record is shorter.
     pub(super) fn field(&self, at: usize) -> Field<'_> {
         let Some((end, kind)) = self.ends.get(at) else {
             return Field { bytes: &[], kind: Kind::Null };
@@ -116,7 +116,7 @@ impl Record {
         Field { bytes: &self.bytes[start..*end], kind: *kind }
     }
 
-    /// The bytes of a field, or nothing if the record is shorter.
+    /// Returns the bytes of the field at `at`, which are empty if the record is shorter.
     pub(super) fn get(&self, at: usize) -> &[u8] {
         self.field(at).bytes
     }
@@ -125,17 +125,17 @@ impl Record {
         (0..self.len()).map(|at| self.field(at))
     }
 
-    /// The bytes of all fields.
+    /// Returns the concatenated bytes of all fields.
     pub(super) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// Whether no field has more than blanks.
+    /// Whether all fields are empty or whitespace.
     pub(super) fn is_blank(&self) -> bool {
         self.bytes.iter().all(u8::is_ascii_whitespace)
     }
 
-    /// The fields as text, for names and messages.
+    /// Returns the fields as trimmed strings, for column names and messages.
     pub(super) fn texts(&self) -> Vec<String> {
         self.fields().map(|field| String::from_utf8_lossy(field.bytes).trim().to_owned()).collect()
     }

@@ -9,14 +9,14 @@ use stela_client::WriteError;
 use super::batch::{Done, LineRange};
 use stela_terminal::print;
 
-/// The number of bad rows that are reported one by one.
+/// The number of bad rows that are reported individually.
 const TOLD: u64 = 20;
-/// The most characters of a line, since it may quote what is in the file.
+/// The length limit of a report line, which may quote the file.
 const LONGEST: usize = 2000;
-/// The time between two progress lines if standard error is not a terminal.
+/// The interval between progress lines if standard error is not a terminal.
 const SPARSE: Duration = Duration::from_secs(5);
 
-/// The status if some records of the files are not stored.
+/// The exit status if some records were not stored.
 const PARTLY: u8 = 3;
 
 /// How progress is shown.
@@ -24,12 +24,12 @@ const PARTLY: u8 = 3;
 pub(super) enum ProgressLine {
     /// One line that is overwritten.
     Live,
-    /// A new line from time to time.
+    /// A new line at regular intervals.
     Lines,
     None,
 }
 
-/// The report. It goes to standard error, except for the summary.
+/// Reports on an import. Everything except the summary goes to standard error.
 pub(super) struct Report<W = io::Stderr> {
     out: W,
     table: String,
@@ -37,16 +37,16 @@ pub(super) struct Report<W = io::Stderr> {
     quiet: bool,
     began: Instant,
     said: Instant,
-    /// Whether the cursor is in the live line.
+    /// Whether the cursor is on the live progress line.
     live: bool,
-    /// What stands before the number of a line: the name of the file, if there are several.
+    /// The prefix of line numbers: the file name, if there are several files.
     file: String,
     stored: u64,
     bad: u64,
     expired: u64,
-    /// Totals at the ends of files.
+    /// The number of totals rows skipped at the ends of files.
     left_out: u64,
-    /// Rows whose last fields were missing.
+    /// The number of rows that lacked trailing fields.
     short: u64,
     /// Whether there was an error other than bad rows.
     failed: bool,
@@ -69,7 +69,7 @@ impl Report {
         if self.expired > 0 && !self.quiet {
             let rows = counted(self.expired, "row");
             self.say(&format!(
-                "{rows} older than the table keeps its rows (ttl): what is stored of them cannot be read"
+                "{rows} older than the table keeps its rows (ttl): they have expired and cannot be read"
             ))?;
         }
         writeln!(io::stdout(), "{}", self.summary())?;
@@ -102,12 +102,12 @@ impl<W: Write> Report<W> {
         }
     }
 
-    /// The next lines are those of this file, one of several.
+    /// Sets the file name that prefixes the following messages.
     pub(super) fn file(&mut self, name: &str) {
         self.file = format!("{name}, ");
     }
 
-    /// Reports what was recognized in a file.
+    /// Reports what was detected in a file.
     pub(super) fn note(&mut self, text: &str) {
         if !self.quiet {
             // The import continues if standard error is closed.
@@ -115,7 +115,7 @@ impl<W: Write> Report<W> {
         }
     }
 
-    /// Counts rows that are expired already.
+    /// Counts rows that have already expired.
     pub(super) fn expired(&mut self, rows: u64) {
         self.expired += rows;
     }
@@ -125,13 +125,13 @@ impl<W: Write> Report<W> {
         self.left_out += records;
     }
 
-    /// Counts rows whose last fields were missing, and were taken as null.
+    /// Counts rows whose missing trailing fields were imported as null.
     pub(super) fn short(&mut self, rows: u64) {
         self.short += rows;
     }
 
     /// Reports a bad row.
-    pub(super) fn bad(&mut self, line: u64, why: &str) -> io::Result<()> {
+    pub(super) fn bad(&mut self, line: u64, reason: &str) -> io::Result<()> {
         self.bad += 1;
         if self.quiet || self.bad > TOLD + 1 {
             return Ok(());
@@ -142,38 +142,38 @@ impl<W: Write> Report<W> {
                 self.file
             ));
         }
-        self.say(&format!("{}line {line}: {why}", self.file))
+        self.say(&format!("{}line {line}: {reason}", self.file))
     }
 
-    /// Reports the outcome of a batch. `false`: reading must stop.
+    /// Reports the outcome of a batch. Returns `false` if reading must stop.
     pub(super) fn done(&mut self, done: Done) -> io::Result<bool> {
         self.stored += done.stored;
-        for (line, why) in done.bad {
-            self.bad(line, &why)?;
+        for (line, reason) in done.bad {
+            self.bad(line, &reason)?;
         }
         let Some((LineRange { first, last }, error)) = done.failed else { return Ok(true) };
         let lines =
             if first == last { format!("line {first}") } else { format!("lines {first}-{last}") };
         let text = match error {
             WriteError::Refused(refusal) => format!("{lines}: not stored: {refusal}"),
-            WriteError::Unknown(why) => {
+            WriteError::Unknown(reason) => {
                 format!(
-                    "{lines}: it is not known which of them are stored: {why}; look before importing them again"
+                    "{lines}: it is not known which of them are stored: {reason}; check the table before importing them again"
                 )
             }
         };
         self.fail(&format!("{}{text}", self.file))
     }
 
-    /// Reports that reading stopped at a bad row.
+    /// Records that reading stopped at a bad row. Always returns `false`.
     pub(super) fn stopped(&mut self) -> bool {
         self.failed = true;
         false
     }
 
     /// Reports that the input cannot be read any further.
-    pub(super) fn unreadable(&mut self, why: &str) -> io::Result<bool> {
-        self.fail(&format!("cannot continue reading: {why}"))
+    pub(super) fn unreadable(&mut self, reason: &str) -> io::Result<bool> {
+        self.fail(&format!("cannot continue reading: {reason}"))
     }
 
     /// Reports Ctrl-C.
@@ -181,8 +181,8 @@ impl<W: Write> Report<W> {
         self.fail("interrupted: reading stops, and the batches in flight are completed")
     }
 
-    /// All batches of a file are done. Reports which lines were not read: `last` is the last line that was. `false`: no
-    /// other file may be read.
+    /// Finishes a file after all its batches have completed. After a failure, reports that nothing after line `last` is
+    /// stored, and returns `false` so that no further file is read.
     pub(super) fn rest(&mut self, last: u64) -> io::Result<bool> {
         match (self.failed, last) {
             (false, _) => {}
@@ -198,7 +198,7 @@ impl<W: Write> Report<W> {
         Ok(false)
     }
 
-    /// Shows the progress, if it is time.
+    /// Prints the progress. Without a terminal, it is printed at most once per interval.
     pub(super) fn progress(&mut self) -> io::Result<()> {
         let text = format!("{} rows, {}/s", self.stored, self.rate());
         match self.progress {
@@ -212,12 +212,12 @@ impl<W: Write> Report<W> {
         }
     }
 
-    /// Whether every valid row is stored.
+    /// Whether the import succeeded: there was no failure, and not every row was bad.
     pub(super) fn good(&self) -> bool {
         !self.failed && (self.bad == 0 || self.stored > 0)
     }
 
-    /// The text of the summary.
+    /// Returns the summary line.
     pub(super) fn summary(&self) -> String {
         let more =
             [(self.left_out, "left out as totals"), (self.short, "without their last fields")];
@@ -233,7 +233,7 @@ impl<W: Write> Report<W> {
         )
     }
 
-    /// The output so far.
+    /// Returns the output so far.
     #[cfg(test)]
     pub(super) fn said(&self) -> &W {
         &self.out

@@ -1,5 +1,5 @@
-//! The rows of a CSV file below its header, and below headers that follow: loggers write another one when their columns
-//! change, and it stands between the parts of files that were joined.
+//! Reads a CSV file whose header may be repeated. Loggers write a new header when their columns change, and
+//! concatenated files have one per part.
 
 use std::io;
 
@@ -7,30 +7,30 @@ use super::columns::Columns;
 use super::csv::Csv;
 use super::record::{InvalidRecord, Kind, NextRecord, Record};
 
-/// What is expected of each record.
+/// The columns that each record is expected to have.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Shape {
-    /// The columns of the first header. Without names there is none.
+    /// The columns of the first header. They are unnamed if the file has no header.
     pub(super) columns: Columns,
-    /// The columns with the time of the row: each header has their names.
+    /// The columns that hold the row's timestamp. Every header must name them.
     pub(super) times: Vec<usize>,
-    /// The columns that are used.
+    /// The columns that are imported.
     pub(super) used: Vec<usize>,
 }
 
-/// The records of a file, each with the columns of its first header.
+/// Reads records and rearranges their fields into the column order of the first header.
 pub(super) struct Sections {
     csv: Csv,
     shape: Shape,
-    /// The number of fields below the present header.
+    /// The number of columns in the current header.
     width: usize,
-    /// The present place of each column, if it is not that of the first header.
+    /// The position of each original column in the current header, or `None` before the second header.
     places: Option<Vec<Option<usize>>>,
-    /// Why the rows below the present header cannot be read.
+    /// The error for all rows under the current header, if it lacks an imported column.
     lacks: Option<InvalidRecord>,
     /// Whether a record had fewer fields than the header.
     short: bool,
-    /// Whether a record has been read below the first header.
+    /// Whether a record has been read after the first header.
     begun: bool,
     read: Record,
 }
@@ -42,7 +42,7 @@ impl Sections {
         Self { csv, shape, width, places: None, lacks: None, short: false, begun: false, read }
     }
 
-    /// Reads the next record. Returns the number of its first line, and the mistake in it.
+    /// Reads the next record. Returns the number of its first line and whether it is valid.
     pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<NextRecord>> {
         loop {
             let Some((line, found)) = self.csv.next(record)? else { return Ok(None) };
@@ -62,10 +62,10 @@ impl Sections {
     }
 
     fn check(&mut self, record: &mut Record) -> Result<(), InvalidRecord> {
-        if let Some(lacks) = &self.lacks {
-            return Err(lacks.clone());
+        if let Some(error) = &self.lacks {
+            return Err(error.clone());
         }
-        // A separator at the end of each row is common.
+        // Tolerate trailing separators, which are common.
         if record.fields().skip(self.width).any(|field| !field.bytes.is_empty()) {
             return Err(InvalidRecord::TooManyFields {
                 actual: record.len(),
@@ -88,11 +88,11 @@ impl Sections {
             self.short = true;
         }
         let short = record.len() < self.width;
-        if let Some(places) = &self.places {
+        if let Some(positions) = &self.places {
             std::mem::swap(record, &mut self.read);
             record.clear();
-            for place in places {
-                match place.map(|at| self.read.field(at)) {
+            for position in positions {
+                match position.map(|at| self.read.field(at)) {
                     Some(field) => record.push(field.bytes, field.kind),
                     None => record.end(Kind::Null),
                 }
@@ -102,17 +102,17 @@ impl Sections {
         Ok(())
     }
 
-    /// Whether a record is a header: it has the names of the first one where rows have their time, and nothing that only
-    /// rows have.
+    /// Whether a record is a header: it names the time columns and at least two columns of the first header, and has no
+    /// numeric field.
     fn is_header(&self, record: &Record) -> bool {
         let Shape { columns, times, .. } = &self.shape;
         let Some(first) = times.first().filter(|_| columns.named()) else { return false };
-        let place = match &self.places {
-            Some(places) => places.get(*first).copied().flatten(),
+        let position = match &self.places {
+            Some(positions) => positions.get(*first).copied().flatten(),
             None => Some(*first),
         };
-        // Most records end here: they have a time.
-        let time = place.map_or(&[][..], |at| record.get(at).trim_ascii_start());
+        // Fast path: most records have a time field that starts with a digit.
+        let time = position.map_or(&[][..], |at| record.get(at).trim_ascii_start());
         if time.first().is_some_and(u8::is_ascii_digit) {
             return false;
         }
@@ -124,23 +124,23 @@ impl Sections {
             && names.names().iter().all(|name| name.parse::<f64>().is_err())
     }
 
-    /// Reads on below another header.
+    /// Switches to the columns of a new header.
     fn turn(&mut self, line: u64, header: &Record) {
         let names = Columns::of_header(header);
         let all = 0..self.shape.columns.width();
-        let places: Vec<Option<usize>> =
+        let positions: Vec<Option<usize>> =
             all.map(|at| names.by_name(&self.shape.columns.name(at))).collect();
-        let missing = self.shape.used.iter().find(|at| places[**at].is_none());
+        let missing = self.shape.used.iter().find(|at| positions[**at].is_none());
         self.lacks = missing.map(|at| InvalidRecord::MissingColumn {
             header_line: line,
             column: self.shape.columns.name(*at),
         });
         self.width = names.width();
-        self.places = Some(places);
+        self.places = Some(positions);
     }
 }
 
-/// Whether a line has the widths and the types of its columns, as files of the type RDB have below their header: `5s`, `14n`.
+/// Whether a record lists column widths and types, such as `5s` and `14n`, as RDB files do after their header.
 fn has_formats(record: &Record) -> bool {
     let is_format = |field: super::record::Field<'_>| match field.bytes.split_last() {
         Some((b's' | b'n' | b'd', width)) => {

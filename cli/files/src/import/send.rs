@@ -1,7 +1,7 @@
-//! Sends batches to the cluster, several at a time.
+//! Sends batches to the cluster concurrently.
 //!
-//! If a batch is refused because of its content, its rows are sent one by one, to report the invalid row with its line.
-//! After any other error reading stops, and the outcome of the batches in flight is awaited and reported.
+//! If a batch is rejected because of its content, its rows are retried one by one, so that the invalid row is reported
+//! with its line number. After any other error, reading stops, and the batches in flight are awaited and reported.
 
 use std::io::Write;
 
@@ -15,12 +15,10 @@ use tokio::sync::mpsc;
 use super::batch::{Batch, Done, LineRange, Read};
 use super::report::Report;
 
-/// The number of batches in flight.
 const AT_ONCE: usize = 16;
-/// The time between two checks of the progress.
 const TICK: std::time::Duration = std::time::Duration::from_millis(200);
 
-/// Sends all batches of an input and reports their outcomes. `false`: no other input may be read.
+/// Sends all batches of an input and reports their outcomes. Returns `false` if no further input should be read.
 pub(super) async fn all<W: Write>(
     client: &Client,
     table: &TableHandle,
@@ -29,42 +27,42 @@ pub(super) async fn all<W: Write>(
 ) -> Result<bool> {
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for signals")?;
     let mut tick = tokio::time::interval(TICK);
-    let mut under_way = FuturesUnordered::new();
-    let (mut more, mut taken) = (true, 0);
-    // It waits until everything before it is stored.
-    let mut follows: Option<Batch> = None;
-    while more || !under_way.is_empty() || follows.is_some() {
-        if let Some(batch) = follows.take_if(|_| under_way.is_empty()) {
-            taken = batch.range().last;
-            under_way.push(Box::pin(send(client, table, batch)));
+    let mut in_flight = FuturesUnordered::new();
+    let (mut more, mut last_sent_line) = (true, 0);
+    // A batch that must wait until all earlier batches have completed.
+    let mut deferred: Option<Batch> = None;
+    while more || !in_flight.is_empty() || deferred.is_some() {
+        if let Some(batch) = deferred.take_if(|_| in_flight.is_empty()) {
+            last_sent_line = batch.range().last;
+            in_flight.push(Box::pin(send(client, table, batch)));
         }
-        let may_read = more && follows.is_none() && under_way.len() < AT_ONCE;
+        let may_read = more && deferred.is_none() && in_flight.len() < AT_ONCE;
         tokio::select! {
-            Some(done) = under_way.next() => if !report.done(done)? {
-                (more, follows) = (false, None);
+            Some(outcome) = in_flight.next() => if !report.done(outcome)? {
+                (more, deferred) = (false, None);
             },
             read = batches.recv(), if may_read => match read {
                 Some(Read::Batch(batch)) => {
                     report.expired(batch.expired);
                     report.short(batch.short);
-                    // A row may take the place of one that is under way.
+                    // Order matters if a row duplicates or may replace one that is in flight.
                     if batch.follows || !table.schema().options.replace.is_nothing() {
-                        follows = Some(batch);
+                        deferred = Some(batch);
                         continue;
                     }
-                    taken = batch.range().last;
-                    under_way.push(Box::pin(send(client, table, batch)));
+                    last_sent_line = batch.range().last;
+                    in_flight.push(Box::pin(send(client, table, batch)));
                 }
-                Some(Read::Bad { line, why }) => report.bad(line, &why)?,
+                Some(Read::Bad { line, why: reason }) => report.bad(line, &reason)?,
                 Some(Read::Stopped) => more = report.stopped(),
-                Some(Read::Failed(why)) => more = report.unreadable(&why)?,
+                Some(Read::Failed(reason)) => more = report.unreadable(&reason)?,
                 None => more = false,
             },
             _ = tick.tick() => report.progress()?,
             _ = interrupt.recv(), if more => more = report.interrupted()?,
         }
     }
-    Ok(report.rest(taken)?)
+    Ok(report.rest(last_sent_line)?)
 }
 
 async fn send(client: &Client, table: &TableHandle, batch: Batch) -> Done {
@@ -77,21 +75,21 @@ async fn send(client: &Client, table: &TableHandle, batch: Batch) -> Done {
 }
 
 async fn one_by_one(client: &Client, table: &TableHandle, batch: Batch) -> Done {
-    let (mut done, last) = (Done::default(), batch.range().last);
+    let (mut outcome, last) = (Done::default(), batch.range().last);
     for (line, row) in batch.lines.into_iter().zip::<Vec<Row>>(batch.rows) {
         match client.put(table, vec![row]).await {
-            Ok(_) => done.stored += 1,
-            Err(error) if blames_a_row(&error) => done.bad.push((line, error.to_string())),
+            Ok(_) => outcome.stored += 1,
+            Err(error) if blames_a_row(&error) => outcome.bad.push((line, error.to_string())),
             Err(error) => {
-                done.failed = Some((LineRange { first: line, last }, error));
+                outcome.failed = Some((LineRange { first: line, last }, error));
                 break;
             }
         }
     }
-    done
+    outcome
 }
 
-/// Whether nothing was stored because of the content of the request.
+/// Whether the request was rejected because of its content, so that nothing was stored.
 pub fn blames_a_row(error: &WriteError) -> bool {
     let codes = [Code::PutFailed, Code::InvalidDimension, Code::TooLarge, Code::InvalidParameter];
     matches!(error, WriteError::Refused(refusal) if codes.contains(&refusal.code))

@@ -8,7 +8,7 @@ use super::parquet::Parquet;
 use super::record::{NextRecord, Record};
 use super::sections::Sections;
 
-/// The records of an input.
+/// Reads records in one of the supported formats.
 pub(super) enum Source {
     Csv(Sections),
     Json(Json),
@@ -17,7 +17,7 @@ pub(super) enum Source {
 }
 
 impl Source {
-    /// Reads the next record. `None`: there are no more.
+    /// Reads the next record. Returns `None` at the end of the input.
     pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<NextRecord>> {
         match self {
             Self::Csv(csv) => csv.next(record),

@@ -1,4 +1,4 @@
-//! The flags, and imports into a tablet that refuses a row when its value says so.
+//! Tests of the flags, and of imports into a mock tablet that rejects rows with certain values.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use super::{Args, batch, delimiter, send};
 /// The rows that were stored: key, time, value.
 type Stored = Arc<Mutex<Vec<(String, u64, String)>>>;
 
-/// Stores a request whole or not at all. The value of a row says how it is refused.
+/// Stores a request atomically. Certain row values select an error code instead.
 fn put(stored: &Stored, request: &pb::PutRequest) -> pb::PutReply {
     let refused = |row: &pb::Row| match &row.value[..] {
         b"bad" => Some(Code::PutFailed),
@@ -40,7 +40,7 @@ fn put(stored: &Stored, request: &pb::PutRequest) -> pb::PutReply {
     put_reply(status, 1, "", 1)
 }
 
-/// How an import went.
+/// The outcome of an import.
 struct Import {
     stored: Vec<(String, u64, String)>,
     said: Vec<String>,
@@ -48,8 +48,8 @@ struct Import {
     good: bool,
 }
 
-/// Imports the text into a table without a schema, at most `most` rows at a time.
-fn import(csv: &str, most: usize, strict: bool) -> Import {
+/// Imports `csv` into a table without a schema, in batches of at most `max_rows` rows.
+fn import(csv: &str, max_rows: usize, strict: bool) -> Import {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let rows = Stored::default();
@@ -75,12 +75,12 @@ fn import(csv: &str, most: usize, strict: bool) -> Import {
         let plan = Plan::new(Some(file.path()), table.schema(), &flags).unwrap();
         let mut report = Report::on(Vec::new(), "db.t".into(), ProgressLine::None, false);
         let read = plan.into_rows().unwrap();
-        let batches = batch::read(read, table.clone(), Gather { most, strict }).unwrap();
+        let batches = batch::read(read, table.clone(), Gather { most: max_rows, strict }).unwrap();
         send::all(&client, &table, batches, &mut report).await.unwrap();
-        let said = String::from_utf8_lossy(report.said()).lines().map(Into::into).collect();
+        let messages = String::from_utf8_lossy(report.said()).lines().map(Into::into).collect();
         let mut stored = rows.lock().clone();
         stored.sort();
-        Import { stored, said, summary: report.summary(), good: report.good() }
+        Import { stored, said: messages, summary: report.summary(), good: report.good() }
     })
 }
 

@@ -8,7 +8,7 @@ use stela_types::schema::{ColumnType, limits};
 use super::super::record::InvalidRecord;
 use super::super::time::TimeError;
 
-/// The reason why a record does not become a row. The import reports it with the line number.
+/// The reason why a record cannot be converted to a row. The import reports it with the line number.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub(in crate::import) enum InvalidRow {
     #[error(transparent)]
@@ -21,7 +21,7 @@ pub(in crate::import) enum InvalidRow {
     Schema(#[from] RowError),
     #[error("{error} (column {column})")]
     InColumn { error: Box<Self>, column: String },
-    #[error("field {number}: it is not UTF-8: --encoding names another encoding, or binary")]
+    #[error("field {number} is not UTF-8: set --encoding to the file's encoding, or to binary")]
     NotUtf8 { number: usize },
     #[error("a part of the time is missing: '{text}'")]
     IncompleteTime { text: String },
@@ -48,19 +48,19 @@ pub(in crate::import) enum InvalidValue {
     Schema(#[from] RowError),
     #[error("'{excerpt}' is not a {kind} (column {column})")]
     TypeMismatch { excerpt: String, kind: ColumnType, column: String },
-    #[error("'{excerpt}' is not a Bool (column {column}): it takes true and false")]
+    #[error("'{excerpt}' is not a Bool (column {column}): valid values are true and false")]
     InvalidBool { excerpt: String, column: String },
     #[error(
-        "'{excerpt}' is not a {kind} (column {column}): --decimal comma or --decimal point says what the comma is"
+        "'{excerpt}' is not a {kind} (column {column}): the comma is ambiguous; give --decimal comma or --decimal point"
     )]
     AmbiguousComma { excerpt: String, kind: ColumnType, column: String },
     #[error(
-        "'{}' is not a {kind} (column {column}): if it means that there is no value, give --null '{text}'",
+        "'{}' is not a {kind} (column {column}): if it stands for null, give --null '{text}'",
         print::quoted(text, 40)
     )]
     PossibleNullMarker { text: String, kind: ColumnType, column: String },
-    #[error("'{excerpt}' is a day with a time of day, and column {column} takes days")]
+    #[error("'{excerpt}' has a time of day, but column {column} accepts only dates")]
     DateWithTime { excerpt: String, column: String },
-    #[error("the day is too far from today (column {column})")]
+    #[error("the date is out of range (column {column})")]
     DateOutOfRange { column: String },
 }

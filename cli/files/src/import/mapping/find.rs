@@ -1,4 +1,4 @@
-//! Finds the columns of the file that a table needs.
+//! Matches the columns of the file to the table.
 
 use anyhow::{Result, bail, ensure};
 use stela_types::schema::{Column, ColumnType, Index, Table};
@@ -7,11 +7,11 @@ use super::super::columns::Columns;
 use super::super::time;
 use super::{ColumnSource, Key, Moment, Parts, Wanted};
 
-/// What a table needs, and where it is.
+/// The sources in the file of everything that a table needs.
 pub(super) struct Located {
     pub(super) parts: Parts,
     pub(super) moments: Vec<Moment>,
-    /// The moment that is the time of the row; the number of all of them if there is none.
+    /// The index of the time source of the row's timestamp, or the number of time sources if there is none.
     pub(super) own: usize,
 }
 
@@ -19,7 +19,7 @@ fn moment(fields: Vec<usize>, is_day: bool) -> Moment {
     Moment { fields, is_day, ..Moment::default() }
 }
 
-/// For a table without a schema: key, time and value.
+/// Finds the key, time and value columns for a table without a schema.
 pub(super) fn plain(table: &Table, columns: &Columns, wanted: &Wanted) -> Result<Located> {
     let find = |flag: &str, wanted: Option<&str>| match (wanted, columns.by_name(flag)) {
         (Some(wanted), _) => columns.find_all(flag, wanted),
@@ -43,8 +43,8 @@ pub(super) fn plain(table: &Table, columns: &Columns, wanted: &Wanted) -> Result
     Ok(Located { parts: Parts::Plain { key, value }, moments: vec![time], own: 0 })
 }
 
-/// For a table with a schema: each of its columns.
-pub(super) fn schema(table: &Table, columns: &Columns, wanted: &Wanted) -> Result<Located> {
+/// Finds the source of each column for a table with a schema.
+pub(super) fn schema(table: &Table, columns: &Columns, options: &Wanted) -> Result<Located> {
     let live = || table.live_indexes().map(|(_, index)| index);
     let Some(first) = live().next() else { bail!("table {} has no index", table.name) };
     let is_key = |name: &String| live().any(|index| index.columns.contains(name));
@@ -56,7 +56,7 @@ pub(super) fn schema(table: &Table, columns: &Columns, wanted: &Wanted) -> Resul
             *source = Some(fields);
         }
     };
-    if let Some(key) = &wanted.key {
+    if let Some(key) = &options.key {
         let fields = columns.find_all("key", key)?;
         ensure!(
             fields.len() == first.columns.len(),
@@ -66,13 +66,13 @@ pub(super) fn schema(table: &Table, columns: &Columns, wanted: &Wanted) -> Resul
         );
         first.columns.iter().zip(fields).for_each(|(column, field)| put(column, vec![field]));
     }
-    let of_row = match (&wanted.time, &first.ts) {
-        (Some(wanted), Some(ts)) => {
-            let fields = columns.find_all("time", wanted)?;
+    let row_time_fields = match (&options.time, &first.ts) {
+        (Some(options), Some(ts)) => {
+            let fields = columns.find_all("time", options)?;
             put(ts, fields.clone());
             (!live().all(|i| i.ts.is_some())).then_some(fields)
         }
-        (Some(wanted), None) => Some(columns.find_all("time", wanted)?),
+        (Some(options), None) => Some(columns.find_all("time", options)?),
         (None, _) => {
             let timed = live().all(|i| i.ts.is_some());
             let found = columns.by_name(&time::column_name(table, timed));
@@ -85,7 +85,7 @@ pub(super) fn schema(table: &Table, columns: &Columns, wanted: &Wanted) -> Resul
             found.map(|at| vec![at])
         }
     };
-    if let Some(value) = &wanted.value {
+    if let Some(value) = &options.value {
         let mut others =
             table.columns.iter().map(|c| &c.name).filter(|n| !is_key(n) && !is_time(n));
         let (Some(column), None) = (others.next(), others.next()) else {
@@ -96,7 +96,7 @@ pub(super) fn schema(table: &Table, columns: &Columns, wanted: &Wanted) -> Resul
         };
         put(column, vec![columns.find("value", value)?]);
     }
-    let constant = constant(table, first, wanted)?;
+    let constant = constant(table, first, options)?;
     let missing: Vec<&str> = (0..)
         .zip(table.columns.iter().zip(&sources))
         .filter(|(at, (_, source))| source.is_none() && Some(*at) != constant)
@@ -119,9 +119,9 @@ pub(super) fn schema(table: &Table, columns: &Columns, wanted: &Wanted) -> Resul
     let mut moments = Vec::new();
     let mut source = |at: usize, fields: Vec<usize>| {
         let column = &table.columns[at];
-        let is_moment = matches!(column.kind, ColumnType::Timestamp | ColumnType::Date)
+        let holds_time = matches!(column.kind, ColumnType::Timestamp | ColumnType::Date)
             || is_time(&column.name);
-        match (fields[..].first(), is_moment) {
+        match (fields[..].first(), holds_time) {
             (Some(field), false) => {
                 ColumnSource::Field { at: *field, is_key: is_key(&column.name) }
             }
@@ -137,29 +137,30 @@ pub(super) fn schema(table: &Table, columns: &Columns, wanted: &Wanted) -> Resul
         }
     };
     let found = (0..).zip(table.columns.iter().cloned().zip(sources));
-    let found = found.map(|(at, (column, fields))| match &wanted.key_value {
+    let found = found.map(|(at, (column, fields))| match &options.key_value {
         Some(key) if constant == Some(at) => (column, ColumnSource::All(key.clone())),
         _ => (column, source(at, fields.unwrap_or_default())),
     });
     let columns: Vec<(Column, ColumnSource)> = found.collect();
-    let time = of_row.map(|fields| {
+    let time = row_time_fields.map(|fields| {
         moments.push(moment(fields, false));
         moments.len() - 1
     });
-    let of_first = first.ts.as_ref().and_then(|ts| match columns.get(table.column(ts)?)?.1 {
-        ColumnSource::Moment(moment) => Some(moment),
-        _ => None,
-    });
-    let own = of_first.or(time).unwrap_or(moments.len());
+    let first_index_time =
+        first.ts.as_ref().and_then(|ts| match columns.get(table.column(ts)?)?.1 {
+            ColumnSource::Moment(moment) => Some(moment),
+            _ => None,
+        });
+    let own = first_index_time.or(time).unwrap_or(moments.len());
     Ok(Located { parts: Parts::Schema { columns, time }, moments, own })
 }
 
-/// The column that `--key-value` fills.
+/// Returns the table column that `--key-value` fills.
 fn constant(table: &Table, first: &Index, wanted: &Wanted) -> Result<Option<usize>> {
     let Some(key) = &wanted.key_value else { return Ok(None) };
     let [column] = first.columns.as_slice() else {
         bail!(
-            "the key '{key}' of all rows: the key of table {} is several columns: {}",
+            "cannot use the constant key '{key}': the key of table {} is several columns: {}",
             table.name,
             first.columns.join(", ")
         );

@@ -24,31 +24,32 @@ use twice::Twice;
 pub use value::Decimal;
 pub(super) use value::Numbers;
 
-/// What the flags say of the columns.
+/// The flags that select and interpret the file's columns.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Wanted {
     pub(super) key: Option<String>,
-    /// The key of all rows.
+    /// A constant key for all rows.
     pub(super) key_value: Option<String>,
     pub(super) time: Option<String>,
     pub(super) value: Option<String>,
-    /// How numbers are written, and what stands for none.
+    /// The number format and the null markers.
     pub(super) numbers: Numbers,
-    /// Whether values may be any bytes.
+    /// Whether keys and values may be arbitrary bytes.
     pub(super) binary: bool,
 }
 
-/// Which fields of a record belong to which part of a row.
+/// Maps the fields of a record to the key, timestamp and values of a row.
 #[derive(Clone, Debug)]
 pub(super) struct Mapping {
-    /// The number of columns of the file.
+    /// The number of columns in the file.
     width: usize,
     parts: Parts,
     moments: Vec<Moment>,
-    /// The moment that is the time of the row, and not only one of its values.
+    /// The index of the time source that supplies the row's timestamp, as opposed to a column value. It is out of range
+    /// if there is none.
     own: usize,
     numbers: Numbers,
-    /// A value of a table without columns that is no number as the flags say.
+    /// For a table without a schema, the first value that is not a number in the `--decimal` format.
     other: Option<String>,
     binary: bool,
     separators: Separators,
@@ -56,7 +57,7 @@ pub(super) struct Mapping {
     twice: Twice,
 }
 
-/// Whether a blank follows each separator of the file. It belongs to no text then.
+/// Whether every separator in the file is followed by a space. If so, that space is not part of the field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Blanks {
     #[default]
@@ -67,16 +68,17 @@ enum Blanks {
 
 #[derive(Clone, Debug)]
 enum Parts {
-    /// A table without a schema. The time is the first moment.
+    /// A table without a schema. The timestamp comes from the first time source.
     Plain { key: Key, value: usize },
-    /// The source of each column of the table. `time`: the moment of indexes without a ts column.
+    /// A table with a schema, and the source of each of its columns. `time` is the time source for indexes without a
+    /// time column.
     Schema { columns: Vec<(Column, ColumnSource)>, time: Option<usize> },
 }
 
 /// The key of a table without a schema.
 #[derive(Clone, Debug)]
 enum Key {
-    /// Several fields are joined by `|`, as in a key of several columns.
+    /// The listed fields, joined by `|` like a composite key.
     Fields(Vec<usize>),
     All(Bytes),
 }
@@ -89,36 +91,37 @@ enum ColumnSource {
         is_key: bool,
     },
     Moment(usize),
-    /// The same text in all rows.
+    /// The same text for all rows.
     All(String),
 }
 
-/// Fields that are a time together.
+/// One or more fields that together form a time, and how to parse them.
 #[derive(Clone, Debug, Default)]
 struct Moment {
     fields: Vec<usize>,
-    /// It is a day, which is the same in all time zones.
+    /// Whether the target is a date column, to which no time zone applies.
     is_day: bool,
-    /// It is a number in the table.
+    /// Whether the target is a `bigint` column.
     is_number: bool,
-    /// The unit that an index declares for that number.
+    /// The time unit that an index declares for that column.
     unit: TimeUnit,
-    /// Whether flags say how it is read.
+    /// Whether the format was given by flags rather than inferred.
     is_given: bool,
-    /// Whether the column is finer than ms, and the file has typed timestamps, which are read in ms.
+    /// Whether precision is lost: the column's unit is finer than milliseconds, but the file's typed timestamps are
+    /// read in milliseconds.
     is_truncated: bool,
-    /// What the survey has learned.
+    /// The statistics gathered by the survey, from which the format is inferred.
     column: time::Column,
     reading: Reading,
-    /// How a text is read that is not written as the others are.
+    /// The parser to try on a value that the primary parser rejects.
     or: Option<Reading>,
 }
 
 impl Moment {
-    /// Converts a time that was read from `text` to the unit of its column. An integer that is already in that unit keeps all
-    /// its digits.
+    /// Converts a time that was parsed from `text` to the unit of its column. An integer that is already in that unit
+    /// keeps all its digits.
     fn in_unit(&self, ms: i64, text: &str) -> i64 {
-        /// No unit can be recognized in smaller integers.
+        /// The unit of smaller integers cannot be inferred.
         const LEAST_RECOGNIZED: i64 = 1_000_000_000;
         let (converted, tolerance) = match self.unit {
             TimeUnit::Milliseconds => return ms,
@@ -130,7 +133,7 @@ impl Moment {
             n.abs_diff(converted) < tolerance
                 || (!self.is_given && *n == ms && *n < LEAST_RECOGNIZED)
         };
-        // The digits of a time of day beyond the ms.
+        // The sub-millisecond digits of the time of day.
         let fraction = text
             .split_once(':')
             .and_then(|(_, rest)| rest.split_once(['.', ',']))
@@ -165,7 +168,7 @@ impl Moment {
         }
     }
 
-    /// The field, if it is a time already, and not a text.
+    /// Returns the time if the field is a typed date or timestamp rather than text.
     fn typed(&self, record: &Record) -> Option<Wall> {
         let [at] = self.fields[..] else { return None };
         let field = record.field(at);
@@ -177,7 +180,7 @@ impl Moment {
         }
     }
 
-    /// Reads the time of a record. `None`: it has none.
+    /// Parses the time of a record. Returns `None` if it is null.
     fn read(&self, record: &Record, numbers: &Numbers) -> Result<Option<Wall>, InvalidRow> {
         if let Some(wall) = self.typed(record) {
             return Ok(Some(wall));
@@ -188,23 +191,25 @@ impl Moment {
             return Ok(None);
         }
         let read = self.reading.read(&text);
-        let or = |error| self.or.as_ref().and_then(|or| or.read(&text).ok()).ok_or(error);
-        Ok(Some(read.or_else(or)?))
+        let try_fallback = |error| {
+            self.or.as_ref().and_then(|try_fallback| try_fallback.read(&text).ok()).ok_or(error)
+        };
+        Ok(Some(read.or_else(try_fallback)?))
     }
 }
 
-/// A row, and where it belongs.
+/// A converted row, with the facts that batching and the report need.
 pub(super) struct Placed {
     pub(super) row: Row,
-    /// Its time in the first index.
+    /// The row's timestamp in the first index.
     pub(super) time: u64,
-    /// It is too old for all indexes.
+    /// Whether the row has expired in all indexes.
     pub(super) expired: bool,
-    /// The last fields of the record are missing.
+    /// Whether the record lacked trailing fields.
     pub(super) short: bool,
 }
 
-/// The parts of a row before it is encoded.
+/// The contents of a row before it is encoded.
 #[derive(Clone, PartialEq, Debug)]
 enum Content {
     Plain {
@@ -212,7 +217,7 @@ enum Content {
         value: Bytes,
         time: u64,
     },
-    /// `time`: that of the request, for indexes without a time column.
+    /// `time` is the request timestamp, used by indexes without a time column.
     Values {
         values: Vec<Value>,
         time: Option<u64>,
@@ -220,48 +225,48 @@ enum Content {
 }
 
 impl Mapping {
-    /// Finds a source for each part that the table needs.
-    pub(super) fn new(table: &Table, columns: &Columns, wanted: &Wanted) -> anyhow::Result<Self> {
+    /// Finds a source in the file for everything that the table needs.
+    pub(super) fn new(table: &Table, columns: &Columns, options: &Wanted) -> anyhow::Result<Self> {
         let find::Located { parts, moments, own } = if table.has_schema() {
-            find::schema(table, columns, wanted)?
+            find::schema(table, columns, options)?
         } else {
-            find::plain(table, columns, wanted)?
+            find::plain(table, columns, options)?
         };
-        let (numbers, binary) = (wanted.numbers.clone(), wanted.binary);
+        let (numbers, binary) = (options.numbers.clone(), options.binary);
         let (other, separators, blanks, twice) =
             (None, Separators::default(), Blanks::default(), Twice::default());
         let width = columns.width();
         Ok(Self { width, parts, moments, own, numbers, other, binary, separators, blanks, twice })
     }
 
-    /// The part of the row that a column of the file becomes. `None`: the column is not used.
+    /// Returns what a file column maps to: `key`, `time`, `value` or a table column. Returns `None` if it is unused.
     pub(super) fn role(&self, at: usize) -> Option<String> {
-        let in_moment = |moment: usize| self.moments[moment].fields.contains(&at);
+        let in_time_source = |moment: usize| self.moments[moment].fields.contains(&at);
         match &self.parts {
             Parts::Plain { key: Key::Fields(fields), .. } if fields.contains(&at) => {
                 Some("key".into())
             }
             Parts::Plain { value, .. } if *value == at => Some("value".into()),
-            Parts::Plain { .. } => in_moment(0).then(|| "time".into()),
+            Parts::Plain { .. } => in_time_source(0).then(|| "time".into()),
             Parts::Schema { columns, time } => {
                 let from = |from: &ColumnSource| match from {
                     ColumnSource::Field { at: field, .. } => *field == at,
-                    ColumnSource::Moment(moment) => in_moment(*moment),
+                    ColumnSource::Moment(moment) => in_time_source(*moment),
                     ColumnSource::All(_) => false,
                 };
                 let column = columns.iter().find(|(_, source)| from(source));
-                let time = || time.filter(|moment| in_moment(*moment)).map(|_| "time".into());
+                let time = || time.filter(|moment| in_time_source(*moment)).map(|_| "time".into());
                 column.map(|(column, _)| column.name.clone()).or_else(time)
             }
         }
     }
 
-    /// The columns of the file with the time of the row.
+    /// Returns the file columns that hold the row's timestamp.
     pub(super) fn time_fields(&self) -> &[usize] {
         self.moments.get(self.own).map_or(&[], |moment| &moment.fields)
     }
 
-    /// The columns of the file with the key of the row.
+    /// Returns the file columns that hold the row's key.
     fn key_fields(&self) -> Vec<usize> {
         match &self.parts {
             Parts::Plain { key: Key::Fields(fields), .. } => fields.clone(),
@@ -278,12 +283,12 @@ impl Mapping {
         }
     }
 
-    /// Whether a record has no key, or all have the same.
+    /// Whether all key fields of the record are empty. This is always true with a constant key.
     pub(super) fn lacks_key(&self, record: &Record) -> bool {
         self.key_fields().iter().all(|at| record.get(*at).trim_ascii().is_empty())
     }
 
-    /// Learns from a record how times are written.
+    /// Learns from a record how the file formats times, numbers and separators.
     pub(super) fn look(&mut self, record: &Record) {
         if self.blanks != Blanks::NotEverywhere {
             let plain = |field: &Field<'_>| field.kind == Kind::Plain && !field.bytes.is_empty();
@@ -294,15 +299,15 @@ impl Mapping {
                 };
             }
         }
-        for moment in &mut self.moments {
-            moment.is_truncated |=
-                matches!(moment.unit, TimeUnit::Microseconds | TimeUnit::Nanoseconds)
-                    && moment.typed(record).is_some();
-            if moment.typed(record).is_none()
-                && let Ok(text) = moment.text(record)
+        for source in &mut self.moments {
+            source.is_truncated |=
+                matches!(source.unit, TimeUnit::Microseconds | TimeUnit::Nanoseconds)
+                    && source.typed(record).is_some();
+            if source.typed(record).is_none()
+                && let Ok(text) = source.text(record)
                 && !text.trim().is_empty()
             {
-                moment.column.add(&text);
+                source.column.add(&text);
             }
         }
         match &self.parts {
@@ -324,13 +329,13 @@ impl Mapping {
         }
     }
 
-    /// Why numbers can be read in two ways, with the cure.
+    /// Returns a message with the remedy if the number format is ambiguous.
     pub(super) fn doubt(&self) -> Option<&str> {
         self.separators.doubt.as_deref()
     }
 
-    /// Decides how times are read. The flags are for the time of the row: other columns may have theirs in another way.
-    /// Returns what is worth saying of it.
+    /// Chooses the parser for each time column, and returns notes for the user. The flags apply to the row's timestamp;
+    /// other columns may use a different format.
     pub(super) fn settle(
         &mut self,
         given: Option<&Reading>,
@@ -338,49 +343,52 @@ impl Mapping {
         columns: &Columns,
     ) -> anyhow::Result<Vec<String>> {
         let (mut notes, own) = (Vec::new(), self.own);
-        let alone = own >= self.moments.len();
-        for (at, moment) in self.moments.iter_mut().enumerate() {
+        let has_no_row_time = own >= self.moments.len();
+        for (at, source) in self.moments.iter_mut().enumerate() {
             let name =
-                moment.fields.iter().map(|at| columns.name(*at)).collect::<Vec<_>>().join(", ");
-            let of_header =
-                super::time::zones::in_header(&name).filter(|_| zone.is_none() && !moment.is_day);
-            notes.extend(of_header.map(|zone| {
+                source.fields.iter().map(|at| columns.name(*at)).collect::<Vec<_>>().join(", ");
+            let header_zone =
+                super::time::zones::in_header(&name).filter(|_| zone.is_none() && !source.is_day);
+            notes.extend(header_zone.map(|zone| {
                 format!(
                     "times of column {name} without an offset are in {}, as its header says; --time-zone overrides that",
                     zone.name()
                 )
             }));
-            if zone.or(of_header).is_none()
-                && !moment.is_day
+            if zone.or(header_zone).is_none()
+                && !source.is_day
                 && let Some(short) = super::time::zones::abbreviation_in_header(&name)
             {
                 notes.push(format!(
                     "column {name} mentions {short}, but times without an offset are read as UTC: give --time-zone"
                 ));
             }
-            if moment.is_truncated {
+            if source.is_truncated {
                 notes.push(format!(
                     "the timestamps of column {name} are imported with a precision of ms: convert them to integers to keep all digits"
                 ));
             }
-            let zone = zone.or(of_header).filter(|_| !moment.is_day);
-            let (learned, doubtful) = (moment.column.reading(), moment.column.doubtful());
+            let zone = zone.or(header_zone).filter(|_| !source.is_day);
+            let (learned, doubtful) = (source.column.reading(), source.column.doubtful());
             let given = given.map(|given| given.clone().in_zone(zone));
-            let is_meant = at == own || alone || moment.is_number;
+            let flags_apply = at == own || has_no_row_time || source.is_number;
             if let Some(given) = &given
-                && (is_meant || given.is_for_all_columns || learned.is_err() || doubtful.is_some())
+                && (flags_apply
+                    || given.is_for_all_columns
+                    || learned.is_err()
+                    || doubtful.is_some())
             {
-                (moment.reading, moment.is_given) = (given.clone(), true);
+                (source.reading, source.is_given) = (given.clone(), true);
                 continue;
             }
             let learned = learned.map_err(|e| anyhow::anyhow!("column {name}: {e}"))?;
-            (moment.reading, moment.or) = (learned.in_zone(zone), given);
-            let notable = moment.reading.notable().or(doubtful);
+            (source.reading, source.or) = (learned.in_zone(zone), given);
+            let notable = source.reading.notable().or(doubtful);
             notes.extend(notable.map(|how| format!("the times of column {name} are {how}")));
         }
         notes.dedup();
         if self.blanks == Blanks::Everywhere {
-            notes.push("the blank behind each separator belongs to no text".into());
+            notes.push("the space after each separator belongs to no field".into());
         }
         if let Some(text) = &self.other {
             notes.push(format!("the values are text, and not numbers: '{text}'"));
@@ -388,14 +396,15 @@ impl Mapping {
         Ok(notes)
     }
 
-    /// The key of a record as a number.
+    /// Returns a hash of the record's key.
     pub(super) fn key_number(&self, record: &Record) -> u64 {
         let mut hash = DefaultHasher::new();
         self.key_fields().iter().for_each(|at| record.get(*at).trim_ascii().hash(&mut hash));
         hash.finish()
     }
 
-    /// Counts the times that clocks showed twice, once all is [settled](Self::settle).
+    /// Records the time of a row, so that local times repeated by a DST change can be resolved. Call it after the
+    /// formats are [resolved](Self::settle).
     pub(super) fn count_twice(&mut self, record: &Record) {
         let Some(own) = self.moments.get(self.own) else { return };
         match own.read(record, &self.numbers) {
@@ -405,15 +414,15 @@ impl Mapping {
         }
     }
 
-    /// The text of the row's own time. `None`: the table takes no time from the file.
+    /// Returns the text of the row's timestamp, or `None` if the table takes no timestamp from the file.
     pub(super) fn time<'a>(&self, record: &'a Record) -> Option<Cow<'a, str>> {
         self.moments.get(self.own)?.text(record).ok()
     }
 
-    /// The time of a moment, in milliseconds since 1970. `None`: the record has none.
+    /// Returns the value of time source `at` in milliseconds since 1970, or `None` if it is null.
     fn ms(&self, at: usize, record: &Record) -> Result<Option<i64>, InvalidRow> {
-        let moment = &self.moments[at];
-        match moment.read(record, &self.numbers)? {
+        let source = &self.moments[at];
+        match source.read(record, &self.numbers)? {
             None => Ok(None),
             Some(Wall::Once(ms)) => Ok(Some(ms)),
             Some(wall) => {
@@ -423,13 +432,14 @@ impl Mapping {
                     }
                     _ => None,
                 };
-                let odd = || moment.reading.odd(&moment.text(record).unwrap_or_default(), wall);
-                Ok(Some(chosen.ok_or_else(odd)?))
+                let ambiguous =
+                    || source.reading.odd(&source.text(record).unwrap_or_default(), wall);
+                Ok(Some(chosen.ok_or_else(ambiguous)?))
             }
         }
     }
 
-    /// The time of a row, which must have one and cannot be before 1970.
+    /// Returns the timestamp of a row, which must be present and not before 1970.
     fn row_time(&self, at: usize, record: &Record) -> Result<u64, InvalidRow> {
         let ms = self.ms(at, record)?.ok_or(TimeError::Empty)?;
         u64::try_from(ms).map_err(|_| {
@@ -438,10 +448,10 @@ impl Mapping {
         })
     }
 
-    /// Returns the row of a record, and whether it is expired already.
+    /// Converts a record to a row of the table.
     ///
     /// # Errors
-    /// The mistake in the record.
+    /// Fails if the record is not a valid row.
     pub(super) fn row(
         &self,
         table: &TableHandle,
@@ -450,7 +460,7 @@ impl Mapping {
     ) -> Result<Placed, InvalidRow> {
         let schema = table.schema();
         let short = record.is_short() || record.len() < self.width;
-        let placed = match self.content(record)? {
+        let mapped = match self.content(record)? {
             Content::Plain { key, value, time } => Placed {
                 row: table.plain(key, value, time),
                 time,
@@ -467,13 +477,13 @@ impl Mapping {
                 schema.check_time_units(&values).map_err(|e| InvalidRow::TimeUnit(e.into()))?;
                 let time = time.unwrap_or(0);
                 let first = schema.indexes.get(table.first_index() as usize);
-                let of_first = first.and_then(|index| schema.time(index, &values));
+                let first_index_time = first.and_then(|index| schema.time(index, &values));
                 let expired = schema.expired(&values, time, now);
                 let row = table.row(&values, time)?;
-                Placed { row, time: of_first.unwrap_or(time), expired, short }
+                Placed { row, time: first_index_time.unwrap_or(time), expired, short }
             }
         };
-        check(schema, &placed.row).map(|()| placed)
+        check(schema, &mapped.row).map(|()| mapped)
     }
 
     fn content(&self, record: &Record) -> Result<Content, InvalidRow> {
@@ -513,7 +523,7 @@ impl Mapping {
         Ok(texts?.join("|").into())
     }
 
-    /// The value of a row without columns.
+    /// Returns the value of a row of a table without a schema.
     fn value(&self, field: Field<'_>, at: usize) -> Result<Bytes, InvalidRow> {
         if self.binary || field.kind == Kind::Bytes {
             return Ok(Bytes::copy_from_slice(field.bytes));
@@ -526,7 +536,7 @@ impl Mapping {
         Ok(Bytes::copy_from_slice(text.as_bytes()))
     }
 
-    /// The text without the blank that follows each separator.
+    /// Strips the leading space from `text` if the file pads its separators.
     fn bare<'a>(&self, field: Field<'_>, at: usize, text: &'a str) -> &'a str {
         let is_spaced = self.blanks == Blanks::Everywhere && field.kind == Kind::Plain && at > 0;
         if is_spaced { text.trim_start() } else { text }
@@ -574,10 +584,10 @@ impl Mapping {
     }
 }
 
-/// The text of a field, for which `at` is its place.
+/// Returns the text of a field, formatting typed times. `at` is the field's position, for errors.
 fn text(field: Field<'_>, at: usize) -> Result<Cow<'_, str>, InvalidRow> {
     let time = || DateTime::from_timestamp_millis(field.number()?);
-    let shown = match field.kind {
+    let formatted = match field.kind {
         Kind::Moment => time().map(|time| time.format("%Y-%m-%dT%H:%M:%S%.fZ").to_string()),
         Kind::Wall => time().map(|time| time.format("%Y-%m-%dT%H:%M:%S%.f").to_string()),
         Kind::Day => {
@@ -587,15 +597,15 @@ fn text(field: Field<'_>, at: usize) -> Result<Cow<'_, str>, InvalidRow> {
         }
         Kind::Plain | Kind::Exact | Kind::Bytes | Kind::Null | Kind::Number => None,
     };
-    if let Some(shown) = shown {
-        return Ok(shown.into());
+    if let Some(formatted) = formatted {
+        return Ok(formatted.into());
     }
     std::str::from_utf8(field.bytes)
         .map(Cow::Borrowed)
         .map_err(|_| InvalidRow::NotUtf8 { number: at + 1 })
 }
 
-/// Checks the limits of a row, so that an error is reported with its line.
+/// Checks the size limits of a row on the client, so that a violation is reported with its line number.
 fn check(table: &Table, row: &Row) -> Result<(), InvalidRow> {
     if row.value.len() > limits::VALUE {
         return Err(InvalidRow::RowTooLarge { bytes: row.value.len() });

@@ -1,4 +1,5 @@
-//! Finds numbers whose comma or point can be read in two ways. The wrong one is off by a factor of 1,000.
+//! Detects numbers whose comma or point could be either a decimal or a thousands separator. A wrong guess would be off
+//! by a factor of 1,000.
 
 use std::collections::BTreeMap;
 
@@ -7,17 +8,17 @@ use stela_types::schema::Column;
 use super::super::record::{Field, Kind};
 use super::value::{Numbers, Point};
 
-/// What the numbers of a file have shown so far.
+/// The evidence about separators in the numbers seen so far.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Separators {
-    /// For each field, the first number that says something about points.
+    /// For each field, the first number that gave evidence about the meaning of a point.
     first: BTreeMap<usize, (Point, String)>,
-    /// The first doubt, with its cure.
+    /// The first ambiguity found, as a message with the remedy.
     pub(super) doubt: Option<String>,
 }
 
 impl Separators {
-    /// Takes the field into account that has the place `at` and goes into a column.
+    /// Examines the field at position `at`, which is imported into `column`.
     pub(super) fn look(&mut self, numbers: &Numbers, column: &Column, at: usize, field: Field<'_>) {
         if self.doubt.is_some() || field.kind == Kind::Number {
             return;
@@ -26,18 +27,18 @@ impl Separators {
         let name = &column.name;
         if numbers.asks(column, text) {
             self.doubt = Some(format!(
-                "'{text}' in column {name}: --decimal comma or --decimal point says what the comma is"
+                "'{text}' in column {name}: the comma is ambiguous; give --decimal comma or --decimal point"
             ));
         } else if let Some(point) =
             numbers.point(column, text).filter(|_| !numbers.is_null(field, text))
         {
             let (known, first) = self.first.entry(at).or_insert_with(|| (point, text.into()));
-            let cure = match numbers.decimal {
-                None => "--decimal comma or --decimal point says what the point is",
+            let remedy = match numbers.decimal {
+                None => "the point is ambiguous; give --decimal comma or --decimal point",
                 Some(_) => "with --decimal comma, a point must separate thousands in all of them",
             };
             self.doubt = (*known != point)
-                .then(|| format!("'{first}' and '{text}' in column {name}: {cure}"));
+                .then(|| format!("'{first}' and '{text}' in column {name}: {remedy}"));
         }
     }
 }
@@ -51,7 +52,7 @@ mod tests {
 
     #[test]
     fn a_point_that_other_numbers_contradict_is_asked_about() {
-        for (kind, decimal, texts, asks) in [
+        for (kind, decimal, texts, is_ambiguous) in [
             (Int, None, ["12.000", "850"], true),
             (Int, None, ["12.000", "850.000"], false),
             (Int, Some(Point), ["12.000", "850"], false),
@@ -71,7 +72,7 @@ mod tests {
                     Field { bytes: text.as_bytes(), kind: Kind::Plain },
                 );
             }
-            assert_eq!(seen.doubt.is_some(), asks, "{texts:?} with {decimal:?}");
+            assert_eq!(seen.doubt.is_some(), is_ambiguous, "{texts:?} with {decimal:?}");
         }
     }
 }

@@ -27,7 +27,7 @@ fn metrics() -> Table {
     table(&[("metric", Varchar), ("ts", Timestamp), ("value", Double)], &["metric"], Some("ts"))
 }
 
-/// The columns that the first line of `csv` names, and its other records.
+/// Returns the columns named by the first line of `csv`, and the remaining records.
 fn table_of(csv: &str, no_header: bool) -> (Columns, Vec<Record>) {
     let (mut csv, mut record, mut rows) = (text(csv), Record::default(), Vec::new());
     while let Some((_, found)) = csv.next(&mut record).unwrap() {
@@ -39,7 +39,7 @@ fn table_of(csv: &str, no_header: bool) -> (Columns, Vec<Record>) {
     (Columns::new(names.clone(), if no_header { width } else { names.len() }), rows)
 }
 
-/// The contents of the records, or the error of the mapping.
+/// Returns the content of each record, or the error from building the mapping.
 fn read(
     table: &Table,
     csv: &str,
@@ -69,8 +69,8 @@ fn a_table_without_a_schema_takes_three_columns_by_name_number_or_default() {
     ] {
         assert_eq!(read(&plain, csv, wanted, no_header).unwrap(), [Ok(want.clone())], "{csv}");
     }
-    let told = read(&plain, "key,ts,value\n", by(None, None, None), false).unwrap_err();
-    assert!(told.contains("--time") && told.contains("key, ts, value"), "{told}");
+    let message = read(&plain, "key,ts,value\n", by(None, None, None), false).unwrap_err();
+    assert!(message.contains("--time") && message.contains("key, ts, value"), "{message}");
 }
 
 #[test]
@@ -118,24 +118,24 @@ fn the_time_of_the_request_comes_from_a_column_of_the_file() {
             time: Some(9)
         })]
     );
-    let told = read(&cards, "card,amount,when\n", Wanted::default(), false).unwrap_err();
-    assert!(told.contains("--time") && told.contains("when"), "{told}");
+    let message = read(&cards, "card,amount,when\n", Wanted::default(), false).unwrap_err();
+    assert!(message.contains("--time") && message.contains("when"), "{message}");
 }
 
 #[test]
 fn what_cannot_be_mapped_is_told_with_the_cure() {
     use ColumnType::*;
-    let told = |table: &Table, csv: &str, wanted, no_header| {
+    let error_of = |table: &Table, csv: &str, wanted, no_header| {
         read(table, csv, wanted, no_header).unwrap_err()
     };
-    let text = told(&metrics(), "metric,ts\n", Wanted::default(), false);
+    let text = error_of(&metrics(), "metric,ts\n", Wanted::default(), false);
     assert!(text.contains("for value of table t") && text.contains("--columns"), "{text}");
-    let text = told(&metrics(), "m,1,2\n", Wanted::default(), true);
+    let text = error_of(&metrics(), "m,1,2\n", Wanted::default(), true);
     assert!(text.contains("without a header") && text.contains("metric, ts, value"), "{text}");
     let pair = table(&[("a", Varchar), ("b", Varchar), ("c", Int), ("d", Int)], &["a+b"], None);
-    let text = told(&pair, "a,b,c,d,t\n", by(Some("a"), Some("t"), None), false);
+    let text = error_of(&pair, "a,b,c,d,t\n", by(Some("a"), Some("t"), None), false);
     assert!(text.contains("--key a") && text.contains("a,b"), "{text}");
-    let text = told(&pair, "a,b,c,d,t\n", by(None, Some("t"), Some("c")), false);
+    let text = error_of(&pair, "a,b,c,d,t\n", by(None, Some("t"), Some("c")), false);
     assert!(text.contains("--value"), "{text}");
 }
 
@@ -143,9 +143,9 @@ fn what_cannot_be_mapped_is_told_with_the_cure() {
 fn a_bad_row_says_what_is_wrong_with_it() {
     let csv = "metric,ts,value\nm,1\nm,soon,1\nm,1,much\nm,1,1\n";
     let got = read(&metrics(), csv, Wanted::default(), false).unwrap();
-    let wrong: Vec<&str> =
+    let errors: Vec<&str> =
         got.iter().filter_map(|r| r.as_ref().err()).map(String::as_str).collect();
-    let [soon, much] = &wrong[..] else { panic!("{wrong:?}") };
+    let [soon, much] = &errors[..] else { panic!("{errors:?}") };
     assert!(soon.contains("'soon' is not a valid time") && soon.contains("column ts"), "{soon}");
     assert!(much.starts_with("'much' is not a Double (column value)"), "{much}");
     assert!(got[0].is_ok() && got[3].is_ok(), "fields that are missing at the end are null");
@@ -220,9 +220,9 @@ fn date_and_time_may_be_in_several_columns() {
         Ok(Content::Plain { time, .. }) => *time,
         other => panic!("{other:?}"),
     };
-    let moment = 1_709_164_800_000 + 13 * 3_600_000;
-    assert_eq!(time("key,Date,Time,value\nk,29/02/2024,13:00:00,1\n", "Date,Time"), moment);
-    assert_eq!(time("key,y,m,d,h,value\nk,2024,2,29,13,1\n", "y,m,d,h"), moment);
+    let timestamp = 1_709_164_800_000 + 13 * 3_600_000;
+    assert_eq!(time("key,Date,Time,value\nk,29/02/2024,13:00:00,1\n", "Date,Time"), timestamp);
+    assert_eq!(time("key,y,m,d,h,value\nk,2024,2,29,13,1\n", "y,m,d,h"), timestamp);
 }
 
 #[test]

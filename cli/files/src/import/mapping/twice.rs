@@ -1,30 +1,31 @@
-//! Times that clocks show twice, when they go back: the order of a key's rows says which one is meant.
+//! Resolves local times that occur twice when clocks go back. The order of a key's rows determines which instant is
+//! meant.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
 
-/// The most times, and the most keys, that are remembered.
+/// The limit on the number of tracked times, and on the number of tracked keys.
 const MOST: usize = 1 << 20;
 
-/// The order of the rows of one key.
+/// The sort direction of one key's rows.
 #[derive(Clone, Copy, Debug)]
 struct Run {
     last: i64,
-    /// How many rows are later than the one before, without those that are earlier.
+    /// The number of rows that are later than their predecessor, minus the number that are earlier.
     ascents: i64,
 }
 
-/// The rows of a file whose clock showed their time twice. Each is known by a hash of its key, and by its time.
+/// The rows of a file with a repeated local time, counted by key hash and time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Twice {
     rows: HashMap<(u64, i64), u32>,
-    /// How many of them have been read.
+    /// How many of these rows have been resolved so far.
     read: RefCell<HashMap<(u64, i64), u32>>,
     runs: HashMap<u64, Run>,
 }
 
 impl Twice {
-    /// Takes a row into account whose time is known.
+    /// Records a row with an unambiguous time.
     pub(super) fn pass(&mut self, key: u64, ms: i64) {
         if let Some(run) = self.runs.get_mut(&key) {
             run.ascents += (ms - run.last).signum();
@@ -34,7 +35,7 @@ impl Twice {
         }
     }
 
-    /// Takes a row into account whose time the clock showed twice.
+    /// Records a row with a repeated local time.
     pub(super) fn add(&mut self, key: u64, wall: i64) {
         self.pass(key, wall);
         if self.rows.len() < MOST {
@@ -42,7 +43,8 @@ impl Twice {
         }
     }
 
-    /// Which of the two times the next such row has. `None`: the key does not have both of them.
+    /// Chooses which of the two instants the next such row has. Returns `None` unless the key has exactly two rows with
+    /// this local time.
     pub(super) fn choose(&self, key: u64, (one, other): (i64, i64)) -> Option<i64> {
         if self.rows.get(&(key, one)) != Some(&2) {
             return None;
@@ -62,7 +64,7 @@ mod tests {
     #[test]
     fn the_order_of_each_key_decides() {
         let mut twice = Twice::default();
-        // One key after the other, and each with its newest row first.
+        // The keys follow each other, each with its newest row first.
         for key in [7, 8] {
             twice.pass(key, 100);
             [50, 50].into_iter().for_each(|wall| twice.add(key, wall));
@@ -71,7 +73,7 @@ mod tests {
         twice.pass(9, 0);
         [50, 50, 51].into_iter().for_each(|wall| twice.add(9, wall));
         twice.pass(9, 100);
-        // The file begins in that hour.
+        // The file starts within the repeated hour.
         [51, 50, 51, 50].into_iter().for_each(|wall| twice.add(6, wall));
         twice.pass(6, 0);
         for (key, want) in [(6, [60, 50]), (7, [60, 50]), (8, [60, 50]), (9, [50, 60])] {

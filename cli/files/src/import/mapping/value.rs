@@ -9,10 +9,9 @@ use super::super::record::{Field, Kind};
 use super::error::InvalidValue;
 use stela_terminal::print;
 
-/// The milliseconds of a day.
 const DAY: i64 = 86_400_000;
 
-/// What begins the decimals of a number.
+/// The decimal separator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Decimal {
     /// As in 1.234,5
@@ -23,30 +22,31 @@ pub enum Decimal {
     Point,
 }
 
-/// How numbers are written, and what stands for no value.
+/// The number format and the null markers of a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::import) struct Numbers {
-    /// `None`: a point, and commas between thousands only where they cannot be anything else.
+    /// The decimal separator. `None` means a point, with commas accepted as thousands separators only where they are
+    /// unambiguous.
     pub(in crate::import) decimal: Option<Decimal>,
-    /// Texts that mean that there is no value.
+    /// The strings that stand for null.
     pub(in crate::import) nulls: Vec<String>,
 }
 
-/// What a number says about the points in its column.
+/// The evidence that a number gives about the points in its column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Point {
-    /// As in `1.000`: it may begin the decimals, or separate thousands.
+    /// As in `1.000`: the point may be a decimal or a thousands separator.
     Ambiguous,
-    /// It speaks against the way in which such a number would be read.
+    /// The number contradicts the way in which an ambiguous one would be parsed.
     Contradicts,
 }
 
-/// What databases write where there is no value.
+/// The null marker of database dumps.
 const NONE: &str = r"\N";
 
 impl Numbers {
-    /// The text of a value in a table without columns. Blanks around a number are removed; other text stays as it is.
-    /// `convert`: the values are numbers as `decimal` says.
+    /// Returns the value to store in a table without a schema. Spaces around a number are trimmed, and other text is
+    /// unchanged. If `convert` is set, numbers are normalized according to `decimal`.
     pub(super) fn text<'a>(&self, text: &'a str, is_exact: bool, convert: bool) -> Cow<'a, str> {
         let trimmed = text.trim();
         if self.is_mark(trimmed) {
@@ -63,8 +63,8 @@ impl Numbers {
         if bare { trimmed.into() } else { text.into() }
     }
 
-    /// Whether a text of digits and separators is something else than a number as `decimal` says: an address, a version,
-    /// a list.
+    /// Whether `text` consists of digits and separators but is not a number in this format, such as an IP address, a
+    /// version or a list.
     pub(super) fn is_other(&self, text: &str) -> bool {
         let text = text.trim();
         let digits = text.bytes().all(|c| c.is_ascii_digit() || matches!(c, b',' | b'.'));
@@ -72,83 +72,85 @@ impl Numbers {
         digits && !text.is_empty() && (is_address(text) || !plain())
     }
 
-    /// The text of a number as programs write it. `whole`: it has no decimals.
-    fn plain<'a>(&self, text: &'a str, whole: bool) -> Cow<'a, str> {
-        let (point, between) = match self.decimal {
+    /// Removes thousands separators and converts the decimal separator to a point. The `integer` argument is true for
+    /// an integer column.
+    fn plain<'a>(&self, text: &'a str, integer: bool) -> Cow<'a, str> {
+        let (point, thousands) = match self.decimal {
             Some(Decimal::Comma) => (',', '.'),
             Some(Decimal::Point) => ('.', ','),
-            // `1,234` may be a number with decimals, and `1,234.5` and `1,234,567` not.
+            // The comma in `1,234` may be a decimal separator, but not in `1,234.5` or `1,234,567`.
             None if text.contains(',')
-                && (whole || text.contains('.') || text.matches(',').count() > 1) =>
+                && (integer || text.contains('.') || text.matches(',').count() > 1) =>
             {
                 ('.', ',')
             }
             None => return text.into(),
         };
-        let separates =
-            |c: char| c == between || matches!(c, ' ' | '\u{a0}' | '\u{202f}' | '\'' | '\u{2019}');
-        let (whole, decimals) = text.split_once(point).unwrap_or((text, ""));
-        let mut groups = whole.split(separates);
+        let separates = |c: char| {
+            c == thousands || matches!(c, ' ' | '\u{a0}' | '\u{202f}' | '\'' | '\u{2019}')
+        };
+        let (integer, decimals) = text.split_once(point).unwrap_or((text, ""));
+        let mut groups = integer.split(separates);
         let first = groups.next().unwrap_or_default();
         let digits = |group: &str| group.bytes().all(|c| c.is_ascii_digit());
         let is_group = |group: &str| group.len() == 3 && digits(group);
         let first = first.strip_prefix(['-', '+']).unwrap_or(first);
         let may_lead = (1..=3).contains(&first.len()) && !first.starts_with('0');
-        if !digits(first) || whole.contains(separates) && !may_lead || !groups.all(is_group) {
+        if !digits(first) || integer.contains(separates) && !may_lead || !groups.all(is_group) {
             return text.into();
         }
-        let whole = whole.replace(separates, "");
-        if decimals.is_empty() { whole.into() } else { format!("{whole}.{decimals}").into() }
+        let integer = integer.replace(separates, "");
+        if decimals.is_empty() { integer.into() } else { format!("{integer}.{decimals}").into() }
     }
 
-    /// Whether the flags have to say what the comma in a number is.
+    /// Whether the comma in `text` is ambiguous, so that `--decimal` is required.
     pub(super) fn asks(&self, column: &Column, text: &str) -> bool {
         let decimal = matches!(column.kind, ColumnType::Float | ColumnType::Double);
         let digits = |part: &str| !part.is_empty() && part.bytes().all(|c| c.is_ascii_digit());
         let one_comma = || {
-            let (whole, decimals) = text.strip_prefix('-').unwrap_or(text).split_once(',')?;
-            Some(digits(&whole.replace('.', "")) && digits(decimals))
+            let (integer, decimals) = text.strip_prefix('-').unwrap_or(text).split_once(',')?;
+            Some(digits(&integer.replace('.', "")) && digits(decimals))
         };
         decimal && self.decimal.is_none() && one_comma() == Some(true)
     }
 
-    /// What a number says about the points in its column, if the flags leave a doubt there.
+    /// Returns the evidence that a number gives about the points in its column, if the flags leave their meaning open.
     pub(super) fn point(&self, column: &Column, text: &str) -> Option<Point> {
-        let is_whole =
+        let is_integer =
             matches!(column.kind, ColumnType::SmallInt | ColumnType::Int | ColumnType::BigInt);
         let is_real = matches!(column.kind, ColumnType::Float | ColumnType::Double);
         let contradicts = match self.decimal {
-            Some(Decimal::Comma) if is_whole || is_real => text.contains('.'),
-            // A program that writes 1 as `1.000` does so with all numbers.
-            None if is_whole => !text.contains('.'),
+            Some(Decimal::Comma) if is_integer || is_real => text.contains('.'),
+            // An application that writes 1 as `1.000` writes a point in every number.
+            None if is_integer => !text.contains('.'),
             _ => return None,
         };
         text.parse::<f64>().ok().filter(|number| number.is_finite())?;
         let comma = Self { decimal: Some(Decimal::Comma), nulls: Vec::new() };
-        if text.contains('.') && comma.plain(text, is_whole) != text {
+        if text.contains('.') && comma.plain(text, is_integer) != text {
             return Some(Point::Ambiguous);
         }
         contradicts.then_some(Point::Contradicts)
     }
 
-    /// Whether the flags say that this text stands for no value.
+    /// Whether `text` is one of the `--null` markers.
     fn is_mark(&self, text: &str) -> bool {
         self.nulls.iter().any(|null| null == text)
     }
 
-    /// Whether there is no value, in a column of anything but text.
+    /// Whether the field is null, for a column of any type but string.
     pub(super) fn is_null(&self, field: Field<'_>, text: &str) -> bool {
         field.kind == Kind::Null || text.is_empty() || text == NONE || self.is_mark(text)
     }
 }
 
-/// Whether a text is an address such as `192.168.100.200`, whose groups may look like thousands.
+/// Whether `text` is an IPv4 address such as `192.168.100.200`, whose groups could be mistaken for thousands.
 fn is_address(text: &str) -> bool {
     text.split('.').count() == 4 && text.split('.').all(|part| part.parse::<u8>().is_ok())
 }
 
-/// Parses a value. `is_key`: blanks around the text are removed, as in keys without columns, and an empty text is not
-/// null: a file that leaves out a key does not mean that there is none.
+/// Parses a field as a value of `column`. If `is_key` is set, surrounding spaces are trimmed, as for tables without a
+/// schema, and an empty field is not null, because an omitted key does not imply a null key.
 pub(super) fn parse(
     column: &Column,
     field: Field<'_>,
@@ -184,18 +186,18 @@ pub(super) fn parse(
         });
     }
     let parse = |text: &str| Value::parse(text, column);
-    let whole_number =
+    let is_integer =
         matches!(column.kind, ColumnType::SmallInt | ColumnType::Int | ColumnType::BigInt);
     let signed = signed(trimmed);
     let plain = match field.kind {
         Kind::Number => signed,
-        _ => numbers.plain(&signed, whole_number),
+        _ => numbers.plain(&signed, is_integer),
     };
     parse(&plain)
         .or_else(|error| whole(column, &plain).ok_or_else(|| explain(error, trimmed, numbers)))
 }
 
-/// The text with digits and signs as in ASCII, if it has those of East Asian keyboards.
+/// Converts full-width characters, as typed on East Asian keyboards, to ASCII.
 pub(in crate::import) fn narrow(text: &str) -> Cow<'_, str> {
     let wide = |c: char| ('\u{ff01}'..='\u{ff5e}').contains(&c) || c == '\u{3000}';
     if text.is_ascii() || !text.contains(wide) {
@@ -209,7 +211,7 @@ pub(in crate::import) fn narrow(text: &str) -> Cow<'_, str> {
     text.chars().map(narrow).collect::<String>().into()
 }
 
-/// Yes and no as programs and spreadsheets write them.
+/// Parses the common spellings of true and false.
 fn truth(text: &str) -> Option<bool> {
     const YES: [&str; 11] =
         ["true", "t", "yes", "y", "on", "1", "1.0", "wahr", "vrai", "verdadero", "vero"];
@@ -219,8 +221,8 @@ fn truth(text: &str) -> Option<bool> {
     if among(&YES) { Some(true) } else { among(&NO).then_some(false) }
 }
 
-/// The text of a number with its sign in front. Accountants write negative numbers as `(5)`, some programs as `5-`, and
-/// word processors with a longer minus.
+/// Normalizes a negative number to a leading ASCII minus. Accountants write `(5)`, some applications `5-`, and word
+/// processors use a Unicode minus or dash.
 fn signed(text: &str) -> Cow<'_, str> {
     let negative = text
         .strip_prefix(['\u{2212}', '\u{2013}'])
@@ -230,7 +232,7 @@ fn signed(text: &str) -> Cow<'_, str> {
     negative.map_or(text.into(), |number| format!("-{number}").into())
 }
 
-/// A whole number that a program has written as a decimal one: `5.0`.
+/// Parses an integer that was written with zero decimals, such as `5.0`.
 fn whole(column: &Column, text: &str) -> Option<Value> {
     let (whole, zeroes) = text.split_once('.')?;
     zeroes.bytes().all(|c| c == b'0').then(|| Value::parse(whole, column).ok()).flatten()
@@ -248,7 +250,7 @@ fn explain(error: RowError, text: &str, numbers: &Numbers) -> InvalidValue {
     InvalidValue::TypeMismatch { excerpt: print::quoted(text, 40), kind, column }
 }
 
-/// The value of a column with this time.
+/// Converts a time to a value of the column's type.
 pub(super) fn moment(column: &Column, ms: i64, text: &str) -> Result<Value, InvalidValue> {
     match column.kind {
         ColumnType::Date if ms.rem_euclid(DAY) != 0 => Err(InvalidValue::DateWithTime {
@@ -370,8 +372,8 @@ mod tests {
         {
             assert_eq!((read(yes), read(no)), (Ok(Value::Bool(true)), Ok(Value::Bool(false))));
         }
-        let told = read("perhaps").unwrap_err().to_string();
-        assert!(told.contains("true and false") && !told.contains("--null"), "{told}");
+        let message = read("perhaps").unwrap_err().to_string();
+        assert!(message.contains("true and false") && !message.contains("--null"), "{message}");
     }
 
     #[test]
@@ -381,12 +383,14 @@ mod tests {
         assert_eq!(read(ColumnType::Timestamp, DAY), Ok(Value::Timestamp(DAY)));
         assert_eq!(read(ColumnType::BigInt, DAY), Ok(Value::BigInt(DAY)));
         assert_eq!(read(ColumnType::Date, -DAY), Ok(Value::Date(-1)));
-        assert!(read(ColumnType::Date, DAY + 1).unwrap_err().to_string().contains("takes days"));
+        assert!(
+            read(ColumnType::Date, DAY + 1).unwrap_err().to_string().contains("accepts only dates")
+        );
         assert!(
             read(ColumnType::Date, i64::MAX / DAY * DAY)
                 .unwrap_err()
                 .to_string()
-                .contains("too far")
+                .contains("out of range")
         );
     }
 }

@@ -1,7 +1,7 @@
 //! Rejects Parquet files that would expand to more memory than an import may use.
 //!
-//! A few compressed bytes can stand for a page of gigabytes, or for a list of a billion values. The reader of the library
-//! allocates both whole, so their sizes are checked first.
+//! A few compressed bytes can expand to a page of gigabytes, or to a list of a billion values. The `parquet` crate
+//! allocates either in full, so their sizes are checked first.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -20,7 +20,7 @@ const MAX_EXPANDED_BYTES: u64 = 256 << 20;
 const MAX_ROW_VALUES: u64 = 4 << 20;
 const MAX_BATCH_ROWS: u64 = 1024;
 
-/// A file that checks the size in each page header, which the library reads with `get_read`.
+/// A file that checks the size in each page header, which the `parquet` crate reads with `get_read`.
 pub(super) struct PageGuard(pub(super) File);
 
 impl Length for PageGuard {
@@ -58,7 +58,7 @@ impl ChunkReader for PageGuard {
 
 /// Checks the largest row of these leaf columns, and returns how many rows may be decoded at a time.
 pub(super) fn batch_rows(file: &dyn FileReader, leaves: &[usize]) -> Result<usize> {
-    let mut most_values = 1;
+    let mut max_values = 1;
     for group in 0..file.num_row_groups() {
         let group = file.get_row_group(group)?;
         let rows = u64::try_from(group.metadata().num_rows()).unwrap_or(0).max(1);
@@ -82,12 +82,13 @@ pub(super) fn batch_rows(file: &dyn FileReader, leaves: &[usize]) -> Result<usiz
                 return Err(ParquetError::General(text));
             }
         }
-        most_values = most_values.max(values);
+        max_values = max_values.max(values);
     }
-    Ok((MAX_ROW_VALUES / most_values).clamp(1, MAX_BATCH_ROWS) as usize)
+    Ok((MAX_ROW_VALUES / max_values).clamp(1, MAX_BATCH_ROWS) as usize)
 }
 
-/// The most values that a row has in a repeated column, and the bytes of the longest value in the column's dictionary.
+/// Returns the maximum number of values that a row has in a repeated column, and the size of the longest value in the
+/// column's dictionary.
 fn longest_list(pages: Box<dyn PageReader>, column: &ColumnDescriptor) -> Result<(u64, u64)> {
     let corrupt = || {
         ParquetError::General(format!(

@@ -1,4 +1,4 @@
-//! Reads the rows of a Parquet file, whose schema says what its values are. Nested columns are JSON.
+//! Reads the rows of a Parquet file, using the types in its schema. Nested columns are converted to JSON.
 
 mod limits;
 mod nested;
@@ -14,29 +14,29 @@ use parquet::schema::types::{ColumnDescriptor, Type, TypePtr};
 
 use super::record::{Kind, Record};
 
-/// The rows of a file.
+/// Reads records from a Parquet file.
 pub(super) struct Parquet {
     rows: RowIter<'static>,
     columns: Vec<Column>,
-    /// The number of the next row, from 1.
+    /// The 1-based number of the next row.
     number: u64,
 }
 
 /// A column of the file.
 struct Column {
     name: String,
-    /// The times of its numbers, if that is what they are.
+    /// The timestamp type, if this is a timestamp column.
     time: Option<Time>,
-    /// Why it cannot be read.
+    /// The name of the column's type, if that type is unsupported.
     odd: Option<String>,
 }
 
-/// What a time of a file is.
+/// The unit and zone of a Parquet timestamp.
 #[derive(Clone, Copy)]
 struct Time {
-    /// The number of it in a millisecond.
+    /// The number of units in a millisecond.
     in_ms: i64,
-    /// Whether it is in UTC, and not that of some clock on the wall.
+    /// Whether the values are UTC rather than local time.
     utc: bool,
 }
 
@@ -71,7 +71,7 @@ impl Time {
     }
 }
 
-/// Whether the library can convert the values of a column. With others it ends the program.
+/// Whether the `parquet` crate can convert the values of a column. It panics on other types.
 fn is_readable(column: &ColumnDescriptor) -> bool {
     use Converted as C;
     let converted = column.converted_type();
@@ -101,13 +101,13 @@ fn is_readable(column: &ColumnDescriptor) -> bool {
 }
 
 impl Parquet {
-    /// Opens a file. `wanted`: the names of the columns that are read, or all that can be.
+    /// Opens a file. `wanted` names the columns to read; `None` selects all that are supported.
     pub(super) fn open(file: File, wanted: Option<&[String]>) -> io::Result<Self> {
         let file = SerializedFileReader::new(limits::PageGuard(file)).map_err(io::Error::other)?;
         let schema = file.metadata().file_metadata().schema_descr_ptr();
         if schema.num_columns() > limits::MAX_COLUMNS {
             let text = format!(
-                "it has {} columns, and the limit is {}: write a file with the columns of the table",
+                "the file has {} columns, and the limit is {}: write a file with only the table's columns",
                 schema.num_columns(),
                 limits::MAX_COLUMNS
             );
@@ -137,16 +137,16 @@ impl Parquet {
                 column.name
             )));
         }
-        // Without wanted columns, the file is opened for its names.
+        // Without `wanted`, the file is opened only for its column names, so sizes are not checked.
         let is_checked =
             |leaf: &usize| wanted.is_some() && is_read(&columns[schema.get_column_root_idx(*leaf)]);
         let leaves: Vec<usize> = (0..schema.num_columns()).filter(is_checked).collect();
         let batch_rows = limits::batch_rows(&file, &leaves).map_err(io::Error::other)?;
         let fields = root.get_fields().iter().zip(&columns).filter(|(_, column)| is_read(column));
         let fields = fields.map(|(field, _)| field.clone()).collect();
-        let part = Type::group_type_builder(root.name()).with_fields(fields).build();
-        let rows =
-            RowIter::from_file_into(Box::new(file)).project(Some(part.map_err(io::Error::other)?));
+        let projection = Type::group_type_builder(root.name()).with_fields(fields).build();
+        let rows = RowIter::from_file_into(Box::new(file))
+            .project(Some(projection.map_err(io::Error::other)?));
         Ok(Self {
             rows: rows.map_err(io::Error::other)?.with_batch_size(batch_rows),
             columns,
@@ -158,7 +158,7 @@ impl Parquet {
         self.columns.iter().map(|column| column.name.clone()).collect()
     }
 
-    /// Reads the next row and returns its number. Columns that are not read have no value.
+    /// Reads the next row and returns its number. Columns that are not selected are null.
     pub(super) fn next(&mut self, record: &mut Record) -> io::Result<Option<u64>> {
         let Some(row) = self.rows.next().transpose().map_err(io::Error::other)? else {
             return Ok(None);
@@ -194,7 +194,7 @@ fn write(field: &Field, time: Option<Time>, record: &mut Record) -> io::Result<K
             record.add(bytes.data());
             return Ok(Kind::Bytes);
         }
-        // Their own texts have fewer digits.
+        // The `Display` output of `Field` would lose digits.
         (Field::Float(value), _) => return write!(record, "{value}").map(|()| Kind::Number),
         (Field::Double(value), _) => return write!(record, "{value}").map(|()| Kind::Number),
         (
@@ -269,8 +269,11 @@ mod tests {
         assert_eq!(record.texts(), ["\u{e9}", "1709212455678", "", "", "31536000000"]);
         assert_eq!(kinds(&record)[2], Kind::Null);
         assert_eq!(rows.next(&mut record).unwrap(), None);
-        let told = Parquet::open(file, Some(&["took".into()])).err().unwrap().to_string();
-        assert!(told.contains("took cannot be read") && told.contains("INTERVAL"), "{told}");
+        let message = Parquet::open(file, Some(&["took".into()])).err().unwrap().to_string();
+        assert!(
+            message.contains("took cannot be read") && message.contains("INTERVAL"),
+            "{message}"
+        );
         let mut text = tempfile::tempfile().unwrap();
         text.write_all(b"no such file").unwrap();
         assert!(Parquet::open(text, None).is_err());

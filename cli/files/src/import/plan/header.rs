@@ -1,7 +1,7 @@
-//! Finds the header of a text, or its first row if it has none.
+//! Finds the header of a CSV file, or its first row if it has none.
 //!
-//! Above the header there may be titles, which have other fields than the rows or name no column of the table, and
-//! comments, of which one may be the header.
+//! The header may be preceded by comments and by title lines, which differ from the rows in their field count or name
+//! no column of the table. One of the comments may itself be the header.
 
 use anyhow::{Result, ensure};
 use stela_types::schema::Table;
@@ -12,25 +12,26 @@ use super::super::record::Record;
 use super::super::time::{Column, Reading};
 use super::Flags;
 
-/// The most records above the rows among which the header is looked for.
+/// The number of leading records that are searched for the header.
 const TITLES: usize = 20;
 
-/// A record and its line.
+/// A line number and the record on that line.
 pub(super) type Line = (u64, Record);
 
-/// What a text has above its rows.
+/// The result of header detection.
 pub(super) struct Header {
-    /// The line of the header or, without one, of the first row.
+    /// The line number of the header, or of the first row if there is no header.
     pub(super) line: u64,
     /// Whether that line is a row.
     pub(super) is_row: bool,
     pub(super) columns: Columns,
     pub(super) mapping: Mapping,
-    /// What was recognized and is worth saying.
+    /// A note for the user about what was detected.
     pub(super) note: Option<String>,
 }
 
-/// Looks for the header among the first records, of which most have `width` fields, and then in the comments above them.
+/// Searches for the header among the first records, most of which have `width` fields, and then in the comments above
+/// them.
 pub(super) fn find(
     rows: &[Line],
     width: Option<usize>,
@@ -38,19 +39,19 @@ pub(super) fn find(
     table: &Table,
     flags: &Flags,
 ) -> Result<Header> {
-    // The errors of the first record that names a column of the table, and of the last other one.
-    let (mut named, mut wrong) = (None, None);
+    // The error of the first record that names a table column, and the last error of any other record.
+    let (mut named_error, mut last_error) = (None, None);
     for row in rows.iter().take(TITLES).filter(|(_, row)| Some(row.len()) == width) {
         match header(row, table, flags) {
             Ok(found) if found.is_row => return Ok(with_short_rows(found, rows, flags)),
             Ok(found) => return Ok(found),
-            // Nothing below the first row is a header.
+            // The header cannot come after the first row.
             Err(_) if has_time(&row.1) => break,
             Err(error) if row.1.texts().iter().any(|name| table.column(name).is_some()) => {
-                named = named.or(Some(error))
+                named_error = named_error.or(Some(error))
             }
-            // The lowest one is the header, if any is.
-            Err(error) => wrong = Some(error),
+            // The last candidate is the most likely to be the header.
+            Err(error) => last_error = Some(error),
         }
     }
     for comment in comments.iter().rev().filter(|(_, row)| Some(row.len()) == width) {
@@ -67,11 +68,12 @@ pub(super) fn find(
                 "the file seems to have no header: name its columns with --columns, or by their numbers",
             );
         }
-        named.or(wrong).unwrap_or(error)
+        named_error.or(last_error).unwrap_or(error)
     })
 }
 
-/// Begins earlier if the first rows lack their last fields. Unlike titles, they have a time, and the key of another row.
+/// Moves the first row up if the rows before it merely lack trailing fields. Unlike titles, such rows have a time and
+/// share their key with a later row.
 fn with_short_rows(mut found: Header, rows: &[Line], flags: &Flags) -> Header {
     let (above, below) = rows.split_at(rows.partition_point(|(line, _)| *line < found.line));
     let key = |record| found.mapping.key_number(record);
@@ -92,7 +94,7 @@ fn no_header(line: u64, flags: &Flags) -> Option<String> {
     (!flags.no_header).then(|| format!("line {line} is a row: there is no header"))
 }
 
-/// Takes a record as the header or as the first row.
+/// Interprets a record as the header or as the first row.
 fn header((line, top): &Line, table: &Table, flags: &Flags) -> Result<Header> {
     let (line, given) = (*line, &flags.columns);
     ensure!(
@@ -106,7 +108,7 @@ fn header((line, top): &Line, table: &Table, flags: &Flags) -> Result<Header> {
         let mapping = Mapping::new(table, &columns, &flags.wanted)?;
         Ok((columns, mapping))
     };
-    // Without the names of a header, all columns are given by name or by number.
+    // Try without header names first, which works if `--columns` or column numbers identify all columns.
     let unnamed = found(given.clone());
     let is_row = |mapping: &Mapping| flags.no_header || is_row(mapping, top, flags);
     match unnamed {
@@ -126,12 +128,12 @@ fn header((line, top): &Line, table: &Table, flags: &Flags) -> Result<Header> {
     }
 }
 
-/// Whether a record seems to be a row: it has a time.
+/// Whether a record contains a time, which suggests that it is a row.
 fn has_time(record: &Record) -> bool {
     record.texts().iter().any(|text| text.len() > 4 && Reading::default().parse(text).is_ok())
 }
 
-/// Whether a record is a row and not a header: it has a time where rows have it, or a number that is no name.
+/// Whether a record is a row rather than a header: its time field parses, or one of its mapped fields is a number.
 fn is_row(mapping: &Mapping, top: &Record, flags: &Flags) -> bool {
     let is_number = |at: usize| {
         let text = String::from_utf8_lossy(top.get(at));
@@ -142,6 +144,6 @@ fn is_row(mapping: &Mapping, top: &Record, flags: &Flags) -> bool {
     column.add(&text);
     let learned = column.reading().unwrap_or_default();
     let reading = flags.times.as_ref().unwrap_or(&learned);
-    // A date in either order is a date, too.
+    // A date with an ambiguous day and month order also counts as a time.
     reading.parse(&text).is_ok() || column.reading().is_err() || (0..top.len()).any(is_number)
 }

@@ -1,5 +1,5 @@
-//! Finds out how an input is to be read, before anything is stored: its format, its columns, and how its times are
-//! written. A file is read as a whole for that, a stream only as far as it has come.
+//! Determines how to read an input before anything is stored: its format, its columns and its time formats. A file is
+//! scanned completely for this, a stream only as far as it has arrived.
 
 mod header;
 mod objects;
@@ -29,41 +29,41 @@ use super::sections::{Sections, Shape};
 use super::source::Source;
 use super::time::Reading;
 
-/// The records from which the shape of a text is learned.
+/// The number of records from which the delimiter and header are detected.
 const SAMPLE: usize = 1000;
-/// The separators that are recognized. Where several fit equally well, the first is taken: a comma may also begin the
-/// decimals of a number.
+/// The delimiters that are detected. The first wins a tie; the comma is last because it may also be a decimal
+/// separator.
 const DELIMITERS: [u8; 4] = *b"\t;|,";
 
-/// What the flags say of the files.
+/// The flags that control how files are parsed.
 #[derive(Clone, Debug)]
 pub(super) struct Flags {
     pub(super) wanted: Wanted,
-    /// The name of the file is the key of its rows.
+    /// Whether the file name is the key of its rows.
     pub(super) key_from_name: bool,
-    /// Names for the columns.
+    /// Column names that replace those in the header.
     pub(super) columns: Vec<String>,
     pub(super) no_header: bool,
-    /// The lines above the header.
+    /// The number of lines to skip before the header.
     pub(super) skip: Option<u64>,
     pub(super) delimiter: Option<Delimiter>,
     pub(super) text: Text,
     pub(super) times: Option<Reading>,
-    /// The zone of times that do not name one.
+    /// The time zone for times without one.
     pub(super) zone: Option<super::time::Tz>,
-    /// Each record must be a row.
+    /// Whether every record must be a valid row.
     pub(super) strict: bool,
 }
 
-/// How an input is read.
+/// Describes how to read one input.
 pub(super) struct Plan {
     /// The name of the input, for messages.
     pub(super) name: String,
     pub(super) columns: Columns,
     pub(super) mapping: Mapping,
-    /// What was recognized and is worth saying.
+    /// Notes for the user about what was detected.
     pub(super) notes: Vec<String>,
-    /// The line from which there are no more rows, but totals and remarks, and the number of totals.
+    /// The totals and remarks at the end of the file, if any.
     pub(super) totals: Option<Totals>,
     input: Input,
     text: Text,
@@ -72,14 +72,15 @@ pub(super) struct Plan {
 
 #[derive(Clone, Debug)]
 enum Format {
-    /// The last byte of a line, the separator, the lines above the header or the first row, and whether there is one.
+    /// `end` is the line terminator, `skip` the number of lines before the header or first row, and `header` whether
+    /// there is a header.
     Csv {
         end: u8,
         delimiter: Delimiter,
         skip: u64,
         header: bool,
     },
-    /// Lines of JSON.
+    /// JSON Lines.
     Json {
         end: u8,
     },
@@ -95,7 +96,7 @@ pub(super) struct Totals {
     pub(super) records: u64,
 }
 
-/// What a format has, before its times are known.
+/// The result of format detection, before the time formats are known.
 struct Formatted {
     format: Format,
     columns: Columns,
@@ -104,10 +105,10 @@ struct Formatted {
 }
 
 impl Plan {
-    /// Looks at an input. Without a path it is standard input.
+    /// Inspects the file at `path`, or standard input if it is `None`.
     ///
     /// # Errors
-    /// It cannot be imported. The text has the cause and the cure.
+    /// Fails if the input cannot be imported. The message states the cause and the remedy.
     pub(super) fn new(path: Option<&Path>, table: &Table, flags: &Flags) -> Result<Self> {
         let name = path.map_or_else(|| "standard input".into(), |path| path.display().to_string());
         let mut flags = flags.clone();
@@ -134,18 +135,18 @@ impl Plan {
         Ok(plan)
     }
 
-    /// The columns that are not used.
+    /// Returns the names of the file columns that are not imported.
     pub(super) fn unused(&self) -> Vec<String> {
         let unused = |at: &usize| self.mapping.role(*at).is_none();
         (0..self.columns.width()).filter(unused).map(|at| self.columns.name(at)).collect()
     }
 
-    /// The columns that are used.
+    /// Returns the positions of the file columns that are imported.
     fn used(&self) -> Vec<usize> {
         (0..self.columns.width()).filter(|at| self.mapping.role(*at).is_some()).collect()
     }
 
-    /// The records, from the first row on, to look at them. Of a stream, these are the first ones.
+    /// Opens the records for a scan that does not consume the input. For a stream, only the buffered head is scanned.
     fn look(&self) -> Result<Source> {
         match self.format {
             Format::Parquet => self.parquet(),
@@ -155,7 +156,7 @@ impl Plan {
         }
     }
 
-    /// The records, from the first row on.
+    /// Opens all records, starting at the first row.
     pub(super) fn rows(&mut self) -> Result<Source> {
         match self.format {
             Format::Parquet => self.parquet(),
@@ -166,7 +167,7 @@ impl Plan {
         }
     }
 
-    /// What is imported.
+    /// Returns the reader of the rows to import.
     pub(super) fn into_rows(mut self) -> Result<Rows> {
         let encoding = match self.text {
             Text::Other(encoding) => Some(encoding),
@@ -216,7 +217,7 @@ fn of_text(name: &str, input: &Input, table: &Table, flags: &Flags) -> Result<Fo
     let head = input.head(flags.text)?;
     ensure!(
         flags.text == Text::Binary || is_text(&head),
-        "{name} is not text: give CSV, lines of JSON, or Parquet"
+        "{name} is not text: give CSV, JSON Lines or Parquet"
     );
     let end = if head.contains(&b'\n') || !head.contains(&b'\r') { b'\n' } else { b'\r' };
     if objects::are_there(&head, end) {
@@ -248,7 +249,7 @@ fn of_text(name: &str, input: &Input, table: &Table, flags: &Flags) -> Result<Fo
     let mut notes = Vec::new();
     if line != first {
         notes.push(format!(
-            "what is above line {line} is skipped: it is neither a header nor a row"
+            "the text above line {line} is skipped: it is neither a header nor a row"
         ));
     }
     if flags.delimiter.is_none() && delimiter != Delimiter::byte(b',') {
@@ -259,7 +260,7 @@ fn of_text(name: &str, input: &Input, table: &Table, flags: &Flags) -> Result<Fo
     Ok(Formatted { format, columns, mapping, notes })
 }
 
-/// The lines above the header: those that the flags skip, or the comments.
+/// Returns the number of lines before the header: the value of `--skip`, or else the leading comments.
 fn comments(mut lines: Lines, flags: &Flags) -> Result<u64> {
     if let Some(skip) = flags.skip {
         return Ok(skip);
@@ -267,17 +268,17 @@ fn comments(mut lines: Lines, flags: &Flags) -> Result<u64> {
     while lines.get(0)?.is_some_and(|line| line.starts_with(b"#")) {
         lines.take(1)?;
     }
-    // A header alone is no comment.
+    // If there is nothing but comment lines, they are not skipped, because one may be the header.
     Ok(if lines.get(0)?.is_none() { 0 } else { lines.number() - 1 })
 }
 
-/// Whether these are the first bytes of a text: it has few control characters.
+/// Whether `head` looks like text, meaning that it has few control characters.
 fn is_text(head: &[u8]) -> bool {
     let control = head.iter().filter(|c| matches!(c, 0..=8 | 14..=31)).count();
     control <= 8 || control * 20 <= head.len()
 }
 
-/// The fields of a comment, without the sign that begins it.
+/// Returns the fields of a comment line without the leading `#`.
 fn uncommented(comment: &Record) -> Record {
     let mut fields = comment.texts();
     if let Some(first) = fields.first_mut() {
@@ -286,7 +287,7 @@ fn uncommented(comment: &Record) -> Record {
     fields.iter().skip(usize::from(fields[0].is_empty())).collect()
 }
 
-/// The first records of a text, each with its line.
+/// Returns the first records with their line numbers.
 fn sample(mut lines: Lines, delimiter: Delimiter, skip: u64) -> Result<Vec<(u64, Record)>> {
     lines.take(skip)?;
     let (mut csv, mut rows, mut record) = (Csv::new(lines, delimiter), vec![], Record::default());
@@ -298,7 +299,7 @@ fn sample(mut lines: Lines, delimiter: Delimiter, skip: u64) -> Result<Vec<(u64,
     Ok(rows)
 }
 
-/// The number of fields that most records have, if it is more than one, and how many have it.
+/// Returns the most common field count above one, and the number of records that have it.
 fn usual(rows: &[(u64, Record)]) -> Option<(usize, usize)> {
     let mut counts = BTreeMap::new();
     for (_, row) in rows.iter().filter(|(_, row)| row.len() > 1) {
@@ -307,7 +308,7 @@ fn usual(rows: &[(u64, Record)]) -> Option<(usize, usize)> {
     counts.into_iter().max_by_key(|(_, count)| *count)
 }
 
-/// The separator with which most records have the same number of fields.
+/// Returns the delimiter with which the most records have the same number of fields.
 fn recognize(sample: impl Fn(Delimiter) -> Result<Vec<(u64, Record)>>) -> Result<Delimiter> {
     let mut best = (0, Delimiter::byte(b','));
     for delimiter in DELIMITERS.map(Delimiter::byte) {

@@ -1,4 +1,4 @@
-//! Finds the rows of a text in JSON: an object on each line, or the objects of a document.
+//! Finds the rows of a JSON input, which is either JSON Lines or a single document.
 
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read};
@@ -16,10 +16,10 @@ use super::super::lines::Lines;
 use super::super::mapping::Mapping;
 use super::{Flags, Format, Formatted};
 
-/// The lines at the beginning that show whether each is an object.
+/// The number of leading lines that are checked for JSON Lines.
 const FIRST: usize = 10;
 
-/// Whether a text begins as JSON with objects or lists does.
+/// Whether the input starts like JSON that contains objects or arrays.
 pub(super) fn are_there(head: &[u8], end: u8) -> bool {
     match head.trim_ascii_start() {
         [b'{', ..] => true,
@@ -28,7 +28,7 @@ pub(super) fn are_there(head: &[u8], end: u8) -> bool {
     }
 }
 
-/// Whether most of the first lines are objects. One may be cut off, or be something else.
+/// Whether the first line, or most of the first lines, are JSON objects. This tolerates a truncated or foreign line.
 fn on_lines(head: &[u8], end: u8) -> bool {
     let is_object = |line: &&[u8]| {
         serde_json::from_slice::<&RawValue>(line).is_ok_and(|value| value.get().starts_with('{'))
@@ -42,7 +42,7 @@ fn filled(head: &[u8], end: u8) -> impl Iterator<Item = &[u8]> {
     head.split(move |byte| *byte == end).filter(|line| !line.trim_ascii().is_empty())
 }
 
-/// The first line that is not JSON, in a text of which some are.
+/// If some lines are JSON objects, returns the number of the first line that is not.
 pub(super) fn among(head: &[u8]) -> Option<u64> {
     let mut lines = (1..).zip(head.split(|byte| *byte == b'\n'));
     let is_row = |line: &[u8]| line.trim_ascii_start().starts_with(b"{\"");
@@ -50,7 +50,7 @@ pub(super) fn among(head: &[u8]) -> Option<u64> {
     lines.any(|(_, line)| is_row(line)).then_some(other?.0)
 }
 
-/// Finds the rows and their columns.
+/// Finds where the rows are, and their columns.
 pub(super) fn find(
     name: &str,
     input: &Input,
@@ -68,30 +68,30 @@ pub(super) fn find(
     let mut first = Vec::new();
     Infinite::new(head).read_to_end(&mut first)?;
     let head = &first[..];
-    let whole = || -> Result<Box<dyn Read + Send>> {
+    let full_reader = || -> Result<Box<dyn Read + Send>> {
         Ok(match input.is_file() {
             true => Box::new(Infinite::new(input.again(flags.text)?)),
             false => Box::new(Cursor::new(head.to_vec())),
         })
     };
-    let mut wrong = None;
+    let mut mapping_error = None;
     if on_lines(head, end) {
-        let of = |text| Names::of_lines(Lines::new(text, end));
-        let first = mapped(of(Box::new(Cursor::new(head.to_vec())))?, Format::Json { end });
-        // A field may appear later than in the first lines.
+        let names_of = |text| Names::of_lines(Lines::new(text, end));
+        let first = mapped(names_of(Box::new(Cursor::new(head.to_vec())))?, Format::Json { end });
+        // A field may first appear after the sampled lines.
         let found = if first.is_err() && input.is_file() {
-            mapped(of(whole()?)?, Format::Json { end })
+            mapped(names_of(full_reader()?)?, Format::Json { end })
         } else {
             first
         };
         match found {
-            // One line may be a whole document.
-            Err(error) if filled(head, end).nth(1).is_none() => wrong = Some(error),
+            // A single line may be an entire document.
+            Err(error) if filled(head, end).nth(1).is_none() => mapping_error = Some(error),
             found => return found,
         }
     } else if document::is_sequence(head) {
         let mut names = Names::default();
-        document::rows(whole()?, &Place::Top, &mut |_, row| {
+        document::rows(full_reader()?, &Place::Top, &mut |_, row| {
             names.add(row.get().as_bytes());
             true
         })
@@ -99,7 +99,7 @@ pub(super) fn find(
         return mapped(names, Format::Document(Place::Top));
     }
     let (mut contents, mut names) = (Contents::default(), BTreeMap::<String, Names>::new());
-    let looked = document::look(whole()?, &mut contents, &mut |path, row| {
+    let scanned = document::look(full_reader()?, &mut contents, &mut |path, row| {
         if !names.contains_key(path) {
             names.insert(path.to_owned(), Names::default());
         }
@@ -107,7 +107,7 @@ pub(super) fn find(
             names.add(row.get().as_bytes());
         }
     });
-    if let (Err(error), true) = (looked, input.is_file()) {
+    if let (Err(error), true) = (scanned, input.is_file()) {
         bail!("{name} is not valid JSON: {error}");
     }
     let lists: Vec<String> = names.keys().cloned().collect();
@@ -115,13 +115,13 @@ pub(super) fn find(
     for (path, names) in names {
         match mapped(names, Format::Document(Place::List(path))) {
             Ok(found) => fits.push(found),
-            Err(error) => wrong = Some(error),
+            Err(error) => mapping_error = Some(error),
         }
     }
     match (fits.pop(), fits.is_empty(), &lists[..]) {
         (Some(found), true, _) => Ok(found),
-        (None, _, [_]) => Err(wrong.unwrap_or_else(|| anyhow!("{name} has no rows"))),
-        (None, _, []) => match wrong {
+        (None, _, [_]) => Err(mapping_error.unwrap_or_else(|| anyhow!("{name} has no rows"))),
+        (None, _, []) => match mapping_error {
             Some(error) if contents.other.is_none() => Err(error),
             _ => bail!(
                 "{name} has no list of objects: write a row as an object on each line, as in: {}",

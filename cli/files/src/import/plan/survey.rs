@@ -1,5 +1,5 @@
-//! Reads all records of an input before anything is stored, to learn how times are written, whether the text is UTF-8,
-//! and where the rows end.
+//! Scans all records of an input before anything is stored, to infer the time formats, check the encoding, and find
+//! where the rows end.
 
 use anyhow::{Result, anyhow, bail};
 use chardetng::EncodingDetector;
@@ -10,9 +10,9 @@ use super::super::time::{self, Reading};
 use super::{Flags, Plan, Totals};
 use stela_terminal::print;
 
-/// The most records below the rows that count as totals and remarks.
+/// The maximum number of trailing records that are treated as totals and remarks.
 const MOST: u64 = 10;
-/// The beginnings of a text that show a total, in small letters.
+/// The lowercase words that label a row of totals.
 const SUMS: [&str; 14] = [
     "total",
     "sum",
@@ -29,26 +29,27 @@ const SUMS: [&str; 14] = [
     "somme",
     "count",
 ];
-/// The bytes that are enough to recognize an encoding.
+/// The amount of non-ASCII text that is collected to guess the encoding.
 const ENOUGH: usize = 64 << 10;
 
-/// What stands below the rows of a file.
+/// The kind of a record that follows the rows of a file.
 #[derive(PartialEq, Eq)]
 enum Below {
     Total,
-    /// A sentence.
+    /// A line of prose.
     Remark,
 }
 
-/// What a text shows of its encoding.
+/// The evidence about the encoding of an input.
 #[derive(Default)]
 struct Bytes {
-    /// Records with other characters than those of ASCII, in UTF-8.
+    /// The number of records that are valid UTF-8 but not ASCII.
     wide: u64,
-    /// Records that are not UTF-8, and the first of them.
+    /// The number of records that are not valid UTF-8.
     wrong: u64,
+    /// The line number and contents of the first invalid field.
     first: Option<(u64, Vec<u8>)>,
-    /// What is not ASCII.
+    /// A sample of the non-ASCII records.
     seen: Vec<u8>,
 }
 
@@ -58,8 +59,8 @@ impl Bytes {
             return;
         }
         let is_text = |field: &Field<'_>| matches!(field.kind, Kind::Plain | Kind::Exact);
-        let is_wrong = |field: &Field<'_>| std::str::from_utf8(field.bytes).is_err();
-        match record.fields().filter(is_text).find(is_wrong) {
+        let is_invalid = |field: &Field<'_>| std::str::from_utf8(field.bytes).is_err();
+        match record.fields().filter(is_text).find(is_invalid) {
             None => self.wide += 1,
             Some(field) => {
                 self.wrong += 1;
@@ -76,7 +77,7 @@ impl Bytes {
         let Some((line, bytes)) = self.first.as_ref().filter(|_| text == Text::Unicode) else {
             return Ok(());
         };
-        // Some bytes of another encoding are valid by chance. In a text of UTF-8 that is damaged, most are.
+        // Other encodings yield some valid UTF-8 by chance, whereas slightly corrupt UTF-8 is mostly valid.
         if self.wide >= 10 * self.wrong {
             return Ok(());
         }
@@ -84,7 +85,7 @@ impl Bytes {
         detector.feed(&self.seen, true);
         let encoding = detector.guess(None, false);
         bail!(
-            "{name}: line {line} is not UTF-8: with --encoding {} it has '{}'; give that, or another encoding, or binary; with utf-8 such rows are left out",
+            "{name}: line {line} is not UTF-8: with --encoding {} it reads '{}'; give that flag, another encoding, or binary; with utf-8 such rows are skipped",
             encoding.name().to_lowercase(),
             print::quoted(&encoding.decode(bytes).0, 80)
         )
@@ -100,7 +101,7 @@ pub(super) fn check_lines(name: &str, text: Text, head: &[u8]) -> Result<()> {
     bytes.check(name, text)
 }
 
-/// Whether a text says that the rest of its row is a total.
+/// Whether `text` labels its row as a total.
 fn is_sum(text: &str) -> bool {
     let text = text.trim().to_lowercase();
     let word = |sum: &&str| {
@@ -110,41 +111,41 @@ fn is_sum(text: &str) -> bool {
 }
 
 impl Plan {
-    /// Reads all records, of a stream only the first ones.
+    /// Scans all records, or only the buffered head of a stream.
     pub(super) fn survey(&mut self, flags: &Flags) -> Result<()> {
         let (mut source, mut record) = (self.look()?, Record::default());
         let (mut rows, mut bytes) = (0, Bytes::default());
-        // The first of the records at the end that are no rows, their number, and that of totals among them.
-        let mut rest: Option<(u64, u64, u64, String)> = None;
+        // The current run of non-rows: its first line, its length, the number of totals in it, and an excerpt.
+        let mut trailer: Option<(u64, u64, u64, String)> = None;
         while let Some((line, found)) = source.next(&mut record)? {
             rows += 1;
             if found.is_err() {
-                rest = None;
+                trailer = None;
                 continue;
             }
             bytes.look(line, &record);
-            if let Some(what) = self.below(&record, flags.times.as_ref()) {
+            if let Some(kind) = self.below(&record, flags.times.as_ref()) {
                 let text = || print::quoted(record.texts().join(" ").trim(), 80);
-                let (_, count, totals, _) = rest.get_or_insert_with(|| (line, 0, 0, text()));
+                let (_, count, totals, _) = trailer.get_or_insert_with(|| (line, 0, 0, text()));
                 *count += 1;
-                *totals += u64::from(what == Below::Total);
+                *totals += u64::from(kind == Below::Total);
             } else {
-                rest = None;
+                trailer = None;
                 self.mapping.look(&record);
             }
         }
         bytes.check(&self.name, self.text)?;
-        if let Some((line, count, totals, text)) = rest
+        if let Some((line, count, totals, text)) = trailer
             && self.input.is_file()
             && !flags.strict
             && count <= MOST
             && count < rows
         {
             self.totals = Some(Totals { first_line: line, records: totals });
-            self.notes.push(format!("from line {line} on there are totals and no rows: {text}"));
+            self.notes.push(format!("skipping the totals from line {line} on: {text}"));
         }
-        if let Some(doubt) = self.mapping.doubt() {
-            bail!("{}: {doubt}", self.name);
+        if let Some(ambiguity) = self.mapping.doubt() {
+            bail!("{}: {ambiguity}", self.name);
         }
         let notes = self.mapping.settle(flags.times.as_ref(), flags.zone, &self.columns);
         self.notes.extend(notes.map_err(|e| anyhow!("{}: {e}", self.name))?);
@@ -159,16 +160,18 @@ impl Plan {
         Ok(())
     }
 
-    /// What a record is if it has no time of its own, and says that it is a total or has no key. `None`: it is a row.
+    /// Classifies a record as a remark or a total. A total has a total label in its time field, or has no time and
+    /// either a total label or no key. Returns `None` for a row.
     fn below(&self, record: &Record, times: Option<&Reading>) -> Option<Below> {
         let time = self.mapping.time(record)?;
         let texts = record.texts();
-        let there: Vec<&String> = texts.iter().filter(|text| !text.is_empty()).collect();
-        // A remark is a sentence, and nothing beside it.
-        let is_remark = matches!(there[..], [text]
+        let non_empty: Vec<&String> = texts.iter().filter(|text| !text.is_empty()).collect();
+        // A remark is a single field of prose.
+        let is_remark = matches!(non_empty[..], [text]
             if text.contains(' ') && self.columns.width() > 1 && !time::may_be(text, times));
-        let says_so = || there.iter().any(|text| is_sum(text));
-        let is_total = || time.trim().is_empty() && (self.mapping.lacks_key(record) || says_so());
+        let has_total_label = || non_empty.iter().any(|text| is_sum(text));
+        let is_total =
+            || time.trim().is_empty() && (self.mapping.lacks_key(record) || has_total_label());
         match is_remark {
             true => Some(Below::Remark),
             false => (is_sum(&time) || is_total()).then_some(Below::Total),

@@ -28,7 +28,7 @@ fn plan(text: impl AsRef<[u8]>, flags: &Flags) -> Result<Plan, String> {
     fs::write(file.path(), text).unwrap();
     let mut plan = Plan::new(Some(file.path()), &Table::new("t", 1, 1), flags)
         .map_err(|e| format!("{e:#}"))?;
-    // The file is read before it is removed.
+    // Buffer the contents, because the file is removed on return.
     plan.input = Input::Stream {
         head: Vec::new(),
         rest: Some(Box::new(std::io::Cursor::new(fs::read(file.path()).unwrap()))),
@@ -36,7 +36,7 @@ fn plan(text: impl AsRef<[u8]>, flags: &Flags) -> Result<Plan, String> {
     Ok(plan)
 }
 
-/// The lines and the fields of all rows.
+/// Returns the line number and fields of each row.
 fn rows(text: impl AsRef<[u8]>, flags: &Flags) -> Vec<String> {
     let mut plan = plan(text, flags).unwrap();
     let (mut source, mut record, mut rows) = (plan.rows().unwrap(), Record::default(), vec![]);
@@ -62,7 +62,7 @@ fn the_separator_is_recognized() {
     ] {
         assert_eq!(rows(text, &flags()), want, "{text}");
     }
-    // A comma that was asked for is one, whatever the text seems to be.
+    // An explicit comma overrides detection.
     let comma = Flags { delimiter: Some(Delimiter::byte(b',')), ..flags() };
     assert!(plan("key;time;value\na;1;1,5\n", &comma).is_err());
 }
@@ -73,7 +73,7 @@ fn what_is_above_and_below_the_rows_is_skipped_and_said() {
     assert_eq!(rows(text, &flags()), ["4 a|1|x", "5 b|2|y"]);
     let notes = plan(text, &flags()).unwrap().notes.join("\n");
     assert!(notes.contains("above line 3") && notes.contains("from line 6"), "{notes}");
-    // A row without a time among others is a bad row, and so it is if all must be good.
+    // A row without a time is a bad row if other rows follow it, or with `--strict`.
     assert_eq!(rows("key,time,value\na,,x\nb,2,y\n", &flags()).len(), 2);
     assert_eq!(rows(text, &Flags { strict: true, ..flags() }).len(), 3);
     let skip = Flags { skip: Some(1), ..flags() };
@@ -88,8 +88,8 @@ fn a_missing_header_costs_no_row() {
     let columns = ["key", "time", "value"].map(Into::into).to_vec();
     let named = Flags { columns, ..flags() };
     assert_eq!(rows("a,2024-02-29 10:00,x\nb,2024-02-29 11:00,y\n", &named).len(), 2);
-    let told = plan("a,1700000000000,x\n", &flags()).err().unwrap();
-    assert!(told.contains("no header") && told.contains("--columns"), "{told}");
+    let message = plan("a,1700000000000,x\n", &flags()).err().unwrap();
+    assert!(message.contains("no header") && message.contains("--columns"), "{message}");
 }
 
 #[test]
@@ -122,8 +122,11 @@ fn a_comma_that_can_be_read_in_two_ways_is_asked_for() {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), "k;t;v\na;2024-01-01;1.234\nc;2024-01-01;7,5\n").unwrap();
     let flags = Flags { wanted: Wanted { time: Some("t".into()), ..Wanted::default() }, ..flags() };
-    let told = Plan::new(Some(file.path()), &table, &flags).err().unwrap().to_string();
-    assert!(told.contains("'7,5' in column v") && told.contains("--decimal comma"), "{told}");
+    let message = Plan::new(Some(file.path()), &table, &flags).err().unwrap().to_string();
+    assert!(
+        message.contains("'7,5' in column v") && message.contains("--decimal comma"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -133,32 +136,38 @@ fn a_separator_at_the_end_of_each_row_is_no_column() {
 
 #[test]
 fn times_that_can_be_read_in_two_ways_are_asked_for() {
-    let told = plan("key,time,value\na,01/02/2024,x\n", &flags()).err().unwrap();
-    assert!(told.contains("column time") && told.contains("--time-format day-first"), "{told}");
+    let message = plan("key,time,value\na,01/02/2024,x\n", &flags()).err().unwrap();
+    assert!(
+        message.contains("column time") && message.contains("--time-format day-first"),
+        "{message}"
+    );
     let notes = plan("key,time,value\na,1700000000,x\n", &flags()).unwrap().notes;
     assert_eq!(notes, ["the times of column time are seconds since 1970"]);
 }
 
 #[test]
 fn an_unknown_encoding_is_asked_for() {
-    let told = plan(b"key,time,value\nZ\xfcrich,1,x\n", &flags()).err().unwrap();
+    let message = plan(b"key,time,value\nZ\xfcrich,1,x\n", &flags()).err().unwrap();
     assert!(
-        told.contains("line 2") && told.contains("Zürich") && told.contains("--encoding"),
-        "{told}"
+        message.contains("line 2") && message.contains("Zürich") && message.contains("--encoding"),
+        "{message}"
     );
-    // In a text that has UTF-8 elsewhere, only the row is bad.
+    // If the rest of the file is valid UTF-8, only that row is bad.
     let more = "Z\u{fc}rich,1,x\n".repeat(10);
     let text = [b"key,time,value\nZ\xfcrich,1,x\n", more.as_bytes()].concat();
     assert_eq!(rows(text, &flags()).len(), 11);
-    let told =
+    let message =
         plan(b"key,time,value\n\xb1\xb1\xbe\xa9\xca\xd0,1,x\n\xc4\xaa\xba\xd3,2,x\n", &flags());
-    let told = told.err().unwrap();
-    assert!(told.contains("--encoding gbk") && told.contains("\u{5317}\u{4eac}"), "{told}");
+    let message = message.err().unwrap();
+    assert!(
+        message.contains("--encoding gbk") && message.contains("\u{5317}\u{4eac}"),
+        "{message}"
+    );
 }
 
 #[test]
 fn what_is_no_table_is_refused_shortly() {
-    for (text, cure) in [
+    for (text, expected) in [
         (&[0; 200][..], "not text"),
         (&[7; 200], "not text"),
         (b"", "empty"),
@@ -166,8 +175,8 @@ fn what_is_no_table_is_refused_shortly() {
         (b"{\"hourly\":{\"time\":[1],\"t\":[2]}}", "jq -c '.hourly | range"),
         (b"{\"data\":[{\"key\":", "not valid JSON"),
     ] {
-        let told = plan(text, &flags()).err().unwrap();
-        assert!(told.contains(cure) && told.len() < 300, "{told}");
+        let message = plan(text, &flags()).err().unwrap();
+        assert!(message.contains(expected) && message.len() < 300, "{message}");
     }
 }
 
@@ -188,8 +197,8 @@ fn documents_of_json() {
     assert_eq!(rows_of(&format!("{{\"data\":[{one},{two}]}}")), want);
     let wide = |row: &str| row.replace(',', ",\n ");
     assert_eq!(rows_of(&format!("{}\n{}\n", wide(one), wide(two))), want);
-    let told = plan(format!("{{\"a\":[{one}],\"b\":[{one}]}}"), &flags()).err().unwrap();
-    assert!(told.contains(".a, .b") && told.contains("jq -c '.a[]'"), "{told}");
+    let message = plan(format!("{{\"a\":[{one}],\"b\":[{one}]}}"), &flags()).err().unwrap();
+    assert!(message.contains(".a, .b") && message.contains("jq -c '.a[]'"), "{message}");
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Dates and times of day as text: ISO 8601 and its relatives, names of months, and dates that begin with the day or the
-//! month.
+//! Parses dates and times of day: ISO 8601 and its variants, dates with month names, and dates that start with the day
+//! or the month.
 
 use chrono::{Datelike as _, NaiveDate, Weekday};
 
@@ -8,7 +8,6 @@ use super::number::DAY;
 
 const HOUR: i64 = 3_600_000;
 const MINUTE: i64 = 60_000;
-/// The separators of a date's parts.
 const BETWEEN: &[char] = &[' ', '-', '/', '.', ',', '_'];
 const MONTHS: [&str; 12] = [
     "january",
@@ -27,60 +26,60 @@ const MONTHS: [&str; 12] = [
 const WEEKDAYS: [&str; 7] =
     ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
-/// What comes first in a date such as `01/02/2024`.
+/// The order of day and month in a date such as `01/02/2024`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Order {
     DayFirst,
     MonthFirst,
 }
 
-/// How the texts of a column are written, where a text itself does not show it.
+/// The conventions of a column that cannot be determined from a single value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Style {
     pub(super) order: Option<Order>,
-    /// `13:00-14:00` is an interval, and not a time with an offset.
+    /// Whether `13:00-14:00` is an interval rather than a time with an offset.
     pub(super) intervals: bool,
-    /// `13.25` behind a date is a quarter past 13, and not 13:25.
+    /// Whether `13.25` after a date is decimal hours (13:15) rather than 13:25.
     pub(super) hours: bool,
-    /// `15` behind a date is a quarter past midnight, as `1215` is one past noon, and not 15:00.
+    /// Whether digits after a date are `HHMM`, so that `15` is 00:15 rather than 15:00.
     pub(super) minutes: bool,
 }
 
-/// A date as it is written.
+/// A parsed date and time, before its zone is applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Civil<'a> {
-    /// Milliseconds since 1970, as if it were in UTC.
+    /// Milliseconds since 1970, as if the time were UTC.
     pub(super) local: i64,
-    /// Whether it has a time of day.
+    /// Whether the text included a time of day.
     pub(super) clock: bool,
     pub(super) zone: Zone<'a>,
 }
 
-/// What a text says of its time zone.
+/// The time zone stated in a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Zone<'a> {
     Nothing,
-    /// Milliseconds before UTC.
+    /// The offset from UTC in milliseconds, positive east of Greenwich.
     Offset(i64),
     Named(&'a str),
 }
 
-/// Why a text is no moment.
+/// The reason why a text cannot be parsed as a date.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Wrong {
-    /// It is no date, or there is no such day or time of day.
+    /// The text is not a date, or the day or time of day does not exist.
     Text,
-    /// It is a date in either order, given as day and month of the first reading.
+    /// The date is valid in both orders. The fields are the day and month if the day comes first.
     Order(u32, u32),
-    /// It is a time of day alone.
+    /// The text has only a time of day.
     NoDate,
-    /// Its year has two digits.
+    /// The year has only two digits.
     ShortYear,
-    /// What stands behind it is not a time zone.
+    /// The suffix is not a valid time zone.
     Zone(String),
 }
 
-/// Parses a date, with or without a time of day and a time zone. Of an interval, this is the beginning.
+/// Parses a date with an optional time of day and time zone. For an interval, returns its start.
 pub(super) fn parse(text: &str, style: Style) -> Result<Civil<'_>, Wrong> {
     single(interval::beginning(text, style).unwrap_or(text), style)
 }
@@ -109,7 +108,7 @@ pub(super) fn single(text: &str, style: Style) -> Result<Civil<'_>, Wrong> {
     {
         let number = |text: &str| text.parse().map_err(|_| Wrong::Text);
         if !style.hours {
-            // A spreadsheet has removed the last zero of the minutes.
+            // A spreadsheet has dropped the trailing zero of the minutes.
             return at(day, clock(number(hour)?, number(decimals)? * 10, 0)?);
         }
         let hour: f64 = format!("{hour}.{decimals}").parse().map_err(|_| Wrong::Text)?;
@@ -128,7 +127,8 @@ pub(super) fn single(text: &str, style: Style) -> Result<Civil<'_>, Wrong> {
     Ok(Civil { local: day + ms, clock: true, zone })
 }
 
-/// A date, and behind it an hour and its decimals, or its minutes.
+/// Splits a text such as `2024-02-29 13.25` into the date, the hour, and the digits after the point, which are a
+/// fraction or minutes.
 pub(super) fn decimal_hour(text: &str) -> Option<(&str, &str, &str)> {
     let (date, hour) = text.rsplit_once(' ').filter(|_| !text.contains(':'))?;
     let date = date.trim_end();
@@ -139,7 +139,7 @@ pub(super) fn decimal_hour(text: &str) -> Option<(&str, &str, &str)> {
     fits.then_some((date, hour, decimals))
 }
 
-/// A whole date, and behind it up to four digits, which are hour and minute, or the hour.
+/// Splits a text into a complete date and up to four trailing digits, which are `HHMM` or just the hour.
 pub(super) fn clock_digits(text: &str) -> Option<(&str, &str)> {
     let digits = |text: &str| text.bytes().all(|c| c.is_ascii_digit());
     let (date, clock) = text.rsplit_once([' ', 'T'])?;
@@ -150,7 +150,7 @@ pub(super) fn clock_digits(text: &str) -> Option<(&str, &str)> {
     (is_date && matches!(clock.len(), 1..=4) && digits(clock)).then_some((date, clock))
 }
 
-/// The first day of a quarter or a week, or a day by its number: `2024-Q1`, `Q1 2024`, `2024-W09`, `2024-W09-4`,
+/// Parses a quarter, ISO week or ordinal date to its first day: `2024-Q1`, `Q1 2024`, `2024-W09`, `2024-W09-4`,
 /// `2024-060`.
 fn part_of_year(text: &str) -> Option<i64> {
     let bare = text.replace(['-', ' ', '/'], "").to_ascii_uppercase();
@@ -194,22 +194,22 @@ fn split(text: &str) -> Result<(&str, &str), Wrong> {
     let (date, clock) = match hour {
         0 => return Err(Wrong::Text),
         1 | 2 => text.split_at(colon - hour),
-        // The log of a web server: `29/Feb/2024:13:14:15`.
+        // The format of web server logs: `29/Feb/2024:13:14:15`.
         _ => (&text[..colon], &text[colon + 1..]),
     };
     let date = date.trim_end_matches([' ', 'T', 't', ',', '_', '-']);
     if date.is_empty() { Err(Wrong::NoDate) } else { Ok((date, clock)) }
 }
 
-/// The number of a month or of a weekday, from 0, by its English name or by its first letters.
+/// Returns the 0-based index of the English month or weekday name that `word` spells or abbreviates.
 fn named(names: &[&str], word: &str) -> Option<u32> {
     let word = word.to_ascii_lowercase();
     let at = names.iter().position(|name| word.len() >= 3 && name.starts_with(&word))?;
     u32::try_from(at).ok()
 }
 
-/// Converts a date to milliseconds since 1970. Numbers behind it are hour, minute and second. Returns whether there are
-/// any.
+/// Parses a date to milliseconds since 1970. Numbers after the date are the hour, minute and second; the second result
+/// is whether there were any.
 fn moment(text: &str, order: Option<Order>) -> Result<(i64, bool), Wrong> {
     let mut numbers: Vec<(u32, usize)> = Vec::with_capacity(6);
     let mut month = None;
@@ -257,9 +257,9 @@ fn moment(text: &str, order: Option<Order>) -> Result<(i64, bool), Wrong> {
     Ok((i64::from(date.num_days_from_ce() - 719_163) * DAY + clock, !rest.is_empty()))
 }
 
-/// Returns the day and the month of a date with two small numbers before the year.
+/// Returns the day and month of a date that has two small numbers before the year.
 fn ordered(text: &str, first: u32, second: u32, order: Option<Order>) -> Result<(u32, u32), Wrong> {
-    // Where dots are written, the day is first.
+    // Dates written with dots have the day first.
     let dotted = text.contains('.') && !text.contains(['/', '-']);
     match (first, second) {
         _ if order == Some(Order::DayFirst) => Ok((first, second)),
@@ -271,7 +271,7 @@ fn ordered(text: &str, first: u32, second: u32, order: Option<Order>) -> Result<
     }
 }
 
-/// Which order the text of a date shows. `None`: both are possible, or it is no such date.
+/// Returns the order that a date implies, or `None` if both are possible or the text is not such a date.
 pub(super) fn order(text: &str) -> Option<Order> {
     let (date, _) = split(text).ok()?;
     let mut parts = date.split(BETWEEN).map(str::parse::<u32>);
@@ -292,7 +292,7 @@ fn clock(hour: u32, minute: u32, second: u32) -> Result<i64, Wrong> {
     }
 }
 
-/// `13:14[:15[.678]]` or `1314[15]`, `AM` or `PM`, and a time zone.
+/// Parses `13:14[:15[.678]]` or `1314[15]`, with optional `AM` or `PM` and time zone.
 fn time_of_day(text: &str, style: Style) -> Result<(i64, Zone<'_>), Wrong> {
     let end = text.find(|c: char| !(c.is_ascii_digit() || matches!(c, ':' | '.' | ',')));
     let (numbers, rest) = text.split_at(end.unwrap_or(text.len()));
@@ -341,7 +341,7 @@ fn is_utc(word: &str) -> bool {
     ["z", "utc", "gmt"].iter().any(|utc| word.eq_ignore_ascii_case(utc))
 }
 
-/// `Z`, `UTC`, `+01`, `+0100`, `+01:00`, `UTC+01:00`, or a name.
+/// Parses `Z`, `UTC`, `+01`, `+0100`, `+01:00`, `UTC+01:00`, or a zone name.
 fn zone(text: &str) -> Result<Zone<'_>, Wrong> {
     if text.is_empty() {
         return Ok(Zone::Nothing);
@@ -386,7 +386,7 @@ mod tests {
     /// 2024-02-29 13:14:15 UTC
     const MOMENT: i64 = 1_709_212_455_000;
 
-    /// The moment in UTC, of a text without the name of a zone.
+    /// Parses a text without a zone name to UTC milliseconds.
     fn parse(text: &str, order: Option<Order>) -> Result<i64, Wrong> {
         let civil = super::parse(text, Style { order, ..Style::default() })?;
         match civil.zone {

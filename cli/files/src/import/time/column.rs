@@ -1,4 +1,4 @@
-//! Learns from all texts of a column how its times are written.
+//! Infers the time format of a column from all of its values.
 
 use std::collections::BTreeSet;
 
@@ -7,45 +7,45 @@ use super::interval::Ends;
 use super::number::{Number, Unit};
 use super::{Order, Reading, civil, short};
 
-/// What is known of a column.
+/// Statistics about the time values of one column.
 #[derive(Clone, Debug, Default)]
 pub(in crate::import) struct Column {
     numbers: Numbers,
     day_first: u64,
     month_first: u64,
-    /// The first date that can be read in both orders.
+    /// The first date that is valid both day-first and month-first.
     either: Option<String>,
     ends: Ends,
     hours: Hours,
-    /// Whether a time of day has its minutes behind the hour, without a sign between them.
+    /// Whether any time of day is written as `HHMM`, without a separator.
     minutes: bool,
 }
 
 const UNITS: [Unit; 4] = [Unit::Seconds, Unit::Millis, Unit::Micros, Unit::Nanos];
 
-/// The numbers of a column.
+/// Statistics about the numeric values of a column.
 #[derive(Clone, Debug, Default)]
 struct Numbers {
     count: u64,
-    /// Too small to be a time after 1973 in any unit, and no dates either.
+    /// The count of numbers that are neither full dates nor large enough to be a time after 1973 in any unit.
     small: u64,
-    /// In seconds, milliseconds, microseconds and nanoseconds, by their magnitude.
+    /// The counts of numbers with the magnitude of seconds, milliseconds, microseconds and nanoseconds.
     units: [u64; 4],
-    /// Dates of digits only.
+    /// The count of valid digit-only dates.
     dates: u64,
-    /// Those of them that have a day, and so can hardly be anything else.
+    /// The count of digit-only dates that include a day, and so are unlikely to be anything else.
     days: u64,
-    /// Possible dates of a spreadsheet.
+    /// The count of plausible spreadsheet serial dates.
     serials: u64,
-    /// Years, with or without decimals.
+    /// The count of plausible years, with or without decimals.
     years: u64,
-    /// Those that have a point.
+    /// The count of numbers with decimals.
     decimals: u64,
-    /// Those whose decimals may be a quarter.
+    /// The count of numbers whose decimals could denote a quarter.
     quarters: u64,
-    /// The decimals that may be months. `None`: some are none.
+    /// The distinct months that the decimals could denote, or `None` if any of them is not a month.
     months: Option<BTreeSet<u32>>,
-    /// The last one, while they ascend from 0.
+    /// The last number, as long as the numbers ascend from 0.
     ascending: Option<f64>,
     example: String,
 }
@@ -87,7 +87,7 @@ impl Numbers {
         }
     }
 
-    /// Whether all are too small to be a time, and nothing else that is known.
+    /// Whether all numbers are too small to be timestamps, and are neither digit-only dates nor serial dates.
     fn are_small(&self) -> bool {
         self.small > 0
             && self.units == [0; 4]
@@ -95,7 +95,7 @@ impl Numbers {
             && self.serials != self.small
     }
 
-    /// What they are, and whether all must be of the same magnitude.
+    /// Infers the unit, and whether all numbers must have its magnitude.
     fn unit(&self) -> Result<(Unit, bool), AmbiguousFormat> {
         let all = |count: u64| self.count > 0 && count == self.count;
         if all(self.years) && self.decimals > 0 {
@@ -109,7 +109,7 @@ impl Numbers {
                 Some(_) => Err(AmbiguousFormat::FractionOrMonth { example: short(&self.example) }),
             };
         }
-        // One wrong date must not change what the others are.
+        // A single invalid date must not change how the others are interpreted.
         if all(self.dates) || self.days * 2 > self.count {
             return Ok((Unit::Date, false));
         }
@@ -120,14 +120,14 @@ impl Numbers {
         if self.are_small() && (self.decimals > 0 || from_zero) {
             return Err(AmbiguousFormat::UnknownEpoch { example: short(&self.example) });
         }
-        let most = (0..UNITS.len()).rev().max_by_key(|at| self.units[*at]);
-        let most = most.filter(|at| self.units[*at] > 0);
-        // A column that begins in 1970 has numbers of all magnitudes.
-        Ok((most.map_or(Unit::Millis, |at| UNITS[at]), self.small == 0 && most.is_some()))
+        let dominant = (0..UNITS.len()).rev().max_by_key(|at| self.units[*at]);
+        let dominant = dominant.filter(|at| self.units[*at] > 0);
+        // A column that starts in 1970 legitimately has numbers of all magnitudes.
+        Ok((dominant.map_or(Unit::Millis, |at| UNITS[at]), self.small == 0 && dominant.is_some()))
     }
 }
 
-/// Hours with a point behind a date: `13.25` is a quarter past 13, or 13:25.
+/// Statistics about hours with a point after a date, where `13.25` may mean 13:15 or 13:25.
 #[derive(Clone, Debug, Default)]
 struct Hours {
     seen: BTreeSet<u8>,
@@ -138,7 +138,7 @@ struct Hours {
 impl Hours {
     fn add(&mut self, text: &str) {
         let Some((.., decimals)) = civil::decimal_hour(text) else { return };
-        // Spreadsheets remove a zero at the end.
+        // Spreadsheets drop a trailing zero.
         let minutes = match decimals.len() {
             1 => decimals.parse().ok().map(|tens: u8| tens * 10),
             2 => decimals.parse().ok(),
@@ -166,7 +166,7 @@ impl Hours {
 }
 
 impl Column {
-    /// Takes the next text of the column into account.
+    /// Records one value of the column.
     pub(in crate::import) fn add(&mut self, text: &str) {
         let text = text.trim();
         if let Some(number) = Number::read(text) {
@@ -178,7 +178,7 @@ impl Column {
         } else if text.contains('-') {
             self.ends.add(text);
         }
-        // Most dates begin with the year.
+        // Fast path: most dates start with the year, and so have no ambiguous order.
         if text.as_bytes().get(..4).is_some_and(|four| four.iter().all(u8::is_ascii_digit)) {
             return;
         }
@@ -195,16 +195,16 @@ impl Column {
         }
     }
 
-    /// What is odd about numbers that are no time after 1973 in any unit.
+    /// Returns a warning if the numbers are too small to be times after 1973 in any unit.
     pub(in crate::import) fn doubtful(&self) -> Option<String> {
         let text = "small numbers, read as milliseconds since 1970 (--time-unit)";
         self.numbers.are_small().then(|| text.into())
     }
 
-    /// How the column is read.
+    /// Infers the parser for the column.
     ///
     /// # Errors
-    /// Two readings are possible. The text names the flag that decides.
+    /// Fails if more than one format fits. The message names the flag that selects one.
     pub(in crate::import) fn reading(&self) -> Result<Reading, AmbiguousFormat> {
         let order = match (&self.either, self.day_first, self.month_first) {
             (None, ..) => None,
@@ -289,10 +289,10 @@ mod tests {
             |texts: &[&str]| column(texts).unwrap().parse("01/02/1970").unwrap() / 86_400_000;
         assert_eq!(first(&["01/02/2024", "13/02/2024"]), 31);
         assert_eq!(first(&["02/13/2024 10:00", "01/02/2024 10:00"]), 1);
-        let told = column(&["01/02/2024", "02/02/2024"]).unwrap_err().to_string();
+        let message = column(&["01/02/2024", "02/02/2024"]).unwrap_err().to_string();
         assert!(
-            told.contains("'01/02/2024'") && told.contains("--time-format day-first"),
-            "{told}"
+            message.contains("'01/02/2024'") && message.contains("--time-format day-first"),
+            "{message}"
         );
         assert!(column(&["01/02/2024", "13/02/2024", "02/13/2024"]).is_err());
         assert_eq!(column(&["01.02.2024"]).unwrap(), Reading::default());
@@ -310,8 +310,8 @@ mod tests {
     #[test]
     fn what_counts_from_an_unknown_moment_is_asked_for() {
         for texts in [&["0.5", "1.0"][..], &["0", "10", "20"], &["12.25"]] {
-            let told = column(texts).unwrap_err().to_string();
-            assert!(told.contains("--time-start"), "{told}");
+            let message = column(texts).unwrap_err().to_string();
+            assert!(message.contains("--time-start"), "{message}");
         }
         assert_eq!(unit(&["0"]), Unit::Millis);
         assert_eq!(unit(&["20", "10", "0"]), Unit::Millis);

@@ -29,7 +29,7 @@ pub(crate) enum TimeError {
     )]
     TwoDigitYear { text: String },
     #[error(
-        "'{text}': the offset of '{zone}' is not known: give it as +01:00, or the place as in --time-zone Europe/Vienna"
+        "'{text}': the offset of '{zone}' is not known: give it as +01:00, or name the zone as in --time-zone Europe/Vienna"
     )]
     UnknownZone { text: String, zone: String },
     #[error("'{text}' does not exist in {zone}: clocks go forward there")]
@@ -39,12 +39,12 @@ pub(crate) enum TimeError {
     )]
     RepeatedLocalTime { text: String, zone: &'static str },
     #[error(
-        "the time {text} has lost digits in a spreadsheet: export the column as text or as a whole number"
+        "the time {text} has lost digits in a spreadsheet: export the column as text or as an integer"
     )]
     Rounded { text: String },
-    #[error("the time {text} does not seem to be {}, as the others are: --time-unit says what all are", expected.name())]
+    #[error("the time {text} does not seem to be {}, as the others are: --time-unit sets the unit for all of them", expected.name())]
     UnitMismatch { text: String, expected: Unit },
-    #[error("'{text}' is not a date of digits, as the other times are")]
+    #[error("'{text}' is not a digit-only date like the other times")]
     InvalidCompactDate { text: String },
     #[error("'{text}' is not a year, as the other times are")]
     InvalidYear { text: String },
@@ -64,7 +64,7 @@ pub(crate) enum AmbiguousFormat {
     )]
     FractionOrMonth { example: String },
     #[error(
-        "numbers such as {example} count from a moment that the file does not say: give it as in --time-start '2024-02-29 13:00' --time-unit s, or --time-unit ms if it is 1970"
+        "numbers such as {example} count from an unknown start time: give it as in --time-start '2024-02-29 13:00' --time-unit s, or --time-unit ms if it is 1970"
     )]
     UnknownEpoch { example: String },
     #[error(

@@ -1,19 +1,20 @@
-//! Intervals such as `13:00 - 14:00`, whose beginning is the time of the row.
+//! Detects intervals such as `13:00 - 14:00`, whose start is used as the row's timestamp.
 
 use super::civil::{self, Order, Style, Wrong};
 
-/// What stands between the two ends.
+/// The separators between the start and the end of an interval.
 const BETWEEN: [&str; 8] =
     [" - ", " \u{2013} ", " \u{2014} ", "\u{2013}", " to ", " bis ", "..", "/"];
 
-/// What one end of an interval is.
+/// The form of one endpoint of an interval.
 #[derive(PartialEq, Eq)]
 enum End {
     Day,
-    /// With a time of day.
+    /// A date with a time of day.
     Moment,
-    /// A time of day, or an hour, alone.
+    /// Only a time of day or an hour.
     Clock,
+    /// An ISO 8601 duration such as `PT1H`.
     Length,
     Other,
 }
@@ -34,11 +35,11 @@ fn end(text: &str, style: Style) -> End {
     }
 }
 
-/// The first end of an interval. `None`: the text is not an interval.
+/// Returns the start of an interval, or `None` if `text` is not an interval.
 pub(super) fn beginning(text: &str, style: Style) -> Option<&str> {
-    BETWEEN.iter().find_map(|between| {
-        let (first, last) = text.split_once(between)?;
-        if last.contains(between) {
+    BETWEEN.iter().find_map(|separator| {
+        let (first, last) = text.split_once(separator)?;
+        if last.contains(separator) {
             return None; // a date
         }
         let (first, last) = (first.trim(), last.trim());
@@ -64,7 +65,7 @@ fn clock(text: &str) -> Option<Minutes> {
     Some(hour * 60 + number(minute).filter(|m| minute.len() == 2 && *m < 60)?)
 }
 
-/// Texts such as `2024-02-29 01:00-02:00`, which may have an interval or an offset.
+/// Evidence about values such as `2024-02-29 01:00-02:00`, which may be intervals or times with an offset.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ends {
     first: Option<(Minutes, Minutes, String)>,
@@ -79,7 +80,8 @@ impl Ends {
             return;
         };
         let Some(begin) = clock(first) else { return };
-        // ISO 8601 has offsets behind a `T`, and no zone is more than 12 hours behind UTC.
+        // A `T` indicates ISO 8601 and hence an offset. No zone is more than 12 hours behind UTC, and all offsets are
+        // multiples of 15 minutes.
         self.offset |= rest.as_bytes().get(date.len()) == Some(&b'T');
         self.interval |= end > 12 * 60 || !end.is_multiple_of(15);
         match &self.first {
@@ -91,14 +93,14 @@ impl Ends {
         }
     }
 
-    /// Whether the texts are intervals.
+    /// Whether the values are intervals.
     ///
     /// # Errors
-    /// A text that may be either.
+    /// Returns an example value if both interpretations are possible.
     pub(super) fn settle(&self) -> Result<bool, &str> {
         match &self.first {
             Some((begin, end, text)) if !self.interval && !self.offset => {
-                // An interval of a day's part.
+                // Without other evidence, only a span of up to an hour could be an interval.
                 let length = (end + 48 * 60 - begin) % (24 * 60);
                 if (1..=60).contains(&length) { Err(text) } else { Ok(false) }
             }

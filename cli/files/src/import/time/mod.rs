@@ -1,7 +1,7 @@
-//! Reads times as people write them. Without an offset they are in UTC, or in a zone that is given.
+//! Parses dates and times in common formats. A time without an offset is in UTC, unless a zone is given.
 //!
-//! A single text may have several readings: `2026072812` is an hour or a number of seconds, `01/02/2024` is in January
-//! or in February. So a [`Column`] learns from all texts of a column, and gives the [`Reading`] for each of them.
+//! A single value can be ambiguous: `2026072812` is either an hour or a number of seconds, and `01/02/2024` is in
+//! January or February. A [`Column`] therefore observes all values of a column and infers one [`Reading`] for them.
 
 mod civil;
 mod column;
@@ -26,28 +26,28 @@ pub(crate) use number::{Unit, exact};
 use pattern::Pattern;
 pub(super) use zones::{Tz, Wall};
 
-/// How the texts of a column are read.
+/// Parses the time values of one column.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Reading {
-    /// What numbers are.
+    /// The unit of numeric times.
     unit: Unit,
-    /// Whether all numbers must be of the same magnitude.
+    /// Whether all numbers must have the magnitude of `unit`.
     alike: bool,
     style: Style,
     pattern: Option<Pattern>,
-    /// The zone of times that do not name one; `None`: UTC.
+    /// The zone for times without one. `None` means UTC.
     zone: Option<Tz>,
-    /// The moment that numbers count from; `None`: that of their unit.
+    /// The epoch of numeric times. `None` means the default epoch of the unit.
     start: Option<i64>,
-    /// Whether it applies to all time columns, not only to the time of the row.
+    /// Whether this parser applies to all time columns, not only to the row's timestamp.
     pub(super) is_for_all_columns: bool,
 }
 
 impl Reading {
-    /// The reading that the flags ask for. `None`: the column decides.
+    /// Returns the parser that the flags specify, or `None` if the format must be inferred from the column.
     ///
     /// # Errors
-    /// The pattern is invalid.
+    /// Fails if the pattern is invalid.
     pub(super) fn given(
         unit: Option<Unit>,
         format: Option<&str>,
@@ -65,38 +65,38 @@ impl Reading {
         Ok(Some(reading))
     }
 
-    /// Reads numbers as milliseconds in every time column.
+    /// Returns a parser that reads numbers as milliseconds in every time column.
     pub(super) fn raw() -> Self {
         Self { unit: Unit::Millis, is_for_all_columns: true, ..Self::default() }
     }
 
-    /// Sets the zone of times that do not name one.
+    /// Sets the zone for times without one.
     pub(super) fn in_zone(self, zone: Option<Tz>) -> Self {
         Self { zone, ..self }
     }
 
-    /// Sets the moment that numbers count from.
+    /// Sets the epoch of numeric times.
     pub(super) fn since(self, start: Option<i64>) -> Self {
         Self { start, ..self }
     }
 
-    /// How times are written, if that is not obvious.
+    /// Describes the format for the user, unless it is obvious.
     pub(super) fn notable(&self) -> Option<String> {
         let order = self.style.order.map(|order| match order {
             Order::DayFirst => "dates with the day first",
             Order::MonthFirst => "dates with the month first",
         });
-        let intervals = self.style.intervals.then_some("intervals, of which the beginning counts");
+        let intervals = self.style.intervals.then_some("intervals, whose start is used");
         let hours = self.style.hours.then_some("hours with decimals");
         let unit = (self.unit != Unit::Millis).then(|| self.unit.name());
         let pattern = self.pattern.as_ref().map(|pattern| pattern.text().to_owned());
         pattern.or_else(|| order.or(intervals).or(hours).or(unit).map(Into::into))
     }
 
-    /// Parses a time. Returns milliseconds since 1970.
+    /// Parses a time to milliseconds since 1970.
     ///
     /// # Errors
-    /// The mistake in the text.
+    /// Fails if the text is not a valid time, or is a local time that a DST change skips or repeats.
     pub(super) fn parse(&self, text: &str) -> Result<i64, TimeError> {
         match self.read(text)? {
             Wall::Once(ms) => Ok(ms),
@@ -104,10 +104,10 @@ impl Reading {
         }
     }
 
-    /// Parses a time that a clock may have shown twice.
+    /// Parses a time, which may be a local time that a DST change skips or repeats.
     ///
     /// # Errors
-    /// The mistake in the text.
+    /// Fails if the text is not a valid time.
     pub(super) fn read(&self, text: &str) -> Result<Wall, TimeError> {
         let text = text.trim();
         if text.is_empty() {
@@ -123,7 +123,7 @@ impl Reading {
         } else if let Some(ms) = written_exactly(text) {
             return Ok(Wall::Once(ms));
         } else {
-            let civil = civil::parse(text, self.style).map_err(|wrong| explain(text, wrong))?;
+            let civil = civil::parse(text, self.style).map_err(|error| explain(text, error))?;
             (civil.local, civil.zone)
         };
         let wall = match zone {
@@ -135,12 +135,12 @@ impl Reading {
         Ok(wall)
     }
 
-    /// Reads a clock on the wall, as if it were UTC in milliseconds since 1970.
+    /// Resolves a local time, given as milliseconds since 1970 as if it were UTC, in the parser's zone.
     pub(super) fn wall(&self, local: i64) -> Wall {
         self.zone.map_or(Wall::Once(local), |zone| zones::wall(zone, local))
     }
 
-    /// Why a clock cannot have shown this time, or not only once.
+    /// Returns the error for a local time that does not exist or occurs twice.
     pub(super) fn odd(&self, text: &str, wall: Wall) -> TimeError {
         let (text, zone) = (short(text.trim()), self.zone.map_or("its zone", Tz::name));
         if wall == Wall::Never {
@@ -171,17 +171,17 @@ impl Reading {
     }
 }
 
-/// Whether a text is a time, or may be one that only a flag can tell. `given`: how the flags say that times are written.
+/// Whether `text` is a time, or could be one with the right flag. `given` is the parser that the flags specify.
 pub(super) fn may_be(text: &str, given: Option<&Reading>) -> bool {
     use civil::Wrong::{Order, ShortYear};
     let is_read = |reading: &Reading| reading.read(text).is_ok();
-    let is_unclear =
+    let is_ambiguous =
         || matches!(civil::parse(text.trim(), Style::default()), Err(Order(..) | ShortYear));
-    given.is_some_and(is_read) || is_read(&Reading::default()) || is_unclear()
+    given.is_some_and(is_read) || is_read(&Reading::default()) || is_ambiguous()
 }
 
-/// The name that `stela export` gives to the column with the times of rows. `timed`: the table has them in columns of its
-/// own, but not for all rows.
+/// Returns the name that `stela export` gives to the extra timestamp column. `timed` means that the table has its own
+/// time columns, which are null in some rows.
 pub fn column_name(table: &Table, timed: bool) -> String {
     let is_free = |name: &String| !table.columns.iter().any(|c| c.name.eq_ignore_ascii_case(name));
     let first = (!timed).then(|| "time".to_owned());
@@ -190,12 +190,12 @@ pub fn column_name(table: &Table, timed: bool) -> String {
     names.find(is_free).unwrap_or_default()
 }
 
-/// Times as `stela export` writes them where their digits could be anything else: see [`exact`].
+/// Parses the unambiguous form that `stela export` uses where plain digits could be misread; see [`exact`].
 fn written_exactly(text: &str) -> Option<i64> {
     if let Some(ms) = text.strip_suffix("ms") {
         return ms.parse().ok();
     }
-    // Years with a sign, or before the first one.
+    // RFC 3339 times with a signed year or year 0.
     let is_far = text.starts_with(['+', '-']) || text.starts_with("0000-");
     let time = is_far.then(|| DateTime::parse_from_rfc3339(text).ok().map(|time| time.to_utc()));
     let time = time?.or_else(|| text.parse::<DateTime<chrono::Utc>>().ok());
@@ -213,12 +213,12 @@ fn explain(text: &str, wrong: civil::Wrong) -> TimeError {
     }
 }
 
-/// A text for a message: its beginning, without control characters.
+/// Shortens a value for a message and escapes its control characters.
 fn short(text: &str) -> String {
     stela_terminal::print::quoted(text, 40)
 }
 
-/// The text of a time: `2024-02-29 13:14:15.678`, in UTC.
+/// Formats a timestamp in UTC, as in `2024-02-29 13:14:15.678`.
 #[must_use]
 pub fn format(ms: u64) -> String {
     let time = i64::try_from(ms).ok().and_then(DateTime::from_timestamp_millis);
@@ -306,16 +306,16 @@ mod tests {
 
     #[test]
     fn what_is_no_time_is_told_with_the_cure() {
-        let told = |text: &str| Reading::default().parse(text).unwrap_err().to_string();
-        assert!(told("").contains("empty"));
-        assert!(told("soon").contains("'soon' is not a valid time"));
-        assert!(told("1.70921E+12").contains("spreadsheet"));
-        assert!(told("13:14").contains("--time Date,Time"));
-        assert!(told("01/02/2024").contains("--time-format day-first"));
-        assert!(told("01/02/24").contains("%d/%m/%y"));
-        assert!(told("2024-02-29 13:14 XYZ").contains("--time-zone"));
-        assert!(!told("\u{1b}[2J").contains('\u{1b}'));
-        assert!(told(&"x".repeat(9000)).len() < 200);
+        let error_of = |text: &str| Reading::default().parse(text).unwrap_err().to_string();
+        assert!(error_of("").contains("empty"));
+        assert!(error_of("soon").contains("'soon' is not a valid time"));
+        assert!(error_of("1.70921E+12").contains("spreadsheet"));
+        assert!(error_of("13:14").contains("--time Date,Time"));
+        assert!(error_of("01/02/2024").contains("--time-format day-first"));
+        assert!(error_of("01/02/24").contains("%d/%m/%y"));
+        assert!(error_of("2024-02-29 13:14 XYZ").contains("--time-zone"));
+        assert!(!error_of("\u{1b}[2J").contains('\u{1b}'));
+        assert!(error_of(&"x".repeat(9000)).len() < 200);
     }
 
     #[test]

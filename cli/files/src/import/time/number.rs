@@ -1,10 +1,11 @@
-//! Numbers as times: since 1970 or another moment in some unit, dates of digits, years and days with decimals.
+//! Parses numeric times: offsets from 1970 or another epoch in some unit, digit-only dates, and fractional years and
+//! days.
 
 use std::borrow::Cow;
 
 use chrono::{DateTime, NaiveDate, NaiveTime, SecondsFormat};
 
-/// What a number is.
+/// The unit of a numeric time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, clap::ValueEnum)]
 pub enum Unit {
     /// Seconds since 1970
@@ -29,13 +30,13 @@ pub enum Unit {
     /// Years with decimals, such as 1990.25
     #[value(name = "years")]
     Years,
-    /// Hours with decimals behind a date, such as 13.25
+    /// Decimal hours after a date, such as 13.25
     #[value(name = "hours")]
     Hours,
 }
 
 impl Unit {
-    /// The unit in which a number is a time from 1973 to 2103. `None`: it is too small for that.
+    /// Returns the unit in which `number` is a time from 1973 to 2103, or `None` if it is too small for any.
     pub(super) fn of(number: u64) -> Option<Self> {
         Some(match number {
             0..100_000_000 => return None,
@@ -60,22 +61,22 @@ impl Unit {
     }
 }
 
-/// The milliseconds of a day.
+/// The number of milliseconds in a day.
 pub(in crate::import) const DAY: i64 = 86_400_000;
-/// The number of 1970-01-01 in a spreadsheet.
+/// The spreadsheet serial number of 1970-01-01.
 const SERIAL_1970: i64 = 25_569;
 
-/// A number as its digits. An exponent is taken into account.
+/// The digits of a decimal number, with any exponent already applied.
 pub(super) struct Number<'a> {
     pub(super) negative: bool,
     pub(super) whole: Cow<'a, str>,
     pub(super) fraction: Cow<'a, str>,
-    /// A spreadsheet wrote it with an exponent, and left out most of its digits.
+    /// Whether a spreadsheet wrote it in scientific notation and dropped most of its digits.
     pub(super) rounded: bool,
 }
 
 impl<'a> Number<'a> {
-    /// `None`: the text is not a number.
+    /// Parses `text`, or returns `None` if it is not a number.
     pub(super) fn read(text: &'a str) -> Option<Self> {
         let (negative, value) = text.strip_prefix('-').map_or((false, text), |value| (true, value));
         if !value.starts_with(|c: char| c.is_ascii_digit()) {
@@ -84,7 +85,7 @@ impl<'a> Number<'a> {
         let (digits, exponent) = value.split_once(['e', 'E']).unwrap_or((value, ""));
         let (whole, fraction) = match digits.split_once('.') {
             Some(parts) => parts,
-            // With fewer digits, the comma may separate anything.
+            // After three digits or fewer, a comma is not taken as a decimal separator.
             None => digits.split_once(',').filter(|(w, _)| w.len() > 3).unwrap_or((digits, "")),
         };
         let all_digits = |text: &str| text.bytes().all(|c| c.is_ascii_digit());
@@ -104,18 +105,18 @@ impl<'a> Number<'a> {
         Some(Self { negative, whole: all.into(), fraction: fraction.into(), rounded })
     }
 
-    /// Whether it may be a date of a spreadsheet, from 1970 to 2100.
+    /// Whether the number could be a spreadsheet serial date from 1970 to 2100.
     pub(super) fn is_serial(&self) -> bool {
         self.whole.parse::<i64>().is_ok_and(|days| (SERIAL_1970..73_051).contains(&days))
     }
 
-    /// Whether it may be a year.
+    /// Whether the number could be a year.
     pub(super) fn is_year(&self) -> bool {
         let year = self.whole.parse::<u32>().is_ok_and(|year| (1600..=2200).contains(&year));
         year && !self.negative && self.whole.len() == 4
     }
 
-    /// The month, if the decimals of a year can be one: `01` to `12`, and `1`, which is `10` without its zero.
+    /// Returns the month if the decimals can denote one: `01` to `12`, or `1`, which is `10` without its trailing zero.
     pub(super) fn month(&self) -> Option<u32> {
         match &*self.fraction {
             "1" => Some(10),
@@ -124,25 +125,28 @@ impl<'a> Number<'a> {
         }
     }
 
-    /// The milliseconds since 1970, or since `start`. `None`: it is too large, or not of this unit.
+    /// Converts the number to milliseconds since 1970, counting from `start` if given. Returns `None` if it is too
+    /// large or invalid for `unit`.
     pub(super) fn ms(&self, unit: Unit, start: Option<i64>) -> Option<i64> {
         if unit == Unit::Date {
             return self.date().filter(|_| !self.negative);
         }
         let value: i64 = self.whole.parse().ok()?;
-        let part = || format!("0.{}", self.fraction).parse::<f64>().unwrap_or(0.0);
-        let of_seconds = |scale: i64| {
+        let fraction = || format!("0.{}", self.fraction).parse::<f64>().unwrap_or(0.0);
+        let from_seconds = |scale: i64| {
             let ms = self.fraction.bytes().chain(*b"000").take(3);
             let ms = ms.fold(0, |ms, digit| ms * 10 + i64::from(digit - b'0'));
             value.checked_mul(scale)?.checked_add(ms * scale / 1000)
         };
         let ms = match unit {
-            Unit::Seconds => of_seconds(1000),
-            Unit::Hours => value.checked_mul(3_600_000)?.checked_add((part() * 3_600_000.0) as i64),
+            Unit::Seconds => from_seconds(1000),
+            Unit::Hours => {
+                value.checked_mul(3_600_000)?.checked_add((fraction() * 3_600_000.0) as i64)
+            }
             // Spreadsheets round to about a millisecond.
             Unit::Days => {
                 let first = if start.is_some() { 0 } else { SERIAL_1970 };
-                let ms = (part() * DAY as f64).round() as i64;
+                let ms = (fraction() * DAY as f64).round() as i64;
                 value.checked_sub(first)?.checked_mul(DAY)?.checked_add(ms)
             }
             Unit::Years => {
@@ -150,7 +154,7 @@ impl<'a> Number<'a> {
                 let year = i32::try_from(value).ok().filter(|_| self.is_year())?;
                 let ms = |year| first(year).map(|first| first.and_utc().timestamp_millis());
                 let (begin, end) = (ms(year)?, ms(year + 1)?);
-                return Some(begin + (part() * (end - begin) as f64).round() as i64);
+                return Some(begin + (fraction() * (end - begin) as f64).round() as i64);
             }
             Unit::Millis | Unit::Date => Some(value),
             Unit::Micros => Some(value / 1000),
@@ -159,12 +163,12 @@ impl<'a> Number<'a> {
         start.unwrap_or(0).checked_add(if self.negative { -ms } else { ms })
     }
 
-    /// Reads a date of digits only: `2024`, `202402`, `20240229`, `2024022913`, and so on to `20240229131415678`, and
+    /// Parses a digit-only date: `2024`, `202402`, `20240229`, `2024022913` and so on up to `20240229131415678`, or
     /// `2024.02`.
     pub(super) fn date(&self) -> Option<i64> {
         let text = &*self.whole;
-        let part = |at: usize, or: u32| match text.get(at..at + 2) {
-            None => Some(or),
+        let part = |at: usize, default: u32| match text.get(at..at + 2) {
+            None => Some(default),
             Some(two) => two.parse().ok(),
         };
         let month = match (self.fraction.is_empty(), text.len()) {
@@ -181,8 +185,8 @@ impl<'a> Number<'a> {
     }
 }
 
-/// The text of a time that is read as this time, whatever other times are beside it: milliseconds since 1970, or a date
-/// if their number could be anything else.
+/// Formats a time so that the import reads it back correctly, whatever else is in the column: as milliseconds since
+/// 1970, or as a date if that number would be ambiguous.
 pub(crate) fn exact(ms: i64) -> String {
     let text = ms.to_string();
     let is_clear = match Unit::of(ms.unsigned_abs()) {

@@ -1,4 +1,4 @@
-//! Times of a form that the user gives: the patterns of `strftime`.
+//! Parses times with a user-supplied `strftime` pattern.
 
 use chrono::NaiveTime;
 use chrono::format::{self, Fixed, Item, Parsed, StrftimeItems};
@@ -6,7 +6,7 @@ use chrono::format::{self, Fixed, Item, Parsed, StrftimeItems};
 use super::civil::Zone;
 use super::error::InvalidPattern;
 
-/// A valid pattern.
+/// A validated `strftime` pattern.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Pattern {
     text: String,
@@ -27,16 +27,17 @@ impl Pattern {
         &self.text
     }
 
-    /// Reads a time. Returns milliseconds since 1970 as if it were in UTC, and its zone. `None`: it has another form.
+    /// Returns the time as milliseconds since 1970, as if it were UTC, together with its zone. Returns `None` if `text`
+    /// does not match.
     pub(super) fn read<'a>(&self, text: &'a str) -> Option<(i64, Zone<'a>)> {
         let (mut parts, mut rest, mut name) = (Parsed::new(), text, None);
-        // `chrono` skips the name of a zone.
+        // `chrono` discards zone names, so they are extracted here.
         let is_name = |item: &Item<'_>| matches!(item, Item::Fixed(Fixed::TimezoneName));
         for (at, items) in self.items.split(is_name).enumerate() {
             if at > 0 {
                 let end = rest.find(|c: char| !(c.is_alphabetic() || "/_".contains(c)));
-                let (zone, behind) = rest.split_at(end.unwrap_or(rest.len()));
-                (name, rest) = (Some(zone), behind);
+                let (zone, after) = rest.split_at(end.unwrap_or(rest.len()));
+                (name, rest) = (Some(zone), after);
             }
             rest = format::parse_and_remainder(&mut parts, rest, items.iter()).ok()?;
         }
@@ -47,7 +48,7 @@ impl Pattern {
             let ms = i64::from(parts.nanosecond().unwrap_or(0) / 1_000_000);
             return Some((seconds.checked_mul(1000)?.checked_add(ms)?, Zone::Offset(0)));
         }
-        // What the pattern does not have is the first of its kind: the first day of a month, the first minute of an hour.
+        // Omitted fields default to their first value: day 1 of the month, minute 0 of the hour.
         if parts.day().is_none() && parts.month().is_some() {
             parts.set_day(1).ok()?;
         }

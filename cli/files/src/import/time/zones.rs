@@ -1,4 +1,4 @@
-//! Time zones: clocks on the wall, and the names that texts give to their zones.
+//! Time zones: resolves local times, and the zone names found in values and headers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -18,14 +18,14 @@ impl Tz {
     }
 }
 
-/// What a clock on the wall shows, as milliseconds since 1970 in UTC.
+/// A local time resolved to milliseconds since 1970 in UTC.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wall {
     /// The local time occurs once.
     Once(i64),
-    /// In the hour that comes again when clocks go back.
+    /// The local time occurs twice, because clocks go back.
     Twice(i64, i64),
-    /// In the hour that is left out when clocks go forward.
+    /// The local time does not exist, because clocks go forward.
     Never,
 }
 
@@ -49,7 +49,7 @@ pub fn parse(name: &str) -> Result<Tz, UnknownZone> {
     Ok(*known.entry(key).or_insert(Tz(Box::leak(Box::new((name, zone))))))
 }
 
-/// The offset or the IANA zone that the name of a column mentions, as in `Date Time, GMT-04:00` or `time (Europe/Oslo)`.
+/// Returns the offset or IANA zone mentioned in a column name, as in `Date Time, GMT-04:00` or `time (Europe/Oslo)`.
 pub fn in_header(name: &str) -> Option<Tz> {
     let name = name.replace('\u{2212}', "-");
     let offset = name.match_indices(['+', '-']).find_map(|(at, sign)| {
@@ -78,7 +78,7 @@ pub fn in_header(name: &str) -> Option<Tz> {
     words.filter(|word| word.contains('/')).find_map(|word| parse(word).ok()).or(offset)
 }
 
-/// The abbreviation of a zone other than UTC that the name of a column mentions, as in `Time (EST)`.
+/// Returns the abbreviation of a non-UTC zone mentioned in a column name, as in `Time (EST)`.
 pub fn abbreviation_in_header(name: &str) -> Option<&str> {
     let is_zone = |word: &&str| {
         (3..=4).contains(&word.len())
@@ -93,18 +93,18 @@ fn civil(local: i64) -> Option<NaiveDateTime> {
     DateTime::from_timestamp_millis(local).map(|time| time.naive_utc())
 }
 
-/// Reads a clock on the wall. `local` is its time as if it were UTC.
+/// Resolves a local time in `zone`. `local` is in milliseconds since 1970, as if it were UTC.
 pub(super) fn wall(zone: Tz, local: i64) -> Wall {
     wall_in(&zone.0.1, local)
 }
 
-/// Like [`wall`], in the zone of this machine.
+/// Like [`wall`], but in the time zone of this machine.
 pub fn local_wall(local: i64) -> Wall {
     wall_in(&zones::local(), local)
 }
 
 fn wall_in(zone: &TimeZone, local: i64) -> Wall {
-    // Far from today there are no clocks that go forward.
+    // A time outside the supported range is taken as UTC.
     let Ok(time) = Timestamp::from_millisecond(local) else { return Wall::Once(local) };
     let utc = |offset: Offset| local - i64::from(offset.seconds()) * 1000;
     match zone.to_ambiguous_timestamp(Offset::UTC.to_datetime(time)).offset() {
@@ -114,12 +114,12 @@ fn wall_in(zone: &TimeZone, local: i64) -> Wall {
     }
 }
 
-/// The offsets in milliseconds of each short name.
+/// The offsets in milliseconds for each zone abbreviation.
 type Names = BTreeMap<String, BTreeSet<i64>>;
-/// Those of a year, in one zone or in all.
+/// Caches the abbreviations by year and zone. `None` stands for all zones.
 type Known = BTreeMap<(i32, Option<&'static str>), Names>;
 
-/// The offsets in milliseconds that a short name such as `CEST` had in a year, in one zone or in all.
+/// Returns the offsets in milliseconds that an abbreviation such as `CEST` had in `year`, in `zone` or in all zones.
 fn offsets(name: &str, year: i32, zone: Option<Tz>) -> BTreeSet<i64> {
     static KNOWN: OnceLock<Mutex<Known>> = OnceLock::new();
     let known = KNOWN.get_or_init(Mutex::default);
@@ -144,12 +144,12 @@ fn offsets(name: &str, year: i32, zone: Option<Tz>) -> BTreeSet<i64> {
     names.get(&name.to_ascii_uppercase()).cloned().unwrap_or_default()
 }
 
-/// The American zones that the standard for mail names. Elsewhere some of these names have other meanings, too.
+/// The US zone abbreviations of RFC 5322, with their offsets in hours. Some have other meanings elsewhere.
 const OF_MAIL: [(&str, i64); 6] =
     [("EST", -5), ("EDT", -4), ("MST", -7), ("MDT", -6), ("PST", -8), ("PDT", -7)];
 
-/// Reads a clock on the wall whose zone is named beside it, as a place or in short. `zone` is the one of the file, if it
-/// is known. `None`: the name may have several meanings, or none.
+/// Resolves a local time that is followed by an IANA zone name or an abbreviation. `zone` is the file's zone, if known.
+/// Returns `None` if the name is unknown or ambiguous.
 pub(super) fn named(name: &str, local: i64, zone: Option<Tz>) -> Option<Wall> {
     if name.contains('/') {
         return parse(name).ok().map(|zone| wall(zone, local));
@@ -159,10 +159,10 @@ pub(super) fn named(name: &str, local: i64, zone: Option<Tz>) -> Option<Wall> {
         1 => offsets.first().copied(),
         _ => None,
     };
-    let here = zone.and_then(|zone| only(offsets(name, year, Some(zone))));
-    let of_mail = || OF_MAIL.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
-    let offset = here
-        .or_else(|| of_mail().map(|(_, hours)| hours * 3_600_000))
+    let in_file_zone = zone.and_then(|zone| only(offsets(name, year, Some(zone))));
+    let in_rfc = || OF_MAIL.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
+    let offset = in_file_zone
+        .or_else(|| in_rfc().map(|(_, hours)| hours * 3_600_000))
         .or_else(|| only(offsets(name, year, None)))?;
     Some(Wall::Once(local - offset))
 }
