@@ -1,8 +1,8 @@
-//! The records of one file: a binlog or a snapshot.
+//! Reads the records of a binlog or snapshot file.
 //!
-//! * Only records whose checksums are right come out, whole and in order.
-//! * After damage, reading goes on with the next block, and says so.
-//! * Memory: a chunk of the file, or an unpacked block, and one record.
+//! * Only complete records with valid checksums are returned, in order.
+//! * Corruption is reported, and reading resumes at the next block.
+//! * Memory is bounded by one chunk of the file, or one decompressed block, plus one record.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -12,12 +12,12 @@ use bytes::Bytes;
 
 use crate::pack;
 
-/// The size of a block in files that are not compressed.
+/// The block size of uncompressed files.
 pub const BLOCK: usize = 4096;
-/// How much is read at once. A record keeps the chunk that it lies in, so this is not larger.
+/// The size of one read. It is small because each record keeps its entire chunk alive.
 const CHUNK: usize = 16 * BLOCK;
 
-/// The longest record that is put together. OpenMLDB's servers take no request of this length.
+/// The size limit of a reassembled record. OpenMLDB's servers accept no request this large.
 const LONGEST: usize = 256 << 20;
 
 /// The type of a fragment that holds an entire record.
@@ -31,12 +31,12 @@ pub const LAST: u8 = 4;
 /// The type of the empty fragment that marks the end of a file.
 pub const END: u8 = 5;
 
-/// How a file is divided.
+/// The block format of a file.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Form {
     /// Uncompressed blocks of [`BLOCK`] bytes.
     Plain,
-    /// Compressed blocks of a mebibyte.
+    /// Compressed blocks of 1 MiB.
     Packed,
 }
 
@@ -74,33 +74,33 @@ enum ChunkError {
 #[derive(Debug, PartialEq)]
 pub(crate) enum RecordOrDamage {
     Record(Bytes),
-    /// What is wrong, and about where. Some records may be lost here.
+    /// A description of the corruption and its approximate position. Records may be lost there.
     Damage(String),
 }
 
 /// How a file ended.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Ending {
-    /// The writer finished it.
+    /// The writer closed the file with an end marker.
     Mark,
-    /// The data end.
+    /// The data ends at a record boundary, without an end marker.
     Open,
-    /// They end in the middle of a record, as one that was being written.
+    /// The data ends in the middle of a record, as after an interrupted write.
     Torn,
 }
 
 pub(crate) struct Records<R = File> {
     source: R,
-    /// Bytes of the source that are not read yet.
+    /// The number of source bytes not read yet.
     left: u64,
     form: Form,
-    /// Whole blocks; only the last one of a file may be shorter.
+    /// The buffered blocks. Only the last block of a file may be incomplete.
     chunk: Bytes,
     at: usize,
-    /// Where the chunk begins in the file.
+    /// The file offset of the chunk.
     begins: u64,
     next: u64,
-    /// The first fragments of a record, if there are some.
+    /// The fragments collected so far of a record that spans blocks.
     joined: Option<Vec<u8>>,
     ending: Option<Ending>,
 }
@@ -111,12 +111,12 @@ enum Fragment {
         end: usize,
     },
     Bad(&'static str),
-    /// The data end within it.
+    /// The data ends inside the fragment.
     Torn,
 }
 
 impl Records {
-    /// Reads the first `len` bytes of a file from the block on that contains `from`.
+    /// Reads from the block that contains offset `from` up to offset `len`.
     pub(crate) fn open(path: &Path, form: Form, from: u64, len: u64) -> io::Result<Self> {
         let mut file = File::open(path)?;
         let from = if form == Form::Plain { from - from % BLOCK as u64 } else { from };
@@ -131,17 +131,17 @@ impl<R: Read> Records<R> {
         Self { source, left, form, chunk, at: 0, begins: 0, next: 0, joined: None, ending: None }
     }
 
-    /// How the file ended; `None`: not yet.
+    /// Returns how the file ended, or `None` if the end has not been reached.
     pub(crate) fn ending(&self) -> Option<Ending> {
         self.ending
     }
 
-    /// Whether there are records behind the mark that ended the file. The rest of one that was torn is none.
+    /// Whether more records follow the end marker. The remains of a torn record do not count.
     pub(crate) fn goes_on(&mut self) -> bool {
         if self.form == Form::Packed {
             return self.left > 0;
         }
-        // The mark was written over the start of a torn record, whose data may end anywhere.
+        // The marker may overwrite the start of a torn record, whose leftover data can end anywhere.
         let block_end = self.block_end().min(self.chunk.len());
         if self.begins_within(self.at..block_end) {
             return true;
@@ -160,11 +160,11 @@ impl<R: Read> Records<R> {
 
     fn damage(&mut self, what: &str) -> RecordOrDamage {
         self.joined = None;
-        let place = if self.form == Form::Plain { self.at as u64 } else { 0 };
-        RecordOrDamage::Damage(format!("{what} at byte {}", self.begins + place))
+        let offset_in_chunk = if self.form == Form::Plain { self.at as u64 } else { 0 };
+        RecordOrDamage::Damage(format!("{what} at byte {}", self.begins + offset_in_chunk))
     }
 
-    /// Where the current block ends, also if the data end before.
+    /// Returns the end offset of the current block, even if the data ends earlier.
     fn block_end(&self) -> usize {
         self.at - self.at % self.form.block() + self.form.block()
     }
@@ -181,7 +181,7 @@ impl<R: Read> Records<R> {
             return Fragment::Bad("a length that is not valid");
         }
         let end = at + header + len;
-        // The type stands directly before the data, and both are in the checksum.
+        // The type byte directly precedes the data, and the checksum covers both.
         let Some(summed) = self.chunk.get(at + header - 1..end) else { return Fragment::Torn };
         if masked(crc32c::crc32c(summed)) == crc {
             Fragment::Good { kind: summed[0], end }
@@ -230,8 +230,8 @@ impl<R: Read> Records<R> {
         }
     }
 
-    /// Whether the last fragment, which seems to go beyond the end of the file, has a damaged length instead: its
-    /// data are complete, or there are others behind it.
+    /// Whether the last fragment, which appears to extend past the end of the file, has a corrupt length instead. That
+    /// is the case if its checksum matches the remaining data, or if other records follow.
     fn only_looks_torn(&self) -> bool {
         let rest = &self.chunk[self.at..];
         let header = self.form.header();
@@ -240,7 +240,7 @@ impl<R: Read> Records<R> {
                 || self.begins_within(self.at + 1..self.chunk.len()))
     }
 
-    /// Whether a record begins anywhere in a part of a block.
+    /// Whether a valid record starts anywhere in `range` of a block.
     fn begins_within(&self, range: std::ops::Range<usize>) -> bool {
         let header = self.form.header();
         range.clone().any(|at| {
@@ -250,7 +250,7 @@ impl<R: Read> Records<R> {
         })
     }
 
-    /// Reads on; `false` at the end of the file.
+    /// Reads the next chunk. Returns `false` at the end of the file.
     fn fill(&mut self) -> Result<bool, ChunkError> {
         (self.begins, self.at) = (self.next, 0);
         self.chunk = Bytes::new();
@@ -265,7 +265,7 @@ impl<R: Read> Records<R> {
             }
             Form::Packed => pack::read(&mut self.source, self.left),
         };
-        // What cannot be read is given up, also all that follows: where the next block begins is not known.
+        // After a read error, the rest of the file is abandoned, because the start of the next block is unknown.
         let (unpacked, len) =
             read.inspect_err(|_| self.ending = Some(Ending::Open)).map_err(|error| {
                 self.joined = None;
@@ -314,10 +314,10 @@ impl<R: Read> Iterator for Records<R> {
                     return Some(damage);
                 }
                 Fragment::Torn => {
-                    let damaged = self.only_looks_torn();
+                    let is_corrupt = self.only_looks_torn();
                     let damage = self.damage("a wrong length");
                     (self.at, self.ending) = (self.chunk.len(), Some(Ending::Torn));
-                    if damaged {
+                    if is_corrupt {
                         return Some(damage);
                     }
                 }
@@ -327,7 +327,7 @@ impl<R: Read> Iterator for Records<R> {
     }
 }
 
-/// What is stored of a checksum.
+/// Masks a CRC as LevelDB does before storing it.
 pub fn masked(crc: u32) -> u32 {
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }

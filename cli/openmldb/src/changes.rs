@@ -1,6 +1,6 @@
-//! What the entries of a running table change, one after the other.
+//! Converts the log entries of a live table to row changes.
 //!
-//! As in [`rows`](crate::rows), only the first index counts.
+//! As in [`rows`](crate::rows), only the first index is considered.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -12,29 +12,29 @@ use crate::rows::Row;
 use crate::shape::Shape;
 use crate::survey::Table;
 
-/// What an entry changes.
+/// The effect of one log entry.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// A row more.
+    /// A row is inserted.
     Put(Row),
-    /// Rows are gone that were put before.
+    /// Rows that were inserted earlier are deleted.
     Delete(Range),
-    /// It concerns other indexes only.
+    /// The entry affects only other indexes.
     Nothing,
 }
 
-/// Which rows are deleted.
+/// The rows that a delete removes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Range {
-    /// The key under the first index, as OpenMLDB writes it; `None`: all keys of the partition.
+    /// The key in the first index, in OpenMLDB's encoding. `None` means all keys of the partition.
     pub key: Option<Bytes>,
-    /// The newest time, itself included; `None`: there is no upper end.
+    /// The inclusive upper bound on the time, if any.
     pub newest: Option<u64>,
-    /// The oldest time, itself excluded; `None`: there is no lower end.
+    /// The exclusive lower bound on the time, if any.
     pub oldest: Option<u64>,
 }
 
-/// Reads the entries of a table.
+/// Decodes the log entries of one table.
 pub struct Changes {
     shape: Shape,
     plain: bool,
@@ -43,17 +43,18 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// For the columns and indexes that the table has now.
+    /// Creates a decoder for the table's current columns and indexes.
     #[must_use]
     pub fn new(table: &Table) -> Self {
         let time = table.indexes.first().and_then(|index| index.time.clone());
         Self { shape: Shape::new(table), plain: table.columns.is_empty(), time }
     }
 
-    /// What an entry changes.
+    /// Returns the change that `entry` makes.
     ///
     /// # Errors
-    /// It puts a row that cannot be read. With [`RowError::Version`], the table has got columns since.
+    /// Fails if the entry puts a row that cannot be decoded. [`RowError::Version`] means that columns were added after
+    /// the decoder was created.
     pub fn of(&self, entry: &Entry) -> Result<Change, RowError> {
         let bytes = Bytes::from(entry.encode_to_vec());
         let Some(record) = Record::parse(&bytes) else { return Err(RowError::Bytes) };
@@ -128,13 +129,13 @@ mod tests {
         let range = Range { key: Some("7".into()), newest: Some(50), oldest: None };
         assert_eq!(changes.of(&entry(Some(DELETE), &[0], b"")), Ok(Change::Delete(range.clone())));
         assert_eq!(changes.of(&entry(Some(DELETE), &[1], b"")), Ok(Change::Nothing));
-        // Without a key, it concerns the indexes with its time column.
+        // A delete without a key applies to the indexes with its time column.
         let all = |column: Option<&str>| Entry {
             time_column: column.map(str::to_owned),
             ..entry(Some(DELETE), &[], b"")
         };
-        let whole = Range { key: None, ..range };
-        assert_eq!(changes.of(&all(Some("n"))), Ok(Change::Delete(whole)));
+        let all_keys = Range { key: None, ..range };
+        assert_eq!(changes.of(&all(Some("n"))), Ok(Change::Delete(all_keys)));
         assert_eq!(changes.of(&all(None)), Ok(Change::Nothing));
     }
 }

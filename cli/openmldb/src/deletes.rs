@@ -1,17 +1,17 @@
-//! The deletes that concern the first index.
+//! Collects the deletes that affect the first index.
 //!
-//! * A put is gone if a later delete has its key and its time, so deletes of the same key are merged: for each time
-//!   only the last one counts.
-//! * Keys are kept as 96 bits of hashes, so a delete takes 40 bytes.
+//! * A put is deleted if a later delete covers its key and time. Deletes of the same key can therefore be merged,
+//!   keeping only the latest for each time.
+//! * Keys are stored as 96-bit hashes, so a delete takes 40 bytes.
 
 use std::collections::BinaryHeap;
 use std::hash::{DefaultHasher, Hasher};
 
-/// More deletes than this are applied in several runs. They take 80 MB, and up to three times that while they are
-/// merged.
+/// The number of deletes held in memory; more are applied in several passes. This many take 80 MB, and up to three
+/// times that while they are merged.
 pub(crate) const MOST: usize = 2 << 20;
 
-/// The last delete of a key for a range of times.
+/// The latest delete of a key for an inclusive time range.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Step {
     key: Key,
@@ -24,7 +24,7 @@ struct Step {
 struct Key(u64, u32);
 
 impl Key {
-    /// What deletes without a key have.
+    /// The key of deletes that apply to all keys.
     const ANY: Self = Self(0, 0);
 
     fn of(key: &[u8]) -> Self {
@@ -36,22 +36,22 @@ impl Key {
 
 pub(crate) struct Deletes {
     most: usize,
-    /// By key and time once they are merged. The ranges of a key do not overlap then.
+    /// After merging, the spans are sorted by key and time, and those of one key do not overlap.
     steps: Vec<Step>,
     merged: usize,
-    /// Where the keys with the same first bits begin.
+    /// The start of each hash bucket in the spans.
     begins: Vec<u32>,
     any: bool,
 }
 
 impl Deletes {
-    pub(crate) fn new(most: usize) -> Self {
-        Self { most, steps: Vec::new(), merged: 0, begins: Vec::new(), any: false }
+    pub(crate) fn new(capacity: usize) -> Self {
+        Self { most: capacity, steps: Vec::new(), merged: 0, begins: Vec::new(), any: false }
     }
 
-    /// Adds a delete of the times `from` to `until`, both included. `key`: `None` means all keys.
+    /// Adds a delete of the times `from..=until`. A `key` of `None` means all keys.
     ///
-    /// `false`: there are so many that they must be applied before more can be added.
+    /// Returns `false` if the set is full and must be applied before more deletes are added.
     pub(crate) fn add(
         &mut self,
         key: Option<&[u8]>,
@@ -74,7 +74,7 @@ impl Deletes {
         self.steps.is_empty()
     }
 
-    /// Makes them ready for [`hits`](Self::hits).
+    /// Merges and indexes the deletes for [`hits`](Self::hits).
     pub(crate) fn finish(&mut self) {
         self.merge();
         let bits = self.steps.len().checked_ilog2().unwrap_or(0);
@@ -87,7 +87,7 @@ impl Deletes {
         }
     }
 
-    /// Whether a row that was put as entry `log_index` was deleted later.
+    /// Whether the row put by entry `log_index` was deleted by a later entry.
     pub(crate) fn hits(&self, key: &[u8], time: impl FnOnce() -> u64, log_index: u64) -> bool {
         if self.is_empty() {
             return false;
@@ -114,13 +114,13 @@ impl Deletes {
     }
 }
 
-/// Adds the steps of one key so that they do not overlap, the last delete above the others.
-fn merge_key(steps: &[Step], merged: &mut Vec<Step>) {
-    let (key, mut at) = (steps[0].key, steps[0].from);
+/// Appends the spans of one key to `merged` without overlaps. Where they overlap, the latest delete wins.
+fn merge_key(spans: &[Step], merged: &mut Vec<Step>) {
+    let (key, mut at) = (spans[0].key, spans[0].from);
     let begin = merged.len();
-    // Those that began, the last delete on top.
+    // The spans that have started, with the latest delete on top.
     let mut open = BinaryHeap::new();
-    let mut rest = steps.iter().peekable();
+    let mut rest = spans.iter().peekable();
     loop {
         while let Some(step) = rest.next_if(|step| step.from <= at) {
             open.push((step.log_index, step.until));
@@ -144,7 +144,7 @@ fn merge_key(steps: &[Step], merged: &mut Vec<Step>) {
     }
 }
 
-/// The first bits of a key.
+/// Returns the top `bits` bits of the key hash.
 fn bucket(key: Key, bits: u32) -> usize {
     (key.0 >> 1 >> (63 - bits)) as usize
 }

@@ -1,12 +1,12 @@
-//! The entries of a partition's log. They are the same in binlogs, in snapshots and on the wire.
+//! The entries of a partition's log, which have the same encoding in binlogs, in snapshots and on the wire.
 
 /// One put or delete.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Entry {
-    /// The term of the leader that wrote it.
+    /// The term of the leader that wrote the entry.
     #[prost(uint64, tag = "1")]
     pub term: u64,
-    /// 1, 2, 3 … in each partition.
+    /// The position in the partition's log, starting at 1.
     #[prost(uint64, tag = "2")]
     pub log_index: u64,
     /// The key, in tables without columns.
@@ -15,25 +15,26 @@ pub struct Entry {
     /// The row, or any bytes in tables without columns.
     #[prost(bytes = "bytes", tag = "4")]
     pub value: bytes::Bytes,
-    /// A put: the time of the insertion in milliseconds. A delete: the upper end of the range, itself included.
+    /// For a put, the insertion time in milliseconds. For a delete, the inclusive upper bound of the time range.
     #[prost(uint64, optional, tag = "5")]
     pub time: Option<u64>,
     /// The keys of the indexes that belong to this partition.
     #[prost(message, repeated, tag = "6")]
     pub dimensions: Vec<Dimension>,
-    /// [`DELETE`], or a put.
+    /// [`DELETE`] for a delete; anything else is a put.
     #[prost(uint32, optional, tag = "7")]
     pub method: Option<u32>,
-    /// A delete: the lower end of the range, itself excluded.
+    /// For a delete, the exclusive lower bound of the time range.
     #[prost(uint64, optional, tag = "9")]
     pub after: Option<u64>,
-    /// A delete without a key: the time column that is meant.
+    /// For a delete without a key, the time column to which the range applies.
     #[prost(string, optional, tag = "10")]
     pub time_column: Option<String>,
 }
 
 impl Entry {
-    /// Tells this entry from another one with the same log index, whichever replica or file it comes from.
+    /// Returns a hash that distinguishes entries with the same log index, regardless of which replica or file they come
+    /// from.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         crate::record::Record::parse(&prost::Message::encode_to_vec(self))

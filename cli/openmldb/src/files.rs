@@ -1,7 +1,7 @@
-//! The files of one copy of a partition.
+//! The files of one replica of a partition.
 //!
-//! * `MANIFEST` is read before the binlogs are listed, so a copy that a tablet still writes to is seen as of one
-//!   moment: what is appended later is not read.
+//! * `MANIFEST` is read before the binlogs are listed, and anything appended later is ignored. This gives a consistent
+//!   view of a replica that a tablet is still writing to.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -12,10 +12,10 @@ use crate::problem::{Lost, OddEnd, Problem};
 use crate::record::Record;
 use crate::text::{Message, TextError};
 
-/// The longest text file that is read. Tables with thousands of columns and partitions have less.
+/// The size limit of a metadata file. It is enough for tables with thousands of columns and partitions.
 const LONGEST: u64 = 4 << 20;
 
-/// What tells two entries with the same log index apart.
+/// Distinguishes entries that have the same log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EntryId {
     pub(crate) term: u64,
@@ -43,17 +43,17 @@ pub(crate) struct Files {
     pub(crate) dir: PathBuf,
     pub(crate) manifest: Option<Manifest>,
     pub(crate) snapshot: Option<LogFile>,
-    /// In the order of their numbers.
+    /// The binlogs, sorted by file number.
     pub(crate) binlogs: Vec<LogFile>,
     pub(crate) problems: Vec<Problem>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Manifest {
-    /// The last entry that the snapshot covers.
+    /// The log index of the last entry that the snapshot covers.
     pub(crate) offset: u64,
     pub(crate) name: String,
-    /// The number of records. It may be wrong.
+    /// The number of records in the snapshot. It is not always accurate.
     pub(crate) count: u64,
     pub(crate) term: u64,
 }
@@ -102,7 +102,7 @@ impl LogFile {
         Records::open(&self.path, self.form, 0, self.len)
     }
 
-    /// Term and log index of the last entry, for which only the end of the file is read if that is enough.
+    /// Returns the position of the last entry, reading only as much of the file's tail as necessary.
     fn last(&self) -> Option<LogPosition> {
         let mut tail = 16 * BLOCK as u64;
         loop {
@@ -116,7 +116,7 @@ impl LogFile {
         }
     }
 
-    /// The entry with this log index. The search starts at the end of the file.
+    /// Returns the entry with this log index, searching from the end of the file.
     fn entry_at(&self, index: u64) -> Option<EntryId> {
         let identify = |found| {
             let RecordOrDamage::Record(bytes) = found else { return None };
@@ -187,7 +187,7 @@ impl Files {
             for entry in entries {
                 let path = entry?.path();
                 let name = path.file_name().and_then(|name| name.to_str());
-                // They are ordered as numbers: a longer one comes later.
+                // Sort numerically, because the names may differ in length.
                 let number = name.and_then(|n| n.strip_suffix(".log")?.parse::<u64>().ok());
                 if let Some(number) = number {
                     found.push((number, LogFile::find(path, ".log")?));
@@ -197,7 +197,7 @@ impl Files {
         });
         found.sort_by_key(|(number, _)| *number);
         self.binlogs = found.into_iter().map(|(_, file)| file).collect();
-        // A tablet creates the first binlog with the first entry, and copies may lack empty folders.
+        // A tablet creates the first binlog with the first entry, and a copied directory may lack empty folders.
         if let Err(error) = listed
             && error.kind() != io::ErrorKind::NotFound
         {
@@ -206,12 +206,12 @@ impl Files {
         }
     }
 
-    /// The last entry that the snapshot covers.
+    /// Returns the log index of the last entry that the snapshot covers, or 0 without a snapshot.
     pub(crate) fn offset(&self) -> u64 {
         self.manifest.as_ref().filter(|_| self.snapshot.is_some()).map_or(0, |m| m.offset)
     }
 
-    /// Term and log index of the last entry.
+    /// Returns the position of the last entry.
     pub(crate) fn last(&self) -> LogPosition {
         let binlog = self.binlogs.iter().rev().find_map(LogFile::last);
         let covered = self.manifest.as_ref().map_or_else(LogPosition::default, |m| LogPosition {
@@ -221,7 +221,7 @@ impl Files {
         binlog.filter(|last| last.log_index > covered.log_index).unwrap_or(covered)
     }
 
-    /// The entry with this log index, if a binlog or the snapshot still has it.
+    /// Returns the entry with this log index, if a binlog or the snapshot still has it.
     pub(crate) fn entry_at(&self, index: u64) -> Option<EntryId> {
         let begins_before =
             |file: &&LogFile| file.first().is_some_and(|first| first.log_index <= index);
@@ -230,16 +230,16 @@ impl Files {
         binlog.into_iter().chain(snapshot).find_map(|file| file.entry_at(index))
     }
 
-    /// What is odd about the end of the binlog. A tablet leaves it like this when it is killed or has just started, and so does
-    /// a copy that was interrupted: the files do not tell which it was.
+    /// Describes an irregular end of the binlog. A tablet that was killed or has just started leaves such an end, but
+    /// so does an interrupted copy, and the files do not show which happened.
     pub(crate) fn odd_end(&self) -> Option<OddEnd> {
         let Some(file) = self.binlogs.last() else {
             let dir = self.dir.join("binlog");
-            // A tablet always creates the folder. Only a copy leaves it out, perhaps because it was empty.
-            let (has_rows, is_there) = (self.manifest.is_some(), dir.is_dir());
-            let what = if is_there { "has no files" } else { "is missing" };
-            let (text, is_torn) = (format!("{} {what}", dir.display()), has_rows && !is_there);
-            return (has_rows || !is_there).then_some(OddEnd { text, is_torn });
+            // A tablet always creates the folder, so only copying can have dropped it, perhaps because it was empty.
+            let (has_rows, exists) = (self.manifest.is_some(), dir.is_dir());
+            let what = if exists { "has no files" } else { "is missing" };
+            let (text, is_torn) = (format!("{} {what}", dir.display()), has_rows && !exists);
+            return (has_rows || !exists).then_some(OddEnd { text, is_torn });
         };
         let from = file.len.saturating_sub(16 * BLOCK as u64);
         let mut records = Records::open(&file.path, file.form, from, file.len).ok()?;
@@ -257,7 +257,7 @@ impl Files {
         Some(OddEnd { text, is_torn: matches!(ending, Ending::Torn) })
     }
 
-    /// What shows without reading everything: whether the binlog fits to the snapshot.
+    /// Checks for a gap between the snapshot and the binlog, which needs no full scan.
     pub(crate) fn gap(&self) -> Option<Problem> {
         let first = self.binlogs.iter().find_map(LogFile::first)?.log_index;
         let offset = self.offset();
@@ -269,12 +269,12 @@ impl Files {
     }
 }
 
-/// A text file; `None`: there is none.
+/// Reads a metadata file, or returns `None` if it does not exist.
 pub(crate) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     let mut text = Vec::new();
     match File::open(path).and_then(|file| file.take(LONGEST + 1).read_to_end(&mut text)) {
         Ok(_) if text.len() as u64 > LONGEST => {
-            Err(io::Error::new(io::ErrorKind::FileTooLarge, "it is too long"))
+            Err(io::Error::new(io::ErrorKind::FileTooLarge, "the file is too large"))
         }
         Ok(_) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -1,6 +1,6 @@
-//! Finds the directories of partitions below the paths that a user names.
+//! Finds the partition directories under the paths given by the user.
 //!
-//! * Each is found once, also if the paths overlap.
+//! * Each directory is found once, even if the paths overlap.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,19 +8,19 @@ use std::path::{Path, PathBuf};
 
 use crate::PartitionId;
 
-/// How far below a path data are looked for: cluster, tablet, root, partition.
+/// The maximum search depth below a path: cluster, tablet, data root, partition.
 const DEEPEST: usize = 3;
 
-/// A directory that is left out.
+/// A directory that is skipped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Skipped {
     /// The directory.
     pub path: PathBuf,
-    /// Why it is left out.
+    /// The reason for skipping it.
     pub reason: String,
 }
 
-/// Why there is no survey.
+/// An error that prevents a survey.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SurveyError {
@@ -29,14 +29,14 @@ pub enum SurveyError {
     Io {
         /// The directory.
         path: PathBuf,
-        /// The reason.
+        /// The underlying error.
         source: std::io::Error,
     },
 }
 
 #[derive(Default)]
 pub(crate) struct FoundPartitions {
-    /// The directories, with the numbers of table and partition.
+    /// The directories, with their table and partition ids.
     pub(crate) partitions: Vec<(PathBuf, PartitionId)>,
     pub(crate) skipped: Vec<Skipped>,
 }
@@ -46,11 +46,11 @@ pub(crate) fn partitions(roots: &[PathBuf]) -> Result<FoundPartitions, SurveyErr
     let mut known = BTreeSet::new();
     for root in roots {
         let failed = |source| SurveyError::Io { path: root.clone(), source };
-        let whole = fs::canonicalize(root).map_err(failed)?;
-        match numbers(&whole) {
+        let canonical = fs::canonicalize(root).map_err(failed)?;
+        match numbers(&canonical) {
             Some(id) => found.add(root.clone(), id, &mut known),
             None => {
-                fs::read_dir(&whole).map_err(failed)?;
+                fs::read_dir(&canonical).map_err(failed)?;
                 found.search(root, 0, &mut known);
             }
         }
@@ -58,7 +58,7 @@ pub(crate) fn partitions(roots: &[PathBuf]) -> Result<FoundPartitions, SurveyErr
     Ok(found)
 }
 
-/// The numbers in `TID_PID`.
+/// Parses a directory name of the form `TID_PID`.
 fn numbers(path: &Path) -> Option<PartitionId> {
     let (tid, pid) = path.file_name()?.to_str()?.split_once('_')?;
     let number =
@@ -66,7 +66,7 @@ fn numbers(path: &Path) -> Option<PartitionId> {
     Some(PartitionId::new(number(tid)?, number(pid)?))
 }
 
-/// Whether it is a dropped table, or a part of one: `TID_PID_TIME` or `TID_PID_binlog_TIME`.
+/// Whether the directory is left from a dropped table: `TID_PID_TIME` or `TID_PID_binlog_TIME`.
 fn is_dropped(path: &Path) -> bool {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or("");
     let mut parts = name.split('_').filter(|part| *part != "binlog");
@@ -76,7 +76,7 @@ fn is_dropped(path: &Path) -> bool {
 
 impl FoundPartitions {
     fn add(&mut self, path: PathBuf, id: PartitionId, known: &mut BTreeSet<PathBuf>) {
-        if fs::canonicalize(&path).is_ok_and(|whole| !known.insert(whole)) {
+        if fs::canonicalize(&path).is_ok_and(|canonical| !known.insert(canonical)) {
             return;
         }
         if ["table_meta.txt", "binlog", "snapshot"].iter().any(|name| path.join(name).exists()) {
@@ -102,7 +102,7 @@ impl FoundPartitions {
             self.skipped.push(Skipped { path: dir.into(), reason });
         }
         for path in inner {
-            // What is left of dropped indexes has the names of partitions.
+            // The remains of dropped indexes in the recycle bin are named like partitions.
             if path.ends_with("recycle") {
                 let reason = "the recycle bin holds dropped tables".into();
                 self.skipped.push(Skipped { path, reason });

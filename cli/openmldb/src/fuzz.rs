@@ -1,7 +1,7 @@
-//! Checks for fuzzing: everything that reads the files of tablets.
+//! Fuzz targets for everything that reads tablet files.
 //!
-//! Checksums would stop nearly every random input at once. So there are inputs that describe fragments, which get
-//! valid checksums.
+//! Checksums would reject nearly every random input immediately, so some inputs instead describe fragments, which are
+//! given valid checksums.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -16,10 +16,10 @@ use crate::record::Record;
 use crate::schema::{Column, Kind};
 use crate::shape::Shape;
 
-/// Reads any bytes as one of the formats; the first byte selects it.
+/// Parses arbitrary bytes in the format that the first byte selects.
 ///
 /// # Panics
-/// Something is read in two ways that do not agree.
+/// Panics if two parsers disagree about the same input.
 pub fn fuzz(data: &[u8]) {
     let Some((which, data)) = data.split_first() else { return };
     match which % 8 {
@@ -45,12 +45,12 @@ fn records(data: &[u8], form: Form) {
             RecordOrDamage::Damage(_) => 0,
         })
         .sum();
-    // A compressed file may hold a thousand times more than its length.
+    // A compressed file may expand to a thousand times its size.
     assert!(form == Form::Packed || read <= data.len(), "records have more bytes than the file");
     records.goes_on();
 }
 
-/// Fragments with valid checksums: each begins with its type and its length.
+/// Builds a file of fragments with valid checksums. In `data`, each fragment starts with its type and length.
 fn summed(mut data: &[u8]) -> Vec<u8> {
     let mut file = Vec::new();
     while let Some((&[kind, low, high], rest)) = data.split_first_chunk() {
@@ -71,7 +71,7 @@ fn summed(mut data: &[u8]) -> Vec<u8> {
     file
 }
 
-/// A snapshot of one compressed block, which begins with the input.
+/// Reads a snapshot of one compressed block that starts with the input.
 fn packed(data: &[u8]) {
     let mut block = data.to_vec();
     block.resize(pack::BLOCK, 0);
@@ -94,7 +94,7 @@ fn entry(data: &[u8]) {
     assert_eq!(record.first, first.map(|dimension| &dimension.key[..]));
 }
 
-/// The number of columns and their types, then entries, each behind its length.
+/// Decodes rows. The input is a column count, the column types, and then length-prefixed entries.
 fn rows(data: &[u8], compressed: bool) {
     let Some((count, data)) = data.split_first() else { return };
     let (kinds, mut data) = data.split_at(data.len().min((count % 20).into()));

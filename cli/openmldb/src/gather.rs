@@ -1,7 +1,8 @@
-//! Puts the copies of a table's partitions together.
+//! Assembles a table from the replicas of its partitions.
 //!
-//! * `table_meta.txt` is taken from the copies that are furthest, and of these from the newest one with which most agree.
-//!   What others say differently is listed. It is no damage if they are behind and have only missed a change.
+//! * The definition (`table_meta.txt`) is taken from the most up-to-date replicas, preferring the newest definition and
+//!   then the most common one. Definitions that differ are reported. A lagging replica that has merely missed a schema
+//!   change is not treated as corrupt.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,12 +21,12 @@ pub(crate) struct FoundReplica {
     pub(crate) meta: Option<Meta>,
 }
 
-/// Separates tables that have the same number, as they come from several clusters. A letter more or less is taken for
-/// damage.
-pub(crate) fn separate(mut copies: Vec<FoundReplica>) -> Vec<Vec<FoundReplica>> {
-    copies.sort_by_key(|copy| copy.meta.is_none());
+/// Separates tables that have the same id because they come from different clusters. Names that differ in a single
+/// letter are treated as corruption, not as different tables.
+pub(crate) fn separate(mut replicas: Vec<FoundReplica>) -> Vec<Vec<FoundReplica>> {
+    replicas.sort_by_key(|copy| copy.meta.is_none());
     let mut tables: Vec<Vec<FoundReplica>> = Vec::new();
-    for copy in copies {
+    for copy in replicas {
         let alike =
             |one: &Meta, other: &Meta| near(&one.db, &other.db) && near(&one.name, &other.name);
         let table = tables.iter_mut().find(|table| match (&table[0].meta, &copy.meta) {
@@ -40,7 +41,7 @@ pub(crate) fn separate(mut copies: Vec<FoundReplica>) -> Vec<Vec<FoundReplica>> 
     tables
 }
 
-/// Puts the copies of a table together; `None`: no copy says what it is.
+/// Assembles a table from its replicas. Returns `None` if no replica has a readable definition.
 pub(crate) fn table(
     tid: u32,
     copies: &[FoundReplica],
@@ -52,15 +53,15 @@ pub(crate) fn table(
     }
     let mut parts: BTreeMap<u32, Part> =
         parts.into_iter().map(|(pid, copies)| (pid, part(pid, copies))).collect();
-    let said = definitions(copies, &parts);
-    // Without signs of damage, and then the newest one with which most agree.
-    let &Said { path, meta, .. } = said.iter().rev().max_by_key(|said| {
-        let Said { meta, count, is_furthest, .. } = *said;
+    let candidates = definitions(copies, &parts);
+    // Prefer a definition without signs of corruption, then the newest, then the most common.
+    let &Said { path, meta, .. } = candidates.iter().rev().max_by_key(|candidates| {
+        let Said { meta, count, is_furthest, .. } = *candidates;
         let size = (meta.columns.len(), meta.indexes.len());
         (meta.doubts.is_empty(), meta.unsupported.is_none(), is_furthest, size, count)
     })?;
     let mut differences = Vec::new();
-    for Said { path: other, meta: found, count, is_furthest } in said {
+    for Said { path: other, meta: found, count, is_furthest } in candidates {
         let other = other.join("table_meta.txt");
         let mut file = other.display().to_string();
         if count > 1 {
@@ -70,7 +71,8 @@ pub(crate) fn table(
         let Some(what) = difference(found, meta) else { continue };
         let what = format!("{what} than in {}", path.join("table_meta.txt").display());
         if !is_furthest && is_earlier(found, meta) {
-            skipped.push(Skipped { path: other, reason: format!("it is behind, and has {what}") });
+            skipped
+                .push(Skipped { path: other, reason: format!("the replica lags, and has {what}") });
         } else {
             differences.push(format!("{file}: {what}"));
         }
@@ -115,37 +117,37 @@ pub(crate) fn table(
     })
 }
 
-/// A definition that copies have.
+/// A table definition that one or more replicas share.
 #[derive(Clone, Copy)]
 struct Said<'a> {
-    /// The first of them.
+    /// The directory of the first replica with this definition.
     path: &'a Path,
     meta: &'a Meta,
     count: usize,
-    /// Whether one of them is as far as any copy of its partition.
+    /// Whether any of these replicas is the most up-to-date of its partition.
     is_furthest: bool,
 }
 
 fn definitions<'a>(copies: &'a [FoundReplica], parts: &BTreeMap<u32, Part>) -> Vec<Said<'a>> {
-    let mut said: Vec<Said<'a>> = Vec::new();
+    let mut shared: Vec<Said<'a>> = Vec::new();
     for FoundReplica { path, pid, meta } in copies {
         let (Some(meta), Some(part)) = (meta, parts.get(pid)) else { continue };
         let end = part.latest.map(|at| (part.copies[at].term, part.copies[at].last));
         let is_furthest =
             part.copies.iter().any(|copy| copy.dir == *path && Some((copy.term, copy.last)) == end);
         let same = |m: &Meta| m.doubts == meta.doubts && difference(m, meta).is_none();
-        match said.iter_mut().find(|other| same(other.meta)) {
+        match shared.iter_mut().find(|other| same(other.meta)) {
             Some(other) => {
                 other.count += 1;
                 other.is_furthest |= is_furthest;
             }
-            None => said.push(Said { path, meta, count: 1, is_furthest }),
+            None => shared.push(Said { path, meta, count: 1, is_furthest }),
         }
     }
-    said
+    shared
 }
 
-/// Whether a definition can have become the other one: by added columns, added or dropped indexes, or other times to live.
+/// Whether `one` can have evolved into `later` by adding columns, adding or dropping indexes, or changing TTLs.
 fn is_earlier(one: &Meta, later: &Meta) -> bool {
     let keeps_indexes = one.indexes.len() <= later.indexes.len()
         && one.indexes.iter().zip(&later.indexes).all(|(one, later)| {
@@ -163,7 +165,7 @@ fn is_earlier(one: &Meta, later: &Meta) -> bool {
         && difference(&changed, later).is_none()
 }
 
-/// What two copies do not agree in.
+/// Describes the first difference between two definitions, if any.
 fn difference(one: &Meta, other: &Meta) -> Option<String> {
     let what = if (&one.db, &one.name) != (&other.db, &other.name) {
         format!("another name, `{}.{}`,", one.db, one.name)

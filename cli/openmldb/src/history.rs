@@ -1,24 +1,25 @@
-//! Finds the copy of a partition that has its latest history.
+//! Finds the replica of a partition that has the latest history.
 //!
-//! Terms do not order copies, because they can decrease within a log: a restarted leader uses the term of its
-//! `table_meta.txt`, and building an index appends entries with old terms. So the entries themselves are compared.
+//! Replicas cannot be ordered by term, because terms can decrease within a log: a restarted leader uses the term in its
+//! `table_meta.txt`, and building an index appends entries with old terms. The entries themselves are therefore
+//! compared.
 
 use crate::files::Files;
 use crate::replica::Copy;
 
-/// How far the comparison looks back for an entry that both copies have.
+/// How far back the comparison searches for an entry that both replicas have.
 const MAX_UNKNOWN_ENTRIES: usize = 64;
 
-/// A copy that is not read, although it differs from the one that is.
+/// A replica that is not imported, although it differs from the one that is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PassedOver {
-    /// Names the copy, and how it differs.
+    /// A message that names the replica and how it differs.
     pub text: String,
-    /// The copy has entries of its own, and the files do not show that the cluster has discarded them.
+    /// Whether the replica has entries of its own that the cluster is not known to have discarded.
     pub is_ambiguous: bool,
 }
 
-/// How two copies relate.
+/// How the histories of two replicas relate.
 struct Comparison {
     first_is_later: bool,
     /// The first log index at which they have different entries.
@@ -26,14 +27,14 @@ struct Comparison {
     is_ambiguous: bool,
 }
 
-/// The position of the latest of these copies. Of equal ones, it is the first.
+/// Returns the position of the latest replica in `among`. The first one wins a tie.
 pub(crate) fn latest(copies: &[Copy], among: impl Iterator<Item = usize>) -> Option<usize> {
     among.reduce(
         |best, at| if compare(&copies[best], &copies[at]).first_is_later { best } else { at },
     )
 }
 
-/// Describes the copies that end differently from the latest one.
+/// Describes the replicas whose logs end differently from the latest one.
 pub(crate) fn passed_over(copies: &[Copy], latest: &Copy) -> Vec<PassedOver> {
     let describe = |other: &Copy| {
         let Comparison { diverges_at, is_ambiguous, .. } = compare(latest, other);
@@ -66,10 +67,11 @@ fn compare(first: &Copy, second: &Copy) -> Comparison {
     // An entry that only a snapshot covers counts as shared.
     let differs = |index| index > 0 && both(index).is_some_and(|(one, other)| one != other);
     let end = first.last.min(second.last);
-    // A snapshot omits deletions and expired rows, so the last entries of a copy may be unknown.
+    // A snapshot omits deletions and expired rows, so the last entries of a replica may be unknown.
     let comparable = (1..=end).rev().take(MAX_UNKNOWN_ENTRIES).find(|index| both(*index).is_some());
     let Some(mut diverged) = comparable.filter(|index| differs(*index)) else {
-        // A snapshot from a later term than the other copy's entries shows an election that the other copy has missed.
+        // A snapshot with a later term than the other replica's entries proves an election that the other replica
+        // missed.
         let has_later_snapshot = |one: usize, other: &Copy| {
             files[one].manifest.as_ref().is_some_and(|manifest| {
                 comparable < Some(manifest.offset)
@@ -103,7 +105,8 @@ fn compare(first: &Copy, second: &Copy) -> Comparison {
     }
     let terms = both(diverged).map_or([0; 2], |(one, other)| [one.term, other.term]);
     let before = files.iter().find_map(|files| files.entry_at(shared)).map(|entry| entry.term);
-    // A new term shows an election or a restart. The other copy has the unreplicated tail of the leader before.
+    // A new term indicates an election or a restart. The other replica then holds the unreplicated tail of the previous
+    // leader.
     let rank = |term: u64, copy: &Copy| (Some(term) != before, term, copy.last);
     let first_is_later = rank(terms[0], first) >= rank(terms[1], second);
     let (later, earlier, loser) =

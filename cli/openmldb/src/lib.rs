@@ -1,12 +1,13 @@
-//! What OpenMLDB's tablets keep and send.
+//! Reads OpenMLDB's storage files and replication stream, to migrate tables to Stela.
 //!
-//! * [`survey`]: which tables, partitions and copies there are in the directories of tablets. [`rows`]: the rows of one
-//!   partition. [`changes`]: what the entries of a running table change.
-//! * [`push`]: the part of a replica, to which a leader sends its log.
-//! * [`migrate`]: the commands of `stela openmldb`, which use both.
-//! * [`blocks`], [`pack`]: the framing of binlogs and snapshots. The test crate `stela-stand-in` writes it.
+//! * [`survey`] lists the tables, partitions and replicas in tablet data directories. [`rows`] reads the rows of one
+//!   partition. [`changes`] decodes the log entries of a live table.
+//! * [`push`] acts as a replica to which an OpenMLDB leader sends its log.
+//! * [`migrate`] implements the `stela openmldb` commands on top of both.
+//! * [`blocks`] and [`pack`] implement the framing of binlogs and snapshots. The test crate `stela-stand-in` uses them
+//!   to write such files.
 //!
-//! Nothing here panics or takes more memory than a few of the longest records, whatever the bytes are.
+//! No input can make this crate panic, or use more memory than a few records of the maximum size.
 
 pub mod blocks;
 pub mod changes;

@@ -1,7 +1,7 @@
-//! All entries of a copy that count: first those of the snapshot, then the binlog behind it.
+//! Reads the entries of a replica: first the snapshot, then the binlog after it.
 //!
-//! * Log indexes grow by 1 in the binlog, so they tell what damage has cost: if nothing is missing, damage is no
-//!   problem. So it is with a record that was torn when a tablet was killed.
+//! * Log indexes in the binlog are consecutive, so they show which entries corruption has destroyed. Corruption that
+//!   loses no entry is not reported, and neither is a record that was torn when a tablet was killed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,30 +14,31 @@ use crate::problem::{Lost, Problem};
 use crate::record;
 use crate::row::RowError;
 
-/// Where an entry stands.
+/// Where an entry was found.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Place {
     Snapshot,
-    /// In the binlog, in the part that the snapshot covers, but behind the last entry that it has: usually deleted or
-    /// expired when the snapshot was made.
+    /// In the binlog, within the range that the snapshot covers but after the last entry that it contains. Such an
+    /// entry was usually deleted or expired when the snapshot was made.
     Covered,
     Binlog,
 }
 
 pub(crate) struct Log {
     files: Arc<Files>,
-    /// The next binlog.
+    /// The position of the next binlog in the list of files.
     next: usize,
     records: Option<Records>,
     in_snapshot: bool,
-    /// The last entry of the snapshot, and how many it has.
+    /// The highest log index in the snapshot so far.
     kept: u64,
+    /// The number of snapshot entries read so far.
     count: u64,
-    /// The last entry of the binlog so far; 0: none.
+    /// The highest log index in the binlog so far, or 0 if there is none.
     seen: u64,
-    /// Entries up to here have been read or are covered by the snapshot.
+    /// All entries up to this log index have been read or are covered by the snapshot.
     at: u64,
-    /// The first damage since the last good record.
+    /// The first corruption since the last valid record, with the 1-based position of its binlog.
     damage: Option<(usize, String)>,
     problems: VecDeque<Problem>,
     held: Option<(Bytes, Place)>,
@@ -45,7 +46,7 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// The snapshot and the binlog.
+    /// Reads the snapshot and then the binlog.
     pub(crate) fn new(files: Arc<Files>) -> Self {
         let mut log = Self::binlog(Arc::clone(&files));
         log.problems = files.problems.iter().cloned().collect();
@@ -54,7 +55,7 @@ impl Log {
         log
     }
 
-    /// The whole binlog.
+    /// Reads only the binlog.
     pub(crate) fn binlog(files: Arc<Files>) -> Self {
         Self {
             at: files.offset(),
@@ -72,7 +73,7 @@ impl Log {
         }
     }
 
-    /// Adds problems that do not show in the files.
+    /// Queues problems that cannot be seen in the files themselves.
     pub(crate) fn tell(&mut self, problems: impl Iterator<Item = Problem>) {
         self.problems.extend(problems);
     }
@@ -81,17 +82,17 @@ impl Log {
         file.open().inspect_err(|error| self.damaged(error.to_string())).ok()
     }
 
-    fn damaged(&mut self, why: String) {
-        self.damage.get_or_insert((self.next, why));
+    fn damaged(&mut self, reason: String) {
+        self.damage.get_or_insert((self.next, reason));
     }
 
     fn found(&mut self, bytes: Bytes) {
         let Some(log_index) = record::log_index(&bytes) else {
             return self.damaged("a record that is not an entry".into());
         };
-        let damage = self.damage.take();
+        let corruption = self.damage.take();
         if self.in_snapshot {
-            if let Some((_, why)) = damage.filter(|_| log_index > self.kept + 1) {
+            if let Some((_, why)) = corruption.filter(|_| log_index > self.kept + 1) {
                 self.snapshot_problem(why, self.kept + 1, log_index - 1);
             }
             self.kept = self.kept.max(log_index);
@@ -104,11 +105,11 @@ impl Log {
         } else if log_index > self.at {
             if log_index > self.at + 1 {
                 let lost = Lost::new(self.at + 1, log_index - 1);
-                let problem = match damage {
+                let problem = match corruption {
                     None if self.seen == 0 => {
                         Problem::Gap { pid: self.files.pid, dir: self.files.dir.clone(), lost }
                     }
-                    damage => self.log_problem(damage, lost),
+                    corruption => self.log_problem(corruption, lost),
                 };
                 self.problems.push_back(problem);
             }
@@ -120,22 +121,22 @@ impl Log {
         }
     }
 
-    fn log_problem(&self, damage: Option<(usize, String)>, lost: Lost) -> Problem {
-        let (file, why) = damage
+    fn log_problem(&self, corruption: Option<(usize, String)>, lost: Lost) -> Problem {
+        let (file, why) = corruption
             .unwrap_or((self.next, "the log indexes jump, so a part of the log is missing".into()));
         let file = self.files.binlogs.get(file.saturating_sub(1));
         let file = file.map_or_else(|| self.files.dir.join("binlog"), |file| file.path.clone());
         Problem::Log { pid: self.files.pid, file, why, lost }
     }
 
-    /// Some of these entries were in the snapshot and are lost.
+    /// Reports that the snapshot has lost some of the entries `first..=last`.
     fn snapshot_problem(&mut self, why: String, first: u64, last: u64) {
         let Some(file) = &self.files.snapshot else { return };
         let (pid, file, lost) = (self.files.pid, file.path.clone(), Lost::new(first, last));
         self.problems.push_back(Problem::Snapshot { pid, file, why, lost });
     }
 
-    /// The current file is at its end.
+    /// Finishes the current file and opens the next one.
     fn advance(&mut self) {
         let mut records = self.records.take();
         if self.in_snapshot {
@@ -162,7 +163,8 @@ impl Log {
         let counted = manifest.count == self.count && (self.count > 0 || file.len == 0);
         let marked = records.is_some_and(|mut r| r.ending() == Some(Ending::Mark) && !r.goes_on());
         let damage = self.damage.take().map(|(_, why)| why);
-        if let Some(why) = damage.or((!marked).then(|| "it is cut off".into())).filter(|_| !counted)
+        if let Some(why) =
+            damage.or((!marked).then(|| "it is truncated".into())).filter(|_| !counted)
         {
             self.snapshot_problem(why, manifest.offset.min(self.kept + 1), manifest.offset);
         }
@@ -172,18 +174,18 @@ impl Log {
             self.at = self.kept;
         }
         if self.kept == 0 {
-            // It was made from an emptied table.
+            // The snapshot was made from an emptied table.
             self.kept = manifest.offset;
         }
     }
 
-    /// `MANIFEST` contradicts the snapshot.
+    /// Returns the problem that `MANIFEST` contradicts the snapshot.
     pub(crate) fn wrong_offset(&self, why: String) -> Problem {
         let file = self.files.dir.join("snapshot/MANIFEST");
         Problem::Offset { pid: self.files.pid, file, offset: self.files.offset(), why }
     }
 
-    /// Rows cannot be read.
+    /// Returns the problem that rows cannot be decoded.
     pub(crate) fn rows_problem(&self, lost: Lost, why: RowError) -> Problem {
         Problem::Rows { pid: self.files.pid, dir: self.files.dir.clone(), lost, why }
     }

@@ -1,7 +1,7 @@
-//! `table_meta.txt`: what a copy of a partition says about its table.
+//! Parses `table_meta.txt`, the table definition stored with each replica.
 //!
-//! * The file has no checksum. Damage shows as a field that looks like a known one, as a contradiction, or as a
-//!   difference to other copies.
+//! * The file has no checksum. Corruption shows up as a field name that resembles a known one, as a contradiction, or
+//!   as a difference from other replicas.
 
 use std::io;
 use std::num::TryFromIntError;
@@ -9,7 +9,7 @@ use std::num::TryFromIntError;
 use crate::schema::{Column, Index, Kind, SchemaVersion, Ttl, TtlKind};
 use crate::text::{Message, TextError};
 
-/// The fields that matter, and those that could be mistaken for them.
+/// The field names that are used, and valid names that could be mistaken for corrupted ones.
 const KNOWN: [&str; 33] = [
     "tid",
     "pid",
@@ -55,7 +55,7 @@ pub(crate) enum MetaError {
     Io(#[from] io::Error),
     #[error(transparent)]
     Text(#[from] TextError),
-    #[error("it has neither columns nor partitions, so it is probably cut off")]
+    #[error("it has neither columns nor partitions, so it is probably truncated")]
     Truncated,
     #[error(transparent)]
     TooManyPartitions(TryFromIntError),
@@ -86,7 +86,7 @@ pub(crate) struct Meta {
     /// Whether the rows are derived from those of another table.
     pub(crate) derived: bool,
     pub(crate) unsupported: Option<String>,
-    /// Signs of damage.
+    /// Signs that the file is corrupt.
     pub(crate) doubts: Vec<String>,
 }
 
@@ -99,7 +99,7 @@ impl Meta {
         }
         let first_columns = columns.len();
         for column in message.messages("added_column_desc") {
-            // Earlier rows have no value there, whatever the column says.
+            // Added columns are null in earlier rows, whatever their declaration says.
             columns.push(Column { not_null: false, ..column_of(column)? });
         }
         let mut versions = Vec::new();
@@ -109,18 +109,19 @@ impl Meta {
                 columns: version.number("field_count")?,
             });
         }
-        let (mut indexes, mut further) = (Vec::new(), Vec::new());
+        let (mut indexes, mut extra) = (Vec::new(), Vec::new());
         for key in message.messages("column_key") {
             let index = index_of(key, &message)?;
-            // In old releases, an index may have several times. The numbers of the others stay as they are.
-            further.extend(times_of(key).skip(1).map(|time| Index {
+            // In old releases, an index may have several time columns. The extra ones become indexes at the end, so
+            // that the existing index numbers stay unchanged.
+            extra.extend(times_of(key).skip(1).map(|time| Index {
                 name: format!("{}_{time}", index.name),
                 time: Some(time),
                 ..index.clone()
             }));
             indexes.push(index);
         }
-        indexes.append(&mut further);
+        indexes.append(&mut extra);
         if columns.is_empty() {
             indexes.push(old_index(&message)?);
         }
@@ -159,7 +160,7 @@ impl Meta {
         Ok(meta)
     }
 
-    /// Why the rows cannot be read.
+    /// Returns the reason why the table's rows cannot be read, if any.
     fn obstacle(&self, message: &Message) -> Option<String> {
         if let Some(mode) = message.word("storage_mode").filter(|mode| *mode != "kMemory") {
             return Some(format!("it is kept on disk by RocksDB ({mode})"));
@@ -257,7 +258,7 @@ fn ttl_kind(message: &Message) -> Result<TtlKind, MetaError> {
     }
 }
 
-/// In old releases, the time to live belongs to the table.
+/// Parses the table-level TTL of old releases.
 fn ttl_of_table(message: &Message) -> Result<Ttl, MetaError> {
     if let Some(ttl) = message.messages("ttl_desc").last() {
         return ttl_of(ttl);
@@ -267,25 +268,25 @@ fn ttl_of_table(message: &Message) -> Result<Ttl, MetaError> {
     Ok(Ttl { kind, minutes: limit - rows, rows })
 }
 
-/// The only index of a table without columns.
+/// Returns the single index of a table without a schema.
 fn old_index(message: &Message) -> Result<Index, MetaError> {
     let ttl = ttl_of_table(message)?;
     Ok(Index { name: "key".into(), columns: Vec::new(), time: None, ttl, dropped: false })
 }
 
-/// Whether two names differ in one letter at most.
+/// Whether two names have the same length and differ in at most one byte.
 pub(crate) fn near(one: &str, other: &str) -> bool {
     one.len() == other.len() && one.bytes().zip(other.bytes()).filter(|(a, b)| a != b).count() <= 1
 }
 
-/// Names that are a letter away from a known one.
+/// Reports field names that differ from a known one in a single byte.
 fn doubts(message: &Message) -> Vec<String> {
     let mut found = Vec::new();
     let mut messages = vec![message];
     while let Some(message) = messages.pop() {
         for name in message.names().filter(|name| !KNOWN.contains(name)) {
             if let Some(known) = KNOWN.iter().find(|known| near(known, name)) {
-                found.push(format!("its table_meta.txt is damaged: `{known}` became `{name}`"));
+                found.push(format!("its table_meta.txt is corrupt: `{known}` became `{name}`"));
             }
         }
         let repeated = [

@@ -1,10 +1,10 @@
-//! Compressed snapshots: blocks of a mebibyte, each packed on its own.
+//! Reads compressed snapshots, which consist of separately compressed 1 MiB blocks called packs.
 
 use std::io::{self, Read};
 
 use flate2::read::ZlibDecoder;
 
-/// What each pack holds.
+/// The decompressed size of a pack.
 pub(crate) const BLOCK: usize = 1 << 20;
 /// The size of the header of a pack in bytes.
 pub const HEADER: usize = 64;
@@ -13,20 +13,20 @@ pub const ZLIB: u8 = 1;
 /// The header code of Snappy compression.
 pub const SNAPPY: u8 = 2;
 
-/// The longest pack: data that cannot be compressed grow a little.
+/// The size limit of a pack, which allows for the growth of incompressible data.
 const LONGEST: usize = BLOCK + BLOCK / 4;
 
-/// The next pack of a file that has `left` more bytes: what it holds, or what is wrong with it, and its length. Both
-/// are empty at the end.
+/// Reads the next pack from a file with `remaining` unread bytes. Returns its contents or a description of its
+/// corruption, and its size in the file. At the end of the file, the contents are empty and the size is 0.
 ///
 /// # Errors
-/// It cannot be read, or does not tell where the next one begins.
+/// Fails on an I/O error, or if the length is invalid, so that the next pack cannot be located.
 pub(crate) fn read(
     source: &mut impl Read,
-    left: u64,
+    remaining: u64,
 ) -> io::Result<(Result<Vec<u8>, &'static str>, u64)> {
     let (mut header, mut packed) = (Vec::new(), Vec::new());
-    source.take(left.min(HEADER as u64)).read_to_end(&mut header)?;
+    source.take(remaining.min(HEADER as u64)).read_to_end(&mut header)?;
     let Some(&[a, b, c, d, kind]) = header.first_chunk() else {
         return Ok((Ok(Vec::new()), 0));
     };
@@ -34,11 +34,11 @@ pub(crate) fn read(
     if len == 0 || len > LONGEST {
         return Err(io::Error::other("a pack whose length is not valid"));
     }
-    source.take((left - header.len() as u64).min(len as u64)).read_to_end(&mut packed)?;
+    source.take((remaining - header.len() as u64).min(len as u64)).read_to_end(&mut packed)?;
     let unpacked = if packed.len() < len {
-        Err("a pack that is cut off")
+        Err("a truncated pack")
     } else {
-        unpack(kind, &packed).ok_or("a damaged pack")
+        unpack(kind, &packed).ok_or("a corrupt pack")
     };
     Ok((unpacked, (header.len() + packed.len()) as u64))
 }

@@ -5,7 +5,7 @@ use std::fmt;
 /// Identifies a partition in an OpenMLDB cluster. It is displayed as `TID_PID`, the name of the partition's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PartitionId {
-    /// The number of the table.
+    /// The table id.
     pub tid: u32,
     /// The number of the partition within its table.
     pub pid: u32,

@@ -1,27 +1,27 @@
-//! What can be wrong with a copy of a partition.
+//! The problems that a replica of a partition can have.
 
 use std::fmt;
 use std::path::PathBuf;
 
 use crate::row::RowError;
 
-/// What is wrong with a copy, and what is lost by it.
+/// A defect of a replica, and the entries lost through it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Problem {
-    /// A part of the log cannot be read. Rows that were deleted there are not deleted.
+    /// Part of the log cannot be read. Deletes in that part are not applied.
     #[error("partition {pid}: {}: {why}: {lost}, whether puts or deletes", file.display())]
     Log {
         /// The partition.
         pid: u32,
         /// The binlog.
         file: PathBuf,
-        /// What is wrong with it.
+        /// A description of the defect.
         why: String,
-        /// The entries without which the rows are read.
+        /// The lost entries.
         lost: Lost,
     },
-    /// The binlog begins too late.
+    /// The binlog starts after the end of the snapshot.
     #[error(
         "partition {pid}: {}: the binlog begins after the snapshot ends: {lost}. If the directory was copied from a \
         running tablet, copy it again: MANIFEST and the snapshot first, then the binlogs", dir.display()
@@ -29,9 +29,9 @@ pub enum Problem {
     Gap {
         /// The partition.
         pid: u32,
-        /// Its directory.
+        /// The replica's directory.
         dir: PathBuf,
-        /// The entries without which the rows are read.
+        /// The lost entries.
         lost: Lost,
     },
     /// The binlog ends before the snapshot does.
@@ -43,26 +43,26 @@ pub enum Problem {
     Short {
         /// The partition.
         pid: u32,
-        /// Its directory.
+        /// The replica's directory.
         dir: PathBuf,
         /// The last entry of the binlog.
         last: u64,
         /// The last entry that the snapshot covers.
         offset: u64,
     },
-    /// A part of the snapshot cannot be read.
+    /// Part of the snapshot cannot be read.
     #[error("partition {pid}: {}: {why}: its rows of {} are lost", file.display(), lost.entries())]
     Snapshot {
         /// The partition.
         pid: u32,
         /// The snapshot.
         file: PathBuf,
-        /// What is wrong with it.
+        /// A description of the defect.
         why: String,
-        /// The entries of which some are lost. Most snapshots do not have all of them.
+        /// The range that contains the lost entries. A snapshot usually has only some of the entries in a range.
         lost: Lost,
     },
-    /// There is no snapshot where one should be. The binlog is read instead, as far back as it goes.
+    /// The snapshot is missing. The binlog is read instead, as far back as it goes.
     #[error(
         "partition {pid}: {}: {why}: without a snapshot, rows of {} come from the binlog as far as it has them, \
         expired ones too. If the directory was copied from a running tablet, copy it again: MANIFEST and the snapshot first",
@@ -73,14 +73,15 @@ pub enum Problem {
         pid: u32,
         /// The snapshot, or `MANIFEST` if that does not name one.
         file: PathBuf,
-        /// What is wrong with it.
+        /// A description of the defect.
         why: String,
         /// The entries that the snapshot covered.
         lost: Lost,
     },
-    /// `MANIFEST` and the snapshot do not belong together. Rows come from the binlog where that is safer.
+    /// `MANIFEST` does not match the snapshot. Rows are read from the binlog where that is safer.
     ///
-    /// A number that is too high shows only if rows never expire: otherwise those that are missing may have expired.
+    /// An offset that is too high is detected only if rows never expire, because otherwise the missing rows may have
+    /// expired.
     #[error(
         "partition {pid}: {}: it says that the snapshot covers the entries up to {offset}, but {why}", file.display()
     )]
@@ -89,52 +90,53 @@ pub enum Problem {
         pid: u32,
         /// The file `MANIFEST`.
         file: PathBuf,
-        /// What it says.
+        /// The offset in `MANIFEST`.
         offset: u64,
-        /// What contradicts it.
+        /// The evidence against that offset.
         why: String,
     },
-    /// Rows that are whole, but have no meaning in this table.
+    /// Rows are intact but cannot be decoded with the table's schema.
     #[error("partition {pid}: {}: rows of {} are lost: {why}", dir.display(), lost.entries())]
     Rows {
         /// The partition.
         pid: u32,
-        /// Its directory.
+        /// The replica's directory.
         dir: PathBuf,
-        /// The entries that put them. There may be deletes and rows of other indexes among them.
+        /// The entries that put the rows. The range may also contain deletes and rows of other indexes.
         lost: Lost,
-        /// What is wrong with it.
+        /// The decoding error.
         why: RowError,
     },
-    /// Another copy has later entries, but is damaged.
-    #[error("partition {pid}: {}: {lost}. {} has them, and is damaged", dir.display(), other.display())]
+    /// Another replica has later entries, but is corrupt.
+    #[error("partition {pid}: {}: {lost}. {} has them, and is corrupt", dir.display(), other.display())]
     Behind {
         /// The partition.
         pid: u32,
-        /// The directory of this copy.
+        /// The directory of this replica.
         dir: PathBuf,
-        /// That of the other one.
+        /// The directory of the other replica.
         other: PathBuf,
-        /// The entries that only the other one has.
+        /// The entries that only the other replica has.
         lost: Lost,
     },
 }
 
-/// What is odd about the end of a binlog.
+/// An irregular end of a binlog.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OddEnd {
-    /// What it is, with the file.
+    /// A description that names the file.
     pub text: String,
-    /// An entry has begun and cannot be read, or a snapshot lacks its folder of binlogs. Otherwise nothing may be missing at all.
+    /// Whether the last entry is incomplete, or a snapshot lacks its binlog folder. Otherwise, possibly nothing is
+    /// missing.
     pub is_torn: bool,
 }
 
-/// A range of log indexes.
+/// A range of lost log indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lost {
-    /// The first one.
+    /// The first lost log index.
     pub first: u64,
-    /// The last one; `None`: it is not known how many there were.
+    /// The last lost log index, or `None` if it is unknown.
     pub last: Option<u64>,
 }
 

@@ -1,6 +1,6 @@
-//! The parts of an entry that a reader of rows needs, found without copying or reserving anything.
+//! A zero-copy, allocation-free parser for the entry fields that are needed to read rows.
 //!
-//! [`entry::Entry`](crate::entry::Entry) is the whole message.
+//! [`entry::Entry`](crate::entry::Entry) is the complete message.
 
 use crate::entry::DELETE;
 use aws_lc_rs::digest::{Context, SHA256};
@@ -14,21 +14,21 @@ pub(crate) struct Record<'a> {
     /// The key, in tables without columns.
     pub(crate) key: &'a [u8],
     pub(crate) value: &'a [u8],
-    /// The time of the insertion, or the upper end of a delete, itself included.
+    /// The insertion time, or the inclusive upper bound of a delete.
     pub(crate) time: Option<u64>,
-    /// The lower end of a delete, itself excluded.
+    /// The exclusive lower bound of a delete.
     pub(crate) after: Option<u64>,
-    /// The time column that a delete without a key means.
+    /// The time column to which a delete without a key applies.
     pub(crate) time_column: Option<&'a [u8]>,
-    /// The key under the first index.
+    /// The key in the first index.
     pub(crate) first: Option<&'a [u8]>,
-    /// Whether there is a key under any index.
+    /// Whether the entry has a key in any index.
     pub(crate) keyed: bool,
 }
 
 impl<'a> Record<'a> {
-    /// Tells this entry from another one with the same log index. The keys of a put are left out, because a snapshot drops
-    /// some of them.
+    /// Returns a hash that distinguishes entries with the same log index. The keys of a put are excluded, because a
+    /// snapshot drops some of them.
     pub(crate) fn fingerprint(&self) -> u64 {
         let mut hash = Context::new(&SHA256);
         for number in
@@ -40,7 +40,7 @@ impl<'a> Record<'a> {
         hash.finish().as_ref().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
     }
 
-    /// `None`: it is not an entry.
+    /// Parses an entry, or returns `None` if the bytes are not a valid entry.
     pub(crate) fn parse(mut rest: &'a [u8]) -> Option<Self> {
         let mut record = Self::default();
         while !rest.is_empty() {
@@ -67,7 +67,7 @@ impl<'a> Record<'a> {
     }
 }
 
-/// The log index of an entry, which stands near its beginning; `None`: it is no entry.
+/// Reads only the log index, which is near the start of an entry. Returns `None` if the bytes are not an entry.
 pub(crate) fn log_index(mut rest: &[u8]) -> Option<u64> {
     loop {
         if let (2, Part::Number(index)) = field(&mut rest)? {
@@ -76,7 +76,7 @@ pub(crate) fn log_index(mut rest: &[u8]) -> Option<u64> {
     }
 }
 
-/// Whether an entry is a delete, which is faster than to read all of it.
+/// Whether an entry is a delete. This is faster than parsing it completely.
 pub(crate) fn is_delete(mut rest: &[u8]) -> bool {
     let mut delete = false;
     while !rest.is_empty() {
@@ -89,7 +89,7 @@ pub(crate) fn is_delete(mut rest: &[u8]) -> bool {
     delete
 }
 
-/// The key and the number of the index.
+/// Parses a dimension into its key and index number.
 fn dimension_of(mut rest: &[u8]) -> Option<(&[u8], u32)> {
     let (mut key, mut index) = (&[][..], 0);
     while !rest.is_empty() {
@@ -183,7 +183,7 @@ mod tests {
         assert!(record.keyed);
         assert_eq!((log_index(&bytes), is_delete(&bytes)), (Some(u64::MAX), true));
         assert!(!is_delete(&Entry { method: Some(1), ..entry }.encode_to_vec()));
-        // A field ends where a cut leaves a shorter message, which is one as well.
+        // Truncating at a field boundary leaves a valid shorter message; any other truncation fails.
         let cuts = (0..bytes.len()).filter(|&cut| Record::parse(&bytes[..cut]).is_some()).count();
         assert!(cuts < 9, "{cuts}");
     }

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use crate::files::{Files, LogPosition};
 use crate::problem::{OddEnd, Problem};
 
-/// A copy of a partition.
+/// A replica of a partition on disk.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Copy {
-    /// Its directory.
+    /// The replica's directory.
     pub dir: PathBuf,
     /// The partition.
     pub pid: u32,
@@ -16,16 +16,18 @@ pub struct Copy {
     pub term: u64,
     /// The log index of the last entry.
     pub last: u64,
-    /// The size of its logs and its snapshot in bytes.
+    /// The total size of the binlogs and the snapshot in bytes.
     pub bytes: u64,
-    /// What shows at first sight. [`rows`](crate::rows::rows) tells it again, with all that shows while it reads.
+    /// The problems that are evident without a full scan. [`rows`](crate::rows::rows) reports them again, together with
+    /// those found while reading.
     pub problems: Vec<Problem>,
-    /// A sign that later entries may be missing, which a tablet that was killed or restarted leaves as well.
+    /// A sign that later entries may be missing, although a killed or restarted tablet leaves the same sign.
     pub odd_end: Option<OddEnd>,
 }
 
 impl Copy {
-    /// The [fingerprint](crate::entry::Entry::fingerprint) of the last entry, unless a snapshot has dropped that entry.
+    /// Returns the [fingerprint](crate::entry::Entry::fingerprint) of the last entry, unless a snapshot has dropped
+    /// that entry.
     #[must_use]
     pub fn last_fingerprint(&self) -> Option<u64> {
         Files::find(&self.dir, self.pid).entry_at(self.last).map(|entry| entry.fingerprint)

@@ -1,4 +1,4 @@
-//! The bytes of a row, which are taken apart without copying texts.
+//! Decodes OpenMLDB's binary row format without copying strings.
 
 use bytes::Bytes;
 
@@ -7,10 +7,10 @@ use crate::schema::{Column, Kind};
 /// A row.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Row {
-    /// The entry that put it.
+    /// The log index of the entry that put the row.
     pub log_index: u64,
-    /// When it was inserted, in milliseconds since 1970 UTC, by the clock of the client. Releases up to 0.3 left 0
-    /// here if an index has a time column.
+    /// The insertion time in milliseconds since 1970 UTC, by the client's clock. Releases up to 0.3 wrote 0 if an index
+    /// had a time column.
     pub put: u64,
     /// The key, in tables without columns.
     pub key: Bytes,
@@ -23,7 +23,7 @@ pub struct Row {
 /// A value of a column.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
-    /// No value.
+    /// SQL `NULL`.
     Null,
     /// `bool`
     Bool(bool),
@@ -41,27 +41,27 @@ pub enum Value {
     Date(i32),
     /// Milliseconds since 1970 UTC.
     Timestamp(i64),
-    /// Any bytes, UTF-8 by custom.
+    /// A string, which is UTF-8 by convention but may hold any bytes.
     Text(Bytes),
 }
 
-/// Why a row cannot be read.
+/// The reason why a row cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RowError {
-    /// The record has another format.
+    /// The record is not a valid log entry.
     #[error("it is not a valid entry")]
     Entry,
-    /// It was written after the table was altered.
-    #[error("table_meta.txt does not know version {0} of the columns, so it is too old or damaged")]
+    /// The row has an unknown schema version, because it was written after the table was altered.
+    #[error("table_meta.txt does not know version {0} of the columns, so it is too old or corrupt")]
     Version(u8),
-    /// It does not have the columns of the table.
+    /// The row's bytes do not match the table's columns.
     #[error("its bytes do not fit the columns in table_meta.txt")]
     Bytes,
-    /// A date that does not exist.
+    /// The named column holds a date that does not exist.
     #[error("column `{0}` has no valid date")]
     Date(String),
-    /// The table's values are compressed, and this one is not.
+    /// The table is compressed, but the value cannot be decompressed.
     #[error("it cannot be decompressed")]
     Compressed,
 }
@@ -69,7 +69,7 @@ pub enum RowError {
 const FORMAT: u8 = 1;
 const HEADER: usize = 6;
 
-/// The version of the columns that a row was written with.
+/// Returns the schema version with which a row was written.
 pub(crate) fn version(row: &[u8]) -> Result<u8, RowError> {
     match row {
         [FORMAT, version, ..] => Ok(*version),
@@ -142,7 +142,7 @@ fn array<const N: usize>(bytes: &[u8]) -> Result<[u8; N], RowError> {
     bytes.try_into().map_err(|_| RowError::Bytes)
 }
 
-/// The bytes that tell where a text begins, in a row of this size.
+/// Returns the size in bytes of a string offset in a row of this size.
 pub fn width(row: usize) -> usize {
     match row {
         0..=0xff => 1,
@@ -152,7 +152,7 @@ pub fn width(row: usize) -> usize {
     }
 }
 
-/// Where the texts of a row begin.
+/// The table of string offsets in a row.
 struct Places<'a> {
     row: &'a Bytes,
     at: usize,
@@ -166,15 +166,15 @@ impl Places<'_> {
             return Ok(self.row.len());
         }
         let at = self.at + text * self.width;
-        let place = match *self.row.get(at..at + self.width).ok_or(RowError::Bytes)? {
+        let offset = match *self.row.get(at..at + self.width).ok_or(RowError::Bytes)? {
             [a] => a.into(),
             [a, b] => u16::from_le_bytes([a, b]).into(),
-            // Only three bytes are the other way round.
+            // Only three-byte offsets are big-endian.
             [a, b, c] => u32::from_be_bytes([0, a, b, c]) as usize,
             [a, b, c, d] => u32::from_le_bytes([a, b, c, d]) as usize,
             _ => return Err(RowError::Bytes),
         };
-        Ok(place)
+        Ok(offset)
     }
 
     fn text(&self, text: usize) -> Result<Bytes, RowError> {
@@ -186,7 +186,7 @@ impl Places<'_> {
     }
 }
 
-/// The days since 1970 of a stored date, by Howard Hinnant's `days_from_civil`.
+/// Converts a stored date to days since 1970, using Howard Hinnant's `days_from_civil`.
 fn days(date: u32) -> Option<i32> {
     let (year, month, day) =
         ((date >> 16) as i32 + 1900, (date >> 8 & 0xff) as i32 + 1, date & 0xff);

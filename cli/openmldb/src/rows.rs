@@ -1,9 +1,8 @@
-//! The rows of one partition, from the files of one copy.
+//! Reads the rows of a partition from the files of one replica.
 //!
-//! * A row is what was put under the first index and is not deleted there. Expired rows come out as well.
-//! * The binlog is read twice: first for the deletes, then for the rows. Memory does not grow with the number of
-//!   rows.
-//! * Rows that are lost are told as [`Problem`]s, and reading goes on.
+//! * A row is a put in the first index that has not been deleted there. Expired rows are included.
+//! * The binlog is read twice: first for the deletes, then for the rows. Memory does not grow with the number of rows.
+//! * Lost rows are reported as [`Problem`]s, and reading continues.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -20,66 +19,68 @@ pub use crate::row::{Row, RowError, Value, width};
 use crate::shape::Shape;
 use crate::survey::{Copy, Table};
 
-/// Why a partition cannot be read at all.
+/// The reason why a partition cannot be read at all.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// What [`Table::unsupported`] says.
+    /// The table is unsupported, for the reason in [`Table::unsupported`].
     #[error("table {0} cannot be read: {1}")]
     Unsupported(String, String),
 }
 
-/// The rows of a partition in the order in which they were put.
+/// An iterator over the rows of a partition, in insertion order.
 pub struct Rows {
     log: Log,
     shape: Arc<Shape>,
     /// The last entry that the snapshot covers.
     offset: u64,
     deletes: Deletes,
-    /// Of each put, whether earlier deletes hit it. They are applied in several runs if there are very many.
+    /// A bitmap of the puts that were deleted in earlier passes. Several passes are needed if there are very many
+    /// deletes.
     gone: Vec<u64>,
     puts: usize,
-    /// Whether rows may be missing from the snapshot for a reason that is not known here: they have expired, or a delete
-    /// without a key has removed them under all indexes. Otherwise such rows show that `MANIFEST` is wrong.
+    /// Whether rows may legitimately be missing from the snapshot, because they expired or a delete without a key
+    /// removed them from all indexes. Otherwise, missing rows prove that `MANIFEST` is wrong.
     trusts_snapshot: bool,
-    /// Whether it was told that `MANIFEST` is wrong.
+    /// Whether the wrong `MANIFEST` has been reported.
     told: bool,
-    /// The last rows that cannot be read, for the same reason.
+    /// The current run of rows that failed to decode with the same error.
     unread: Option<(Lost, RowError)>,
-    /// What comes out next.
+    /// The items to return next.
     held: VecDeque<Result<Row, Problem>>,
 }
 
-/// The rows of a partition in the order in which they were put.
+/// Returns the rows of a partition in insertion order.
 ///
 /// # Errors
-/// [`ReadError::Unsupported`]
-pub fn rows(table: &Table, copy: &Copy) -> Result<Rows, ReadError> {
+/// Returns [`ReadError::Unsupported`] if the table is unsupported.
+pub fn rows(table: &Table, replica: &Copy) -> Result<Rows, ReadError> {
     match &table.unsupported {
         Some(why) => {
             Err(ReadError::Unsupported(format!("{}.{}", table.db, table.name), why.clone()))
         }
         None => {
-            let mut rows = open(table, &copy.dir, copy.pid, MOST);
-            let behind = copy.problems.iter().filter(|p| matches!(p, Problem::Behind { .. }));
+            let mut rows = open(table, &replica.dir, replica.pid, MOST);
+            let behind = replica.problems.iter().filter(|p| matches!(p, Problem::Behind { .. }));
             rows.log.tell(behind.cloned());
             Ok(rows)
         }
     }
 }
 
-/// Reads the rows of the replica in `dir`, holding at most `most` deletes in memory. [`rows`] uses a default limit.
-pub fn open(table: &Table, dir: &Path, pid: u32, most: usize) -> Rows {
+/// Reads the rows of the replica in `dir`, holding at most `max_deletes` deletes in memory. [`rows`] uses a default
+/// limit.
+pub fn open(table: &Table, dir: &Path, pid: u32, max_deletes: usize) -> Rows {
     let files = Arc::new(Files::find(dir, pid));
     let shape = Arc::new(Shape::new(table));
-    let (mut deletes, mut gone) = (Deletes::new(most), Vec::new());
-    let is_keyless = |(bytes, place): (Bytes, Place)| {
-        place == Place::Covered
+    let (mut deletes, mut deleted_puts) = (Deletes::new(max_deletes), Vec::new());
+    let is_keyless = |(bytes, source): (Bytes, Place)| {
+        source == Place::Covered
             && record::is_delete(&bytes)
             && Record::parse(&bytes).is_some_and(|record| !record.keyed)
     };
     let covered = Log::binlog(Arc::clone(&files)).flatten();
-    let mut covered = covered.take_while(|(_, place)| *place != Place::Binlog);
+    let mut covered = covered.take_while(|(_, source)| *source != Place::Binlog);
     let trusts = !shape.forever || covered.any(is_keyless);
     for (bytes, _) in Log::binlog(Arc::clone(&files)).flatten() {
         if !record::is_delete(&bytes) {
@@ -87,22 +88,22 @@ pub fn open(table: &Table, dir: &Path, pid: u32, most: usize) -> Rows {
         }
         let Some(record) = Record::parse(&bytes) else { continue };
         if !shape.delete(&record, &mut deletes) {
-            let full = std::mem::replace(&mut deletes, Deletes::new(most));
-            let mut rows = Rows::new(&files, &shape, full, gone, trusts);
+            let full = std::mem::replace(&mut deletes, Deletes::new(max_deletes));
+            let mut rows = Rows::new(&files, &shape, full, deleted_puts, trusts);
             rows.mark();
-            gone = rows.gone;
+            deleted_puts = rows.gone;
         }
     }
-    Rows::new(&files, &shape, deletes, gone, trusts)
+    Rows::new(&files, &shape, deletes, deleted_puts, trusts)
 }
 
-/// The entries of the rows, which a new snapshot would have.
+/// Returns the entries of the live rows, which a new snapshot would contain.
 pub fn standing(table: &Table, dir: &Path, pid: u32) -> impl Iterator<Item = Bytes> {
     let mut rows = open(table, dir, pid, MOST);
     std::iter::from_fn(move || {
         loop {
-            if let Ok((bytes, place)) = rows.log.next()?
-                && let Fate::Stands(_) = rows.fate(&bytes, place)
+            if let Ok((bytes, source)) = rows.log.next()?
+                && let Fate::Stands(_) = rows.fate(&bytes, source)
             {
                 return Some(bytes);
             }
@@ -120,7 +121,7 @@ impl Rows {
         files: &Arc<Files>,
         shape: &Arc<Shape>,
         mut deletes: Deletes,
-        gone: Vec<u64>,
+        deleted_puts: Vec<u64>,
         trusts_snapshot: bool,
     ) -> Self {
         deletes.finish();
@@ -131,7 +132,7 @@ impl Rows {
             shape,
             offset,
             deletes,
-            gone,
+            gone: deleted_puts,
             puts: 0,
             trusts_snapshot,
             told: false,
@@ -140,11 +141,11 @@ impl Rows {
         }
     }
 
-    /// Applies the deletes to all rows.
+    /// Runs one pass that records which puts the current deletes remove.
     fn mark(&mut self) {
         while let Some(found) = self.log.next() {
-            let Ok((bytes, place)) = found else { continue };
-            if let Fate::Gone = self.fate(&bytes, place) {
+            let Ok((bytes, source)) = found else { continue };
+            if let Fate::Gone = self.fate(&bytes, source) {
                 let put = self.puts - 1;
                 if self.gone.len() <= put / 64 {
                     self.gone.resize(put / 64 + 1, 0);
@@ -154,13 +155,13 @@ impl Rows {
         }
     }
 
-    /// Many rows may be lost for the same reason, which is told once.
-    fn lost(&mut self, log_index: u64, why: RowError) {
+    /// Records an undecodable row. A run of rows with the same error is reported once.
+    fn lost(&mut self, log_index: u64, error: RowError) {
         match &mut self.unread {
-            Some((lost, reason)) if *reason == why => lost.last = Some(log_index),
+            Some((lost, reason)) if *reason == error => lost.last = Some(log_index),
             _ => {
                 self.tell_unread();
-                self.unread = Some((Lost::new(log_index, log_index), why));
+                self.unread = Some((Lost::new(log_index, log_index), error));
             }
         }
     }
@@ -170,7 +171,7 @@ impl Rows {
         self.held.extend(problem);
     }
 
-    fn fate(&mut self, bytes: &Bytes, place: Place) -> Fate {
+    fn fate(&mut self, bytes: &Bytes, source: Place) -> Fate {
         let Some(record) = Record::parse(bytes) else {
             let log_index = record::log_index(bytes).unwrap_or(0);
             return Fate::Lost(log_index, RowError::Entry);
@@ -178,7 +179,7 @@ impl Rows {
         let Some(key) = self.shape.key(&record).filter(|_| !record.delete) else {
             return Fate::Other;
         };
-        if place == Place::Covered && self.trusts_snapshot {
+        if source == Place::Covered && self.trusts_snapshot {
             return Fate::Other;
         }
         let put = self.puts;
@@ -187,8 +188,8 @@ impl Rows {
             return Fate::Gone;
         }
         let log_index = record.log_index;
-        // The snapshot is as of its last entry: no delete up to there counts.
-        let since = if place == Place::Snapshot { self.offset.max(log_index) } else { log_index };
+        // The snapshot already reflects all deletes up to its offset, so only later ones apply.
+        let since = if source == Place::Snapshot { self.offset.max(log_index) } else { log_index };
         match self.shape.row(bytes, &record) {
             Ok(row) if self.deletes.hits(key, || self.shape.time(&row), since) => Fate::Gone,
             Ok(row) => Fate::Stands(row),
@@ -198,9 +199,9 @@ impl Rows {
     }
 }
 
-/// What an entry means for the rows.
+/// The effect of an entry on the rows.
 enum Fate {
-    /// It puts nothing under the first index.
+    /// The entry puts no row in the first index.
     Other,
     Gone,
     Stands(Row),
@@ -216,14 +217,14 @@ impl Iterator for Rows {
                 return Some(held);
             }
             let next = match self.log.next() {
-                Some(Ok((bytes, place))) => match self.fate(&bytes, place) {
+                Some(Ok((bytes, source))) => match self.fate(&bytes, source) {
                     Fate::Other | Fate::Gone => continue,
                     Fate::Lost(log_index, why) => {
                         self.lost(log_index, why);
                         continue;
                     }
                     Fate::Stands(row) => {
-                        if place == Place::Covered && !self.told {
+                        if source == Place::Covered && !self.told {
                             self.told = true;
                             let why = format!(
                                 "that lacks entry {}, which was never deleted",

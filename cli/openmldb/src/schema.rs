@@ -7,13 +7,13 @@ pub struct Column {
     pub name: String,
     /// The type.
     pub kind: Kind,
-    /// Whether it always has a value.
+    /// Whether the column is `NOT NULL`.
     pub not_null: bool,
 }
 
 /// The type of a column.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs)] // they are called as in SQL
+#[allow(missing_docs)] // the variants are named after the SQL types
 pub enum Kind {
     Bool,
     SmallInt,
@@ -25,7 +25,7 @@ pub enum Kind {
     Timestamp,
     /// `varchar` and `string`
     Text,
-    /// A type that is not supported, as OpenMLDB calls it.
+    /// An unsupported type, with OpenMLDB's name for it.
     Other(String),
 }
 
@@ -36,36 +36,36 @@ pub struct Index {
     pub name: String,
     /// The columns of the key, in their order.
     pub columns: Vec<String>,
-    /// The column with the time of a row; `None`: the time of its insertion counts.
+    /// The time column. If `None`, the insertion time is used.
     pub time: Option<String>,
     /// How long rows are kept.
     pub ttl: Ttl,
-    /// Whether it was dropped.
+    /// Whether the index was dropped.
     pub dropped: bool,
 }
 
-/// How long rows are kept. 0 sets no limit.
+/// How long rows are kept. A limit of 0 is disabled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ttl {
-    /// Which limits count.
+    /// Which limits apply.
     pub kind: TtlKind,
-    /// The limit for the age.
+    /// The maximum age in minutes.
     pub minutes: u64,
-    /// The limit for the number of rows with the same key.
+    /// The maximum number of rows per key.
     pub rows: u64,
 }
 
-/// Which limits of a [`Ttl`] count.
+/// Which limits of a [`Ttl`] apply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TtlKind {
-    /// The age.
+    /// Only the age limit applies.
     #[default]
     Absolute,
-    /// The number.
+    /// Only the row limit applies.
     Latest,
-    /// A row expires when it is beyond both.
+    /// A row expires when it exceeds both limits.
     AbsAndLat,
-    /// A row expires when it is beyond one of them.
+    /// A row expires when it exceeds either limit.
     AbsOrLat,
 }
 

@@ -1,4 +1,4 @@
-//! How the entries of a table become rows, and which of its deletes concern the first index.
+//! Decodes the entries of a table to rows, and selects the deletes that affect the first index.
 
 use bytes::Bytes;
 
@@ -10,13 +10,13 @@ use crate::table::Table;
 
 pub(crate) struct Shape {
     columns: Vec<Column>,
-    /// The number of columns of each version of rows.
+    /// The number of columns in each schema version.
     counts: Vec<Option<usize>>,
     compressed: bool,
     /// The time column of the first index.
     time: Option<String>,
     time_at: Option<usize>,
-    /// Whether rows never expire under the first index.
+    /// Whether rows never expire in the first index.
     pub(crate) forever: bool,
 }
 
@@ -41,20 +41,20 @@ impl Shape {
         }
     }
 
-    /// That of a table whose first index has no time column.
+    /// Creates a decoder for a table whose first index has no time column.
     #[cfg(any(test, feature = "fuzz"))]
     pub(crate) fn of_columns(columns: Vec<Column>, compressed: bool) -> Self {
         let counts = vec![Some(columns.len()); 256];
         Self { columns, counts, compressed, time: None, time_at: None, forever: true }
     }
 
-    /// The key under the first index; `None`: the entry does not stand there.
+    /// Returns the key in the first index, or `None` if the entry is not in that index.
     pub(crate) fn key<'a>(&self, record: &Record<'a>) -> Option<&'a [u8]> {
-        let old = self.columns.is_empty() && !record.keyed;
-        if old { Some(record.key) } else { record.first }
+        let is_schemaless = self.columns.is_empty() && !record.keyed;
+        if is_schemaless { Some(record.key) } else { record.first }
     }
 
-    /// Adds a delete if it concerns the first index. `false`: see [`Deletes::add`].
+    /// Adds a delete if it affects the first index. Returns `false` if the set is full; see [`Deletes::add`].
     pub(crate) fn delete(&self, record: &Record<'_>, deletes: &mut Deletes) -> bool {
         let from = record.after.map_or(Some(0), |after| after.checked_add(1));
         let (Some(from), until) = (from, record.time.unwrap_or(u64::MAX)) else { return true };
@@ -68,7 +68,7 @@ impl Shape {
         deletes.add(key, from, until, record.log_index)
     }
 
-    /// The time of a row under the first index.
+    /// Returns the time of a row in the first index.
     pub(crate) fn time(&self, row: &Row) -> u64 {
         match self.time_at.and_then(|at| row.values.get(at)) {
             Some(Value::BigInt(time) | Value::Timestamp(time)) => time.cast_unsigned(),
@@ -98,7 +98,7 @@ impl Shape {
     }
 }
 
-/// Decompresses snappy, of which 3 bytes become 64 at most.
+/// Decompresses Snappy data. The claimed size is checked first, since 3 bytes expand to at most 64.
 fn unpack(packed: &[u8]) -> Result<Bytes, RowError> {
     let len = snap::raw::decompress_len(packed).map_err(|_| RowError::Compressed)?;
     if len > packed.len().saturating_mul(32) {

@@ -1,7 +1,7 @@
-//! Which tables, partitions and copies there are in the directories of tablets.
+//! Lists the tables, partitions and replicas in tablet data directories.
 //!
-//! * Nothing is written, and [`survey`] reads only the beginnings and the ends of logs.
-//! * What is left out is listed with the reason.
+//! * Nothing is written, and [`survey`] reads only the start and the end of each log.
+//! * Everything that is skipped is listed with the reason.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,21 +19,21 @@ pub use crate::replica::Copy;
 pub use crate::schema::{Column, Index, Kind, SchemaVersion, Ttl, TtlKind};
 pub use crate::table::Table;
 
-/// What the directories hold.
+/// The contents of the surveyed directories.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Survey {
-    /// By database and name.
+    /// The tables, sorted by database and name.
     pub tables: Vec<Table>,
-    /// What holds no rows of users, or cannot be read.
+    /// The paths that hold no user rows or cannot be read.
     pub skipped: Vec<Skipped>,
-    /// The numbers of the tables that no copy describes, so that their rows cannot be read.
+    /// The ids of the tables for which no replica has a definition, so that their rows cannot be read.
     pub undescribed: Vec<u32>,
 }
 
-/// Looks at the data roots of tablets, at directories that contain some, or at single partitions.
+/// Surveys `roots`, each of which is a tablet's data root, a directory that contains data roots, or a single partition.
 ///
 /// # Errors
-/// [`SurveyError::Io`]: one of the paths cannot be read.
+/// Returns [`SurveyError::Io`] if one of the paths cannot be read.
 pub fn survey(roots: &[PathBuf]) -> Result<Survey, SurveyError> {
     let FoundPartitions { partitions, mut skipped } = find::partitions(roots)?;
     let mut tables: BTreeMap<u32, Vec<gather::FoundReplica>> = BTreeMap::new();
@@ -58,7 +58,7 @@ pub fn survey(roots: &[PathBuf]) -> Result<Survey, SurveyError> {
     let undescribed =
         tables.iter().filter(|(_, copies)| copies.iter().all(|copy| copy.meta.is_none()));
     let undescribed = undescribed.map(|(tid, _)| *tid).collect();
-    // Numbers of tables only grow, so of two with one name the first was dropped while its tablet was away.
+    // Table ids only increase. If two tables have the same name, the older one was dropped while its tablet was down.
     let mut found = BTreeMap::new();
     for (tid, copies) in tables {
         for copies in gather::separate(copies) {

@@ -3,36 +3,36 @@
 use crate::partition::Part;
 use crate::schema::{Column, Index, SchemaVersion};
 
-/// A table, as its partitions describe it.
+/// A table, as described by the metadata of its replicas.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Table {
     /// The database. Tables from before there were databases have none.
     pub db: String,
     /// The name.
     pub name: String,
-    /// The number of the table in its cluster.
+    /// The table's id in its cluster.
     pub tid: u32,
-    /// The columns; none: the table has only keys and values.
+    /// The columns. A table without a schema has none.
     pub columns: Vec<Column>,
     /// The names of the columns that have a default value.
     pub defaults: Vec<String>,
-    /// How many columns there were when the table was created.
+    /// The number of columns that the table was created with.
     pub first_columns: usize,
-    /// The version of rows, and how many columns they have. Version 1 has the first ones.
+    /// The schema versions with their column counts. Version 1 has the original columns.
     pub versions: Vec<SchemaVersion>,
-    /// The indexes. Those that were dropped keep their places.
+    /// The indexes. Dropped indexes keep their positions.
     pub indexes: Vec<Index>,
     /// Whether each value is compressed.
     pub compressed: bool,
     /// The number of partitions.
     pub partitions: u32,
-    /// The number of copies of each partition when the table was created.
+    /// The number of replicas per partition when the table was created.
     pub replicas: u32,
-    /// Why its rows cannot be read.
+    /// The reason why the rows cannot be read, if the table is unsupported.
     pub unsupported: Option<String>,
-    /// All partitions in their order, also those without any copy.
+    /// All partitions in order, including those without any replica.
     pub parts: Vec<Part>,
-    /// What the copies of `table_meta.txt` contradict each other in, and signs of damage in them: they have no
-    /// checksums.
+    /// Contradictions between the replicas' `table_meta.txt` files, and signs of corruption in them. These files have
+    /// no checksums.
     pub differences: Vec<String>,
 }

@@ -1,9 +1,9 @@
-//! Protobuf's text format, as `table_meta.txt` and `MANIFEST` have it.
+//! Parses protobuf's text format, as used by `table_meta.txt` and `MANIFEST`.
 //!
-//! * No schema is needed: a reader asks for the fields it knows, and the others stay unread.
-//! * Memory is at most a small multiple of the text, and nesting is bounded.
+//! * No schema is needed. The caller asks for the fields that it knows, and the others are ignored.
+//! * Memory use is a small multiple of the input size, and nesting is bounded.
 
-/// The deepest nesting of messages. Those of OpenMLDB need 3.
+/// The nesting limit. OpenMLDB's messages need a depth of 3.
 const DEEPEST: usize = 32;
 
 /// An error in parsing a message or in reading one of its fields.
@@ -26,25 +26,25 @@ pub(crate) enum SyntaxError {
     UnclosedMessage,
     #[error("`[{name}` has no end")]
     UnclosedExtension { name: String },
-    #[error("there is no colon behind a name")]
+    #[error("expected a colon after a name")]
     MissingColon,
-    #[error("there is neither a name nor a value")]
+    #[error("expected a name or a value")]
     MissingWord,
-    #[error("a string has no end")]
+    #[error("a string is not terminated")]
     UnclosedString,
     #[error("a string has an unknown escape")]
     UnknownEscape,
 }
 
-/// The fields of a message, in their order. A repeated field is there several times.
+/// The fields of a message in order. A repeated field appears several times.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Message(Vec<(String, Field)>);
 
 #[derive(Clone, Debug, PartialEq)]
 enum Field {
-    /// A number, or the name of a value.
+    /// A number or an enum value.
     Word(String),
-    /// What stood in quotes.
+    /// A quoted string.
     Text(Vec<u8>),
     Message(Message),
 }
@@ -67,12 +67,12 @@ impl Message {
         self.0.iter().filter(move |(n, _)| n == name).map(|(_, field)| field)
     }
 
-    /// The last one counts where there should be one, as in protobuf.
+    /// Returns the last occurrence of a field, which wins for non-repeated fields, as in protobuf.
     fn last(&self, name: &str) -> Option<&Field> {
         self.0.iter().rfind(|(n, _)| n == name).map(|(_, field)| field)
     }
 
-    /// The messages in a repeated field.
+    /// Returns the messages in a repeated field.
     pub(crate) fn messages<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Self> {
         self.all(name).filter_map(|field| match field {
             Field::Message(message) => Some(message),
@@ -80,7 +80,7 @@ impl Message {
         })
     }
 
-    /// The texts in a repeated field.
+    /// Returns the strings in a repeated field.
     pub(crate) fn texts<'a>(&'a self, name: &'a str) -> impl Iterator<Item = String> {
         self.all(name).filter_map(|field| match field {
             Field::Text(text) => Some(String::from_utf8_lossy(text).into_owned()),
@@ -92,7 +92,7 @@ impl Message {
         self.texts(name).last()
     }
 
-    /// The name of a value; `None`: there is none, or it is something else.
+    /// Returns an unquoted value, or `None` if the field is missing or has another type.
     pub(crate) fn word(&self, name: &str) -> Option<&str> {
         match self.last(name)? {
             Field::Word(word) => Some(word),
@@ -100,7 +100,7 @@ impl Message {
         }
     }
 
-    /// A number, 0 if the field is missing.
+    /// Parses a numeric field. A missing field is 0.
     pub(crate) fn number<T: std::str::FromStr + Default>(
         &self,
         name: &str,
@@ -125,7 +125,7 @@ impl Parser<'_> {
         self.text.get(self.at).copied()
     }
 
-    /// Goes on to the next character that is neither blank nor in a comment.
+    /// Skips whitespace and comments, and returns the next byte without consuming it.
     fn next(&mut self) -> Option<u8> {
         while let Some(byte) = self.peek() {
             if byte == b'#' {
@@ -141,14 +141,14 @@ impl Parser<'_> {
         None
     }
 
-    /// Whether `byte` comes next, which is then read.
+    /// Consumes `byte` if it comes next, and returns whether it did.
     fn take(&mut self, byte: u8) -> bool {
-        let there = self.next() == Some(byte);
-        self.at += usize::from(there);
-        there
+        let found = self.next() == Some(byte);
+        self.at += usize::from(found);
+        found
     }
 
-    /// All fields up to `end`, or to the end of the text.
+    /// Parses fields up to the closing byte `end`, or to the end of the text.
     fn fields(&mut self, end: Option<u8>, depth: usize) -> Result<Message, SyntaxError> {
         if depth > DEEPEST {
             return Err(SyntaxError::TooDeep);
@@ -226,7 +226,7 @@ impl Parser<'_> {
         }
     }
 
-    /// The rest of a string, without the escapes of C.
+    /// Appends the rest of a quoted string to `text`, resolving C escapes.
     fn quoted(&mut self, quote: u8, text: &mut Vec<u8>) -> Result<(), SyntaxError> {
         loop {
             let byte = self.peek().filter(|&b| b != b'\n').ok_or(SyntaxError::UnclosedString)?;
@@ -259,14 +259,14 @@ impl Parser<'_> {
         }
     }
 
-    fn digits(&mut self, base: u32, most: usize) -> u8 {
+    fn digits(&mut self, base: u32, max_digits: usize) -> u8 {
         let mut value = 0;
-        for _ in 0..most {
+        for _ in 0..max_digits {
             let Some(digit) = self.peek().and_then(|b| char::from(b).to_digit(base)) else { break };
             value = value * base + digit;
             self.at += 1;
         }
-        // More than a byte can hold is no valid text; protobuf's own reader keeps the low byte as well.
+        // A value above 255 is invalid. Like protobuf's own parser, keep the low byte.
         value.to_le_bytes()[0]
     }
 }

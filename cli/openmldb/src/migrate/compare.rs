@@ -1,4 +1,4 @@
-//! Whether the rows that were read are the rows that are stored.
+//! Verifies that the stored rows match the rows that were read.
 
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
@@ -7,20 +7,19 @@ use stela_client::{Client, Code, TableHandle, Value};
 use stela_types::route::murmur64;
 use stela_types::row;
 
-/// The rows that are read at a time, of each partition.
+/// The number of rows fetched per request.
 const PAGE: u32 = 1000;
-/// The partitions that are read at a time.
 const AT_ONCE: usize = 8;
 
-/// Rows, whatever their order.
+/// A row count and an order-independent checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Tally {
     pub(super) rows: u64,
     pub(super) sum: u64,
 }
 
-/// What a row adds to a sum: its key and time under the first index, and its value. It is the same whether the row was stored
-/// before a column was added or later.
+/// Returns a row's contribution to the checksum, from its key and time in the first index and its value. The result is
+/// the same whether the row was stored before or after a column was added.
 pub(super) fn sum(table: &TableHandle, key: &[u8], time: u64, value: &[u8]) -> u64 {
     let schema = table.schema();
     let first = schema.first_columns();
@@ -33,7 +32,8 @@ pub(super) fn sum(table: &TableHandle, key: &[u8], time: u64, value: &[u8]) -> u
     murmur64(shorter.flatten().as_deref().unwrap_or(value), murmur64(key, time))
 }
 
-/// The number of rows of a table, which the tablets find without reading them. `None`: the cluster is too old for that.
+/// Returns the row count of a table without fetching its rows, or `None` if the cluster's format level is too low for
+/// that.
 pub(super) async fn count(table: &TableHandle) -> Result<Option<u64>> {
     #[derive(serde::Deserialize)]
     struct Counted {
@@ -46,7 +46,7 @@ pub(super) async fn count(table: &TableHandle) -> Result<Option<u64>> {
     }
 }
 
-/// All rows of a table.
+/// Reads all stored rows of a table and returns their count and checksum.
 pub(super) async fn stored(client: &Client, table: &TableHandle) -> Result<Tally> {
     let partitions = stream::iter(0..table.schema().partition_num).map(|pid| async move {
         let (mut tally, mut cursor) = (Tally::default(), Bytes::new());

@@ -1,18 +1,18 @@
-//! A table of OpenMLDB, as Stela has it.
+//! Converts an OpenMLDB table definition to Stela's.
 
 use crate::survey::{self, Kind, TtlKind};
 use anyhow::{Context as _, Error, Result};
 use stela_types::schema::{self, Column, ColumnType, Index};
 
-/// The name of a table with its database, as messages have it.
+/// Returns the table's name with its database, for messages.
 pub(super) fn name(table: &survey::Table) -> String {
     if table.db.is_empty() { table.name.clone() } else { format!("{}/{}", table.db, table.name) }
 }
 
-/// The definition of the table. Indexes that were dropped are left out.
+/// Converts the table definition, omitting dropped indexes.
 ///
 /// # Errors
-/// Stela has no such table.
+/// Fails if Stela does not support the definition.
 pub(super) fn define(table: &survey::Table, name: &str, replicas: u32) -> Result<schema::Table> {
     let mut defined = schema::Table {
         db: table.db.clone(),

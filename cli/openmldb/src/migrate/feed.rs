@@ -1,9 +1,9 @@
-//! The rows of one partition, from a thread that reads them to the cluster.
+//! Streams the rows of one partition from a reader thread to the cluster.
 //!
 //! Invariants:
-//! * Batches are the same whenever the partition is read from a [`Mark`] on, so that each has the same id.
-//! * Rows with the same key and time are stored in their order.
-//! * Memory is bounded by the batches under way.
+//! * Batching is deterministic from a given [`Mark`], so a retried batch has the same request id.
+//! * Rows with the same key and time are stored in their original order.
+//! * Memory is bounded by the batches in flight.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -26,16 +26,13 @@ use super::marks::{Mark, Marks};
 use super::put::put_once;
 use super::texts::Other;
 
-/// The most rows of a batch.
 const ROWS: u64 = 500;
 /// The size in bytes at which a batch is sent.
 const BYTES: usize = 1 << 20;
-/// The batches that are under way.
 const AT_ONCE: usize = 8;
-/// The time between two marks.
 const MARK: Duration = Duration::from_secs(2);
 
-/// A partition, and where its rows go.
+/// Imports one partition into its target table.
 pub(super) struct Feed {
     pub(super) client: Client,
     pub(super) to: Arc<TableHandle>,
@@ -43,26 +40,26 @@ pub(super) struct Feed {
     pub(super) table: Arc<Table>,
     pub(super) copy: Copy,
     pub(super) encoding: Other,
-    /// Rows that cannot be read do not stop it.
+    /// Whether unreadable rows are skipped instead of failing the import.
     pub(super) skip_corrupt: bool,
-    /// The log index of the last row that is stored.
+    /// The log index of the last stored row.
     pub(super) reached: Arc<AtomicU64>,
 }
 
 /// Rows that are stored together.
 #[derive(Default)]
 struct Batch {
-    /// How many rows were read for it.
+    /// The number of source rows in the batch, including rejected ones.
     read: u64,
     rows: Vec<Row>,
-    /// Key and time of each row under the first index.
+    /// A hash of each row's key and time in the first index.
     places: Vec<u64>,
-    /// The log index of each row, and what it adds to the sum.
+    /// The log index and checksum of each row.
     sums: Vec<(u64, u64)>,
     bytes: usize,
     /// The log index of the last row.
     last: u64,
-    /// The rows that the table cannot take, with the reason.
+    /// The log index and reason of each rejected row.
     refused: Vec<(u64, String)>,
 }
 
@@ -71,18 +68,18 @@ enum Read {
     Damaged(String),
 }
 
-/// What became of a partition.
+/// The result of importing a partition.
 pub(super) struct Fed {
     pub(super) mark: Mark,
-    /// What is lost.
+    /// Descriptions of the rows that were lost.
     pub(super) problems: Vec<String>,
 }
 
 impl Feed {
-    /// Stores the rows behind the last mark.
+    /// Stores the rows after the last checkpoint.
     ///
     /// # Errors
-    /// The cluster does not take them, or there is damage that may not be skipped.
+    /// Fails if the cluster rejects the rows, or if there is corruption and `--skip-corrupt` is not set.
     pub(super) async fn run(&self) -> Result<Fed> {
         let (pid, tid) = (self.copy.pid, self.to.tid());
         let copy = Mark::name_of(&self.table, &self.copy);
@@ -96,41 +93,42 @@ impl Feed {
                 self.to.schema().full_name()
             );
         }
-        let (mut problems, mut marked) = (Vec::new(), Instant::now());
+        let (mut problems, mut last_checkpoint) = (Vec::new(), Instant::now());
         let (mut batches, mut more, mut sent) = (self.read(mark.read)?, true, mark.read);
-        let (mut under_way, mut places) = (FuturesOrdered::new(), HashSet::new());
+        let (mut in_flight, mut in_flight_keys) = (FuturesOrdered::new(), HashSet::new());
         let mut next: Option<Batch> = None;
         loop {
             // A row must not overtake one with the same key and time.
-            let may_go = |batch: &mut Batch| !batch.places.iter().any(|at| places.contains(at));
-            if let Some(batch) = next.take_if(may_go) {
-                places.extend(batch.places.iter().copied());
+            let can_send =
+                |batch: &mut Batch| !batch.places.iter().any(|at| in_flight_keys.contains(at));
+            if let Some(batch) = next.take_if(can_send) {
+                in_flight_keys.extend(batch.places.iter().copied());
                 let id = format!("openmldb {tid} {pid} {sent}");
                 sent += batch.read;
-                under_way.push_back(self.store(batch, id));
+                in_flight.push_back(self.store(batch, id));
             }
-            let has_room = more && next.is_none() && under_way.len() < AT_ONCE;
+            let has_capacity = more && next.is_none() && in_flight.len() < AT_ONCE;
             tokio::select! {
-                Some(stored) = under_way.next() => {
+                Some(stored) = in_flight.next() => {
                     let batch: Batch = stored?;
-                    batch.places.iter().for_each(|at| { places.remove(at); });
+                    batch.places.iter().for_each(|at| { in_flight_keys.remove(at); });
                     mark.read += batch.read;
                     mark.refused += batch.refused.len() as u64;
                     mark.sum = batch.sums.iter().fold(mark.sum, |all, (_, one)| all.wrapping_add(*one));
-                    problems.extend(batch.refused.into_iter().map(|(entry, why)| {
-                        format!("partition {pid}: entry {entry} is left out: {why}")
+                    problems.extend(batch.refused.into_iter().map(|(entry, reason)| {
+                        format!("partition {pid}: entry {entry} is left out: {reason}")
                     }));
                     self.reached.store(batch.last, Ordering::Relaxed);
-                    if marked.elapsed() > MARK {
+                    if last_checkpoint.elapsed() > MARK {
                         self.marks.set_mark(tid, pid, &mark).await?;
-                        marked = Instant::now();
+                        last_checkpoint = Instant::now();
                     }
                 }
-                read = batches.recv(), if has_room => match read {
+                read = batches.recv(), if has_capacity => match read {
                     Some(Read::Batch(batch)) => next = Some(batch),
-                    Some(Read::Damaged(why)) if self.skip_corrupt => problems.push(why),
-                    Some(Read::Damaged(why)) => {
-                        bail!("{why}; --skip-corrupt brings the other rows");
+                    Some(Read::Damaged(reason)) if self.skip_corrupt => problems.push(reason),
+                    Some(Read::Damaged(reason)) => {
+                        bail!("{reason}; --skip-corrupt imports the other rows");
                     }
                     None => more = false,
                 },
@@ -141,18 +139,18 @@ impl Feed {
         Ok(Fed { mark, problems })
     }
 
-    /// Stores a batch. Rows that the table does not take are moved to the refused ones.
+    /// Stores a batch, and records the rows that the table rejects.
     async fn store(&self, mut batch: Batch, id: String) -> Result<Batch> {
         let rows = std::mem::take(&mut batch.rows);
-        for (at, why) in put_once(&self.client, &self.to, rows, &id).await? {
+        for (at, reason) in put_once(&self.client, &self.to, rows, &id).await? {
             let (entry, sum) = &mut batch.sums[at];
             *sum = 0;
-            batch.refused.push((*entry, why));
+            batch.refused.push((*entry, reason));
         }
         Ok(batch)
     }
 
-    /// Starts the thread that reads, behind the first `skip` rows.
+    /// Starts the reader thread, which skips the first `skip` rows.
     fn read(&self, skip: u64) -> Result<mpsc::Receiver<Read>> {
         let (sender, receiver) = mpsc::channel(AT_ONCE);
         let (table, copy, to) = (self.table.clone(), self.copy.clone(), self.to.clone());
@@ -173,7 +171,7 @@ impl Feed {
                         continue;
                     }
                     Ok(row) => row,
-                    // If the receiver is gone, nobody needs the result.
+                    // If the receiver is gone, the result is not needed.
                     Err(why) if sender.blocking_send(Read::Damaged(why.to_string())).is_ok() => {
                         continue;
                     }
@@ -197,49 +195,49 @@ impl Feed {
 }
 
 impl Batch {
-    fn add(&mut self, given: Result<Given, InvalidRow>, found: &rows::Row) {
+    fn add(&mut self, converted: Result<Given, InvalidRow>, found: &rows::Row) {
         self.read += 1;
         self.last = found.log_index;
-        match given {
-            Ok(given) => {
-                let key = given.row.dimensions.first().map_or(0, |(_, key)| key.len());
-                self.bytes += given.row.value.len() + key;
-                self.places.push(given.place);
-                self.sums.push((found.log_index, given.sum));
-                self.rows.push(given.row);
+        match converted {
+            Ok(converted) => {
+                let key = converted.row.dimensions.first().map_or(0, |(_, key)| key.len());
+                self.bytes += converted.row.value.len() + key;
+                self.places.push(converted.place);
+                self.sums.push((found.log_index, converted.sum));
+                self.rows.push(converted.row);
             }
             Err(why) => self.refused.push((found.log_index, why.to_string())),
         }
     }
 }
 
-/// A row as it is stored.
+/// A row converted for Stela.
 pub(super) struct Given {
     pub(super) row: Row,
-    /// Its key and time under the first index.
+    /// A hash of the row's key and time in the first index.
     pub(super) place: u64,
-    /// What it adds to the sum.
+    /// The row's contribution to the checksum.
     pub(super) sum: u64,
 }
 
-/// A row of OpenMLDB for Stela.
+/// Converts an OpenMLDB row to a row of the target table.
 ///
 /// # Errors
-/// The table cannot take it.
+/// Fails if the row is not valid in the target table.
 pub(super) fn give(
     table: &Table,
-    to: &TableHandle,
+    target: &TableHandle,
     found: &rows::Row,
     encoding: Other,
 ) -> Result<Given, InvalidRow> {
     let (row, time) = if table.columns.is_empty() {
-        (to.plain(found.key.clone(), found.value.clone(), found.put), found.put)
+        (target.plain(found.key.clone(), found.value.clone(), found.put), found.put)
     } else {
         let values = fields::values(table, found, encoding)?;
-        fields::check_times(to.schema(), &values)?;
-        let mut row = to.row(&values, found.put)?;
-        let schema = to.schema();
-        // A row that is older than the time column of an index is not in that index, as after `addindex`.
+        fields::check_times(target.schema(), &values)?;
+        let mut row = target.row(&values, found.put)?;
+        let schema = target.schema();
+        // A row that predates the time column of an index is omitted from that index, as after `addindex`.
         let has_time = |index: &Index| index.ts.is_none() || schema.time(index, &values).is_some();
         row.dimensions.retain(|(at, _)| schema.indexes.get(*at as usize).is_some_and(has_time));
         let index = schema.first_index().map(|at| &schema.indexes[at]);
@@ -247,5 +245,5 @@ pub(super) fn give(
         (row, time.unwrap_or(found.put))
     };
     let key = row.dimensions.first().map_or(&[][..], |(_, key)| key);
-    Ok(Given { place: murmur64(key, time), sum: sum(to, key, time, &row.value), row })
+    Ok(Given { place: murmur64(key, time), sum: sum(target, key, time, &row.value), row })
 }

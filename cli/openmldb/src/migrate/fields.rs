@@ -1,4 +1,4 @@
-//! The fields of OpenMLDB's rows, for Stela and as JSON.
+//! Converts the fields of OpenMLDB rows to Stela values and to JSON.
 
 use crate::rows::{Row, Value};
 use crate::survey::Table;
@@ -22,14 +22,14 @@ pub(super) enum InvalidRow {
     Schema(#[from] row::RowError),
 }
 
-/// The values of a row, as Stela stores them.
+/// Converts the values of a row to Stela's types.
 ///
 /// # Errors
-/// A text cannot be read.
+/// Fails if a string cannot be decoded.
 pub(super) fn values(
     table: &Table,
     row: &Row,
-    other: Other,
+    fallback: Other,
 ) -> Result<Vec<row::Value>, InvalidRow> {
     let named = row.values.iter().zip(&table.columns);
     let value = |(value, column): (&Value, &crate::survey::Column)| {
@@ -43,12 +43,12 @@ pub(super) fn values(
             Value::Double(value) => row::Value::Double(*value),
             Value::Date(days) => row::Value::Date(*days),
             Value::Timestamp(ms) => row::Value::Timestamp(*ms),
-            Value::Text(text) => match texts::read(text, other) {
+            Value::Text(text) => match texts::read(text, fallback) {
                 Some(text) => row::Value::Varchar(text.into_owned()),
                 None => {
                     return Err(InvalidRow::Undecodable {
                         column: column.name.clone(),
-                        encoding: other,
+                        encoding: fallback,
                     });
                 }
             },
@@ -57,10 +57,11 @@ pub(super) fn values(
     named.map(value).collect()
 }
 
-/// Refuses a row that has no time in the first index. The cluster would refuse it, too, after it had stored others of its batch.
+/// Rejects a row that has no time in the first index. The cluster would reject it too, but only after storing other
+/// rows of its batch.
 ///
 /// # Errors
-/// The column.
+/// Returns an error that names the time column.
 pub(super) fn check_times(to: &schema::Table, values: &[row::Value]) -> Result<(), InvalidRow> {
     let first = to.live_indexes().next().filter(|(_, index)| to.time(index, values).is_none());
     match first.and_then(|(_, index)| index.ts.as_ref()) {
@@ -69,27 +70,27 @@ pub(super) fn check_times(to: &schema::Table, values: &[row::Value]) -> Result<(
     }
 }
 
-/// A row as a JSON object: when it was inserted, and its columns.
-pub(super) fn json(table: &Table, row: &Row, other: Other) -> serde_json::Value {
+/// Converts a row to a JSON object with its insertion time and its columns.
+pub(super) fn json(table: &Table, row: &Row, fallback: Other) -> serde_json::Value {
     let mut fields = Map::new();
     if table.columns.is_empty() {
-        fields.insert("key".into(), text(&row.key, other));
+        fields.insert("key".into(), text(&row.key, fallback));
         fields.insert("value".into(), json!({ "base64": STANDARD.encode(&row.value) }));
     }
     for (value, column) in row.values.iter().zip(&table.columns) {
-        fields.insert(column.name.clone(), field(value, other));
+        fields.insert(column.name.clone(), field(value, fallback));
     }
     json!({ "put": row.put, "row": fields })
 }
 
-fn text(bytes: &[u8], other: Other) -> serde_json::Value {
-    match texts::read(bytes, other) {
+fn text(bytes: &[u8], fallback: Other) -> serde_json::Value {
+    match texts::read(bytes, fallback) {
         Some(text) => text.into(),
         None => json!({ "base64": STANDARD.encode(bytes) }),
     }
 }
 
-fn field(value: &Value, other: Other) -> serde_json::Value {
+fn field(value: &Value, fallback: Other) -> serde_json::Value {
     let number = |value: f64| match serde_json::Number::from_f64(value) {
         Some(number) => number.into(),
         None => value.to_string().into(),
@@ -105,7 +106,7 @@ fn field(value: &Value, other: Other) -> serde_json::Value {
         Value::Date(days) => {
             date(*days).map_or_else(|| (*days).into(), |date| date.to_string().into())
         }
-        Value::Text(bytes) => text(bytes, other),
+        Value::Text(bytes) => text(bytes, fallback),
     }
 }
 
@@ -136,8 +137,8 @@ mod tests {
         table.indexes.reverse();
         let check = |at| check_times(&table, &[row::Value::Varchar("a".into()), at]);
         assert_eq!(check(row::Value::BigInt(0)), Ok(()));
-        for wrong in [row::Value::Null, row::Value::BigInt(-1)] {
-            assert!(check(wrong).unwrap_err().to_string().contains("column at"));
+        for invalid in [row::Value::Null, row::Value::BigInt(-1)] {
+            assert!(check(invalid).unwrap_err().to_string().contains("column at"));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `stela openmldb import`: tables from the directories of OpenMLDB's tablets.
+//! `stela openmldb import`: imports tables from OpenMLDB tablet directories.
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -19,25 +19,23 @@ use super::marks::{Mark, Marks, State};
 use super::{PARTLY, Source, best, by_sql, define, name, problems};
 use stela_terminal::of_table::OfCluster;
 
-/// How long a batch is repeated before the import ends: longer than any failover.
+/// How long a batch is retried before the import fails. It is longer than any failover.
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The partitions that are read at a time.
 const AT_ONCE: usize = 4;
-/// The time between two lines about the progress.
 const SHOW: Duration = Duration::from_secs(5);
-/// The most problems of a table that are shown one by one.
+/// The number of problems per table that are reported individually.
 const TOLD: usize = 20;
 
-/// The arguments.
+/// The arguments of `stela openmldb import`.
 #[derive(clap::Args, Clone, Debug)]
 #[command(after_help = "\
-Databases, columns, indexes, times to live and partitions become as they were. At the end the rows of each table are \
+Databases, columns, indexes, TTLs and partitions are preserved. At the end the rows of each table are \
 counted and compared with those in the directories.
 
-After an interruption the same command goes on, and stores nothing twice. Until all tables are complete, table \
-openmldb_import keeps how far it is.
+After an interruption the same command resumes, and stores nothing twice. Until all tables are complete, table \
+openmldb_import records the progress.
 
-The status is 0 if everything is stored, 3 if something was lost or left out, and 1 if a table could not be imported.
+The exit status is 0 if everything is stored, 3 if something was lost or left out, and 1 if a table could not be imported.
 
 Example: stela openmldb import /mnt/tablet1/db /mnt/tablet2/db --nameservers 10.0.0.1:6527")]
 pub struct Args {
@@ -45,22 +43,22 @@ pub struct Args {
     pub(super) source: Source,
     #[command(flatten)]
     pub(super) at: OfCluster,
-    /// The name that the table gets, if it is a single one
+    /// A new name for the table, if only one is imported
     #[arg(long = "as", value_name = "NAME")]
     pub(super) new_name: Option<String>,
-    /// The replicas of each partition (default: as before, or as many as there are tablets)
+    /// The number of replicas per partition (default: as in OpenMLDB, limited to the number of tablets)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) replicas: Option<u32>,
     /// Import what is left of corrupt or incomplete tables
     #[arg(long, alias = "skip-damaged")]
     pub(super) skip_corrupt: bool,
-    /// Let no rows expire. Otherwise rows that are older than the time to live of their table expire when all are stored
+    /// Do not apply TTLs. By default, rows older than their table's TTL expire once all rows are stored
     #[arg(long)]
     pub(super) keep_expired: bool,
 }
 
 pub(super) fn run(args: Args) -> Result<ExitCode> {
-    let (tables, lacks_one) = args.source.tables()?;
+    let (tables, may_lack_table) = args.source.tables()?;
     tables.iter().for_each(super::tell_odd_ends);
     ensure!(
         args.new_name.is_none() || tables.len() == 1,
@@ -68,21 +66,25 @@ pub(super) fn run(args: Args) -> Result<ExitCode> {
         tables.len()
     );
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    runtime.block_on(Box::pin(import(args, tables, lacks_one)))
+    runtime.block_on(Box::pin(import(args, tables, may_lack_table)))
 }
 
-async fn import(args: Args, tables: Vec<Table>, lacks_one: bool) -> Result<ExitCode> {
+async fn import(args: Args, tables: Vec<Table>, may_lack_table: bool) -> Result<ExitCode> {
     let client = Client::connect(Options { timeout: RETRY_TIMEOUT, ..args.at.options() }).await?;
     let marks = Marks::open(&client).await?;
-    let (mut failed, mut partly) = (
+    let (mut failed, mut is_partial) = (
         false,
-        lacks_one || tables.iter().any(|table| super::is_torn(table) || super::is_ambiguous(table)),
+        may_lack_table
+            || tables.iter().any(|table| super::is_torn(table) || super::is_ambiguous(table)),
     );
     for table in tables {
-        let before = name(&table);
+        let source_name = name(&table);
         if let Some(why) = &table.unsupported {
-            stela_terminal::complain(&format!("{before} is left out: {why}: {}", by_sql(&table)));
-            partly = true;
+            stela_terminal::complain(&format!(
+                "{source_name} is left out: {why}: {}",
+                by_sql(&table)
+            ));
+            is_partial = true;
             continue;
         }
         let (args, client, marks) = (&args, &client, &marks);
@@ -92,22 +94,25 @@ async fn import(args: Args, tables: Vec<Table>, lacks_one: bool) -> Result<ExitC
             Err(error) => Err(error),
         };
         match done {
-            Ok(whole) => partly |= !whole,
+            Ok(is_complete) => is_partial |= !is_complete,
             Err(error) => {
-                let is_of_cluster =
+                let is_cluster_error =
                     error.chain().any(|cause| cause.is::<Refusal>() || cause.is::<WriteError>());
-                let cure =
-                    if is_of_cluster { "; after the cure the same command goes on" } else { "" };
-                stela_terminal::complain(&format!("{before}: {error:#}{cure}"));
+                let remedy = if is_cluster_error {
+                    "; fix this, and run the same command to resume"
+                } else {
+                    ""
+                };
+                stela_terminal::complain(&format!("{source_name}: {error:#}{remedy}"));
                 failed = true;
             }
         }
     }
     match marks.end().await {
         Err(error) if !failed => return Err(error),
-        _ => {} // the cause was told
+        _ => {} // the cause was already reported
     }
-    Ok(match (failed, partly) {
+    Ok(match (failed, is_partial) {
         (true, _) => ExitCode::FAILURE,
         (false, true) => PARTLY.into(),
         (false, false) => ExitCode::SUCCESS,
@@ -120,12 +125,12 @@ pub(super) struct One<'a> {
     pub(super) client: &'a Client,
     pub(super) marks: &'a Marks,
     pub(super) table: Arc<Table>,
-    /// What the table is when all rows are there.
+    /// The state that the table gets once all rows are stored.
     pub(super) then: State,
 }
 
 impl One<'_> {
-    /// The table as it will be.
+    /// Returns the definition that the table will have in Stela.
     pub(super) async fn define(&self) -> Result<schema::Table> {
         let tablets = self.client.tablets().await?.iter().filter(|tablet| tablet.online).count();
         let tablets = u32::try_from(tablets).unwrap_or(u32::MAX).max(1);
@@ -141,7 +146,7 @@ impl One<'_> {
         define::define(&self.table, new_name, replicas)
     }
 
-    /// Imports the table. Returns whether nothing is missing.
+    /// Imports the table. Returns `true` if no rows were lost.
     pub(super) async fn import(&self, defined: &schema::Table) -> Result<bool> {
         let (known, to) = (problems(&self.table), defined.full_name());
         if let Some(first) = known.first().filter(|_| !self.args.skip_corrupt) {
@@ -149,7 +154,7 @@ impl One<'_> {
                 1 => String::new(),
                 all => format!(" ({} more: see stela openmldb inspect)", all - 1),
             };
-            bail!("{first}{more}; --skip-corrupt brings the other rows");
+            bail!("{first}{more}; --skip-corrupt imports the other rows");
         }
         if self.state(defined).await? == Some(State::Complete) {
             let tid = self.client.table(&defined.db, &defined.name).await?.tid();
@@ -164,7 +169,7 @@ impl One<'_> {
             return Ok(known.is_empty());
         }
         let handle = self.create(defined, State::Begun).await?;
-        let began = Instant::now();
+        let started = Instant::now();
         let (read, refused, mut found) = self.feed(&handle).await?;
         let stored = compare::stored(self.client, &handle).await?;
         ensure!(
@@ -199,12 +204,12 @@ impl One<'_> {
             stored.rows,
             defined.partition_num,
             if defined.partition_num == 1 { "" } else { "s" },
-            began.elapsed()
+            started.elapsed()
         ));
         Ok(lost.is_empty() && refused == 0)
     }
 
-    /// How far the table is; `None`: it is not there, or is another one.
+    /// Returns the migration state of the table, or `None` if it does not exist or was not created by a migration.
     pub(super) async fn state(&self, defined: &schema::Table) -> Result<Option<State>> {
         match self.client.table(&defined.db, &defined.name).await {
             Ok(_) => self.marks.state(&defined.full_name()).await,
@@ -213,7 +218,7 @@ impl One<'_> {
         }
     }
 
-    /// Creates the table without times to live, or finds the one that was created in the same state before.
+    /// Creates the table without TTLs, or returns the existing one if an earlier run left it in `as_state`.
     pub(super) async fn create(
         &self,
         defined: &schema::Table,
@@ -235,19 +240,19 @@ impl One<'_> {
                 _ => {}
             }
         }
-        let mut forever = defined.clone();
-        for index in &mut forever.indexes {
+        let mut without_ttl = defined.clone();
+        for index in &mut without_ttl.indexes {
             index.ttl = Ttl { abs: 0, lat: 0, ..index.ttl };
         }
         self.marks.set_state(&to, as_state).await?;
-        self.client.admin().create(&forever).await?;
+        self.client.admin().create(&without_ttl).await?;
         super::tell_defaults(&self.table);
         let handle = self.client.table(db, &defined.name).await?;
         self.marks.set_indexes(handle.tid(), defined).await?;
         Ok(handle)
     }
 
-    /// Stores all partitions. Returns what was read, how many rows the table did not take, and what is lost.
+    /// Imports all partitions. Returns the tally of the accepted rows, the number of rejected rows, and the problems.
     async fn feed(&self, to: &Arc<TableHandle>) -> Result<(Tally, u64, Vec<String>)> {
         let copies: Vec<_> = self.table.parts.iter().filter_map(best).collect();
         let feeds: Vec<Feed> = copies
@@ -264,17 +269,17 @@ impl One<'_> {
             })
             .collect();
         let all = stream::iter(&feeds).map(Feed::run).buffer_unordered(AT_ONCE);
-        let mut fed = std::pin::pin!(all.try_collect::<Vec<Fed>>());
-        let mut shows = tokio::time::interval_at((Instant::now() + SHOW).into(), SHOW);
-        let began = Instant::now();
-        let fed = loop {
+        let mut outcomes = std::pin::pin!(all.try_collect::<Vec<Fed>>());
+        let mut progress_timer = tokio::time::interval_at((Instant::now() + SHOW).into(), SHOW);
+        let started = Instant::now();
+        let outcomes = loop {
             tokio::select! {
-                fed = &mut fed => break fed?,
-                _ = shows.tick() => stela_terminal::tell(&progress(&feeds, began.elapsed())),
+                outcomes = &mut outcomes => break outcomes?,
+                _ = progress_timer.tick() => stela_terminal::tell(&progress(&feeds, started.elapsed())),
             }
         };
         let (mut read, mut refused, mut lost) = (Tally::default(), 0, Vec::new());
-        for Fed { mark, problems } in fed {
+        for Fed { mark, problems } in outcomes {
             read.rows += mark.read - mark.refused;
             read.sum = read.sum.wrapping_add(mark.sum);
             refused += mark.refused;
@@ -300,19 +305,19 @@ impl One<'_> {
     }
 }
 
-/// How much is stored, by the size of the files, and how long the rest takes.
-fn progress(feeds: &[Feed], since: Duration) -> String {
+/// Formats the progress, weighted by file size, with an estimate of the remaining time.
+fn progress(feeds: &[Feed], elapsed: Duration) -> String {
     let (mut done, mut all) = (0.0, 0.0);
     for feed in feeds {
         let size = feed.copy.bytes as f64;
         done += size * feed.reached.load(Ordering::Relaxed) as f64 / feed.copy.last.max(1) as f64;
         all += size;
     }
-    let part = (done / f64::max(all, 1.0)).clamp(0.0, 1.0);
+    let fraction = (done / f64::max(all, 1.0)).clamp(0.0, 1.0);
     let table = feeds.first().map(|feed| feed.to.schema().full_name()).unwrap_or_default();
-    if part < 0.01 {
-        return format!("{table}: begins");
+    if fraction < 0.01 {
+        return format!("{table}: starting");
     }
-    let rest = since.mul_f64((1.0 - part) / part);
-    format!("{table}: {:.0} % is stored, about {:.0?} are left", part * 100.0, rest)
+    let rest = elapsed.mul_f64((1.0 - fraction) / fraction);
+    format!("{table}: {:.0} % is stored, about {:.0?} are left", fraction * 100.0, rest)
 }

@@ -1,4 +1,4 @@
-//! `stela openmldb inspect`: the tables in directories of OpenMLDB's tablets.
+//! `stela openmldb inspect`: lists and checks the tables in OpenMLDB tablet directories.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -13,19 +13,19 @@ use super::texts::{self, Other};
 use super::{PARTLY, Source, best, by_sql, fields, is_ambiguous, is_torn, name, problems};
 use stela_terminal::print::{self, Answer, Cell, Part, Style, write};
 
-/// The arguments.
+/// The arguments of `stela openmldb inspect`.
 #[derive(clap::Args, Clone, Debug)]
 #[command(after_help = "\
-Everything is read, and nothing is changed. The status is 0 if all tables are complete, and 3 if not.
+Everything is read, and nothing is changed. The exit status is 0 if all tables are complete, and 3 if not.
 
 Example: stela openmldb inspect /mnt/tablet1/db /mnt/tablet2/db")]
 pub struct Args {
     #[command(flatten)]
     source: Source,
-    /// Print the rows of one table, each as a line of JSON, in the order of their insertion
+    /// Print the rows of one table as JSON Lines, in insertion order
     #[arg(long)]
     rows: bool,
-    /// Tables as JSON, for scripts
+    /// The output format; json is meant for scripts
     #[arg(long, value_name = "FORMAT", default_value = "text", value_parser = ["text", "json"])]
     output: String,
 }
@@ -38,14 +38,14 @@ pub(super) fn run(args: &Args) -> Result<ExitCode> {
 }
 
 fn inspect(args: &Args) -> Result<ExitCode> {
-    let (tables, lacks_one) = args.source.tables()?;
+    let (tables, may_lack_table) = args.source.tables()?;
     tables.iter().for_each(super::tell_odd_ends);
     tables.iter().for_each(super::tell_defaults);
     if args.rows {
         ensure!(tables.len() == 1, "--rows prints one table: name it with --table");
         return print_rows(&tables[0], args.source.wanted.encoding);
     }
-    let mut shown = print::Table::new(&["table", "rows", "partitions", "copies", "state"]);
+    let mut listing = print::Table::new(&["table", "rows", "partitions", "copies", "state"]);
     let mut notes = Vec::new();
     for table in &tables {
         let (count, mut found) = (count(table, args.source.wanted.encoding), Vec::new());
@@ -66,37 +66,37 @@ fn inspect(args: &Args) -> Result<ExitCode> {
             }
         };
         notes.extend(found.iter().map(|text| format!("{}: {text}", name(table))));
-        let there = table.parts.iter().filter(|part| best(part).is_some()).count();
+        let present = table.parts.iter().filter(|part| best(part).is_some()).count();
         let copies: usize = table.parts.iter().map(|part| part.copies.len()).sum();
-        shown.push(vec![
+        listing.push(vec![
             Cell::text(name(table)),
             Cell::known(rows),
-            Cell::text(format!("{there} of {}", table.partitions)),
+            Cell::text(format!("{present} of {}", table.partitions)),
             Cell::number(copies as u64),
             Cell::text(state),
         ]);
     }
-    let answer = Answer { parts: vec![Part::Plain(shown)], ..Answer::default() };
+    let answer = Answer { parts: vec![Part::Plain(listing)], ..Answer::default() };
     write(&mut std::io::stdout(), &answer, Style::whole(args.output == "json"))?;
     notes.iter().for_each(|note| stela_terminal::tell(note));
     let is_complete = notes.is_empty()
-        && !lacks_one
+        && !may_lack_table
         && !tables.iter().any(|table| is_torn(table) || is_ambiguous(table));
     Ok(if is_complete { ExitCode::SUCCESS } else { PARTLY.into() })
 }
 
-/// The number of rows, and what is wrong.
-fn count(table: &Table, other: Other) -> (u64, Vec<String>) {
+/// Reads all rows of a table, and returns their number and the problems found.
+fn count(table: &Table, fallback: Other) -> (u64, Vec<String>) {
     let mut found = problems(table);
-    let (mut count, mut refused, mut why) = (0, 0, None);
+    let (mut count, mut refused, mut first_error) = (0, 0, None);
     for copy in table.parts.iter().filter_map(best) {
         for row in rows(table, copy).into_iter().flatten() {
             match row.map_err(|problem| problem.to_string()) {
                 Ok(row) => {
                     count += 1;
-                    if let Some(first) = unreadable(table, &row, other) {
+                    if let Some(first) = unreadable(table, &row, fallback) {
                         refused += 1;
-                        why.get_or_insert(first);
+                        first_error.get_or_insert(first);
                     }
                 }
                 Err(problem) if found.contains(&problem) => {}
@@ -105,23 +105,23 @@ fn count(table: &Table, other: Other) -> (u64, Vec<String>) {
         }
     }
     found.extend(
-        why.map(|first| format!("rows with texts that cannot be read: {refused}; {first}")),
+        first_error.map(|first| format!("rows with texts that cannot be read: {refused}; {first}")),
     );
     (count, found)
 }
 
-/// Why an import will refuse a row because of its texts.
-fn unreadable(table: &Table, row: &Row, other: Other) -> Option<String> {
+/// Returns the reason why an import would reject the row's strings, if any.
+fn unreadable(table: &Table, row: &Row, fallback: Other) -> Option<String> {
     let mut columns = row.values.iter().zip(&table.columns);
     let (_, column) = columns.find(|(value, _)| match value {
-        Value::Text(text) => texts::read(text, other).is_none(),
+        Value::Text(text) => texts::read(text, fallback).is_none(),
         _ => false,
     })?;
-    Some(format!("column {} is {}", column.name, texts::refusal(other)))
+    Some(format!("column {} is {}", column.name, texts::refusal(fallback)))
 }
 
-/// Prints the rows of all partitions, those first that were inserted first.
-fn print_rows(table: &Table, other: Other) -> Result<ExitCode> {
+/// Prints the rows of all partitions, merged by insertion time.
+fn print_rows(table: &Table, fallback: Other) -> Result<ExitCode> {
     let mut found = problems(table);
     let copies = table.parts.iter().filter_map(best);
     let mut parts = copies.map(|copy| rows(table, copy)).collect::<Result<Vec<Rows>, _>>()?;
@@ -142,7 +142,7 @@ fn print_rows(table: &Table, other: Other) -> Result<ExitCode> {
     let mut out = BufWriter::new(std::io::stdout());
     while let Some(Reverse((_, at))) = heap.pop() {
         if let Some(row) = first[at].take() {
-            writeln!(out, "{}", fields::json(table, &row, other))?;
+            writeln!(out, "{}", fields::json(table, &row, fallback))?;
         }
         first[at] = next(at);
         heap.extend(entry(at, &first[at]));

@@ -1,4 +1,4 @@
-//! Whether a cluster can tell rows that are sent again from new ones.
+//! Checks that the cluster's format level supports idempotent writes.
 
 use std::time::{Duration, Instant};
 
@@ -6,32 +6,32 @@ use anyhow::{Result, bail};
 use stela_client::{Client, Code};
 use tokio::time::sleep;
 
-/// The format level from which on requests have ids that another process can repeat.
+/// The first format level with request ids that another process can reuse in a retry.
 const NEEDED: u32 = 2;
-/// A new cluster reaches its level in this time.
+/// How long a new cluster may take to reach its format level.
 const RISES: Duration = Duration::from_secs(10);
 
-/// Refuses a cluster with servers of the first release, before anything is created there.
+/// Rejects a cluster with servers of the first release, before anything is created in it.
 pub(super) async fn check(client: &Client) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let answers = client.admin().show_level().await;
         let known = answers.iter().find_map(|(_, answer)| answer.as_ref().ok());
         let waits = match known {
             Some(reply) if reply.level >= NEEDED => return Ok(()),
-            Some(reply) if reply.waits.is_empty() && begun.elapsed() < RISES => {
+            Some(reply) if reply.waits.is_empty() && started.elapsed() < RISES => {
                 sleep(Duration::from_millis(100)).await;
                 continue;
             }
             Some(reply) => reply.waits.clone(),
-            // Servers of the first release do not know the question.
+            // Servers of the first release do not support this request.
             None if answers
                 .iter()
                 .any(|(_, a)| a.as_ref().is_err_and(|e| e.code == Code::Malformed)) =>
             {
                 "a nameserver is too old".into()
             }
-            // Whoever may not ask can see later whether it works.
+            // The user may lack permission to ask. If the level is too low, a later request fails.
             None => return Ok(()),
         };
         let why = if waits.is_empty() { String::new() } else { format!(": {waits}") };

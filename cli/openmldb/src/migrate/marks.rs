@@ -1,7 +1,8 @@
-//! How far an import is, kept in a table of the cluster, so that it goes on wherever it is started again.
+//! Checkpoints of a migration. They are stored in a table of the cluster, so that the migration can resume on any
+//! machine.
 //!
-//! A mark may be behind what is stored by a few seconds. The requests since then are repeated with the same ids, and the
-//! cluster knows them.
+//! A checkpoint may lag the stored rows by a few seconds. The requests since then are retried with the same ids, and
+//! the cluster deduplicates them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,43 +16,43 @@ use stela_common::clock::wall_ms;
 
 use super::level;
 
-/// The table with the marks. It is dropped when every table is complete.
+/// The checkpoint table. It is dropped when every table is complete.
 pub(super) const TABLE: &str = "openmldb_import";
 
-/// How far a partition of OpenMLDB is.
+/// The import progress of one OpenMLDB partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Mark {
-    /// The copy that is read, as far as it can be told apart from others.
+    /// Identifies the replica that is being read.
     pub(super) copy: String,
-    /// The rows that were read.
+    /// The number of rows read.
     pub(super) read: u64,
-    /// Those of them that the table does not take.
+    /// The number of those rows that the table rejected.
     pub(super) refused: u64,
-    /// The [sum](super::compare::sum) over all others.
+    /// The [checksum](super::compare::sum) of the accepted rows.
     pub(super) sum: u64,
-    /// The fingerprint of the copy's last entry, by which `follow` checks that the leader has the same history.
+    /// The fingerprint of the replica's last entry, by which `follow` checks that the leader has the same history.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) fingerprint: Option<u64>,
 }
 
 impl Mark {
-    /// What tells a copy from others: the term and number of its last entry, the number of its table, and its size.
+    /// Identifies a replica by the term and log index of its last entry, its table id and its size.
     pub(super) fn name_of(table: &Table, copy: &Copy) -> String {
         format!("{} {} {} {}", copy.term, copy.last, table.tid, copy.bytes)
     }
 }
 
-/// The state of a table, by its name in Stela.
+/// The migration state of a table, stored under its name in Stela.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum State {
-    /// An import has begun.
+    /// An import has started.
     Begun,
-    /// Entries are added as long as OpenMLDB writes them.
+    /// New entries are replicated as OpenMLDB writes them.
     Follows,
     Complete,
 }
 
-/// All marks.
+/// Reads and writes the checkpoint table.
 #[derive(Clone)]
 pub(super) struct Marks {
     client: Client,
@@ -60,7 +61,7 @@ pub(super) struct Marks {
 
 impl Marks {
     /// # Errors
-    /// The cluster cannot keep them, or is too old for an import.
+    /// Fails if the checkpoint table cannot be created, or the cluster's format level is too low.
     pub(super) async fn open(client: &Client) -> Result<Self> {
         level::check(client).await?;
         let table = NewTable::new(TABLE).ttl(Ttl::either(0, 1)).partitions(1).exist_ok();
@@ -68,7 +69,7 @@ impl Marks {
         Ok(Self { client: client.clone(), table: client.table("", TABLE).await? })
     }
 
-    /// The state of a table; `None`: no import of it was begun.
+    /// Returns the state of a table, or `None` if its import has not started.
     pub(super) async fn state(&self, table: &str) -> Result<Option<State>> {
         self.get(&format!("table {table}")).await
     }
@@ -77,7 +78,7 @@ impl Marks {
         self.set(&format!("table {table}"), &state).await
     }
 
-    /// The mark of a partition of OpenMLDB, whose rows go to the table with the number `tid`.
+    /// Returns the checkpoint of OpenMLDB partition `pid`, whose rows go to Stela table `tid`.
     pub(super) async fn mark(&self, tid: u32, pid: u32) -> Result<Option<Mark>> {
         self.get(&format!("partition {tid} {pid}")).await
     }
@@ -86,7 +87,7 @@ impl Marks {
         self.set(&format!("partition {tid} {pid}"), mark).await
     }
 
-    /// The names of the indexes of a table in Stela that came from OpenMLDB. Others were added in Stela.
+    /// Returns the names of a table's indexes that came from OpenMLDB, as opposed to those added in Stela.
     pub(super) async fn indexes(&self, tid: u32) -> Result<Vec<String>> {
         Ok(self.get(&format!("indexes {tid}")).await?.unwrap_or_default())
     }
@@ -100,7 +101,7 @@ impl Marks {
         self.replace(&format!("indexes {tid}"), &names).await
     }
 
-    /// The newest term of a partition of OpenMLDB at the time when its snapshot was fetched.
+    /// Returns the newest term that an OpenMLDB partition had when its snapshot was fetched.
     pub(super) async fn fetched_in(&self, source: u32, pid: u32) -> Result<Option<u64>> {
         self.get(&format!("fetched {source} {pid}")).await
     }
@@ -117,7 +118,7 @@ impl Marks {
         self.set_at(key, value, wall_ms()).await
     }
 
-    /// The newest value of a key, and its time.
+    /// Returns the timestamp and the newest value of a key.
     pub(super) async fn newest<T: DeserializeOwned>(&self, key: &str) -> Result<Option<(u64, T)>> {
         let index = self.table.first_index();
         let found =
@@ -128,25 +129,25 @@ impl Marks {
         found.map(read).transpose().with_context(|| format!("table {TABLE} has an invalid row"))
     }
 
-    /// Sets a value that is the newest, also if the one before came from a machine whose clock is ahead.
+    /// Writes a value that becomes the newest, even if the previous one came from a machine whose clock is ahead.
     pub(super) async fn replace(&self, key: &str, value: &impl Serialize) -> Result<()> {
         let before = self.newest::<IgnoredAny>(key).await?.map_or(0, |(time, _)| time);
         self.set_at(key, value, wall_ms().max(before + 1)).await
     }
 
-    /// Sets a value. It is the newest if no other has a later time.
+    /// Writes a value with the given timestamp. The value with the latest timestamp wins.
     pub(super) async fn set_at(&self, key: &str, value: &impl Serialize, time: u64) -> Result<()> {
         let row = self.table.plain(key.to_owned(), serde_json::to_vec(value)?, time);
         self.client.put(&self.table, vec![row]).await?;
         Ok(())
     }
 
-    /// Whether the marks were removed, since everything is complete.
+    /// Whether the checkpoint table was dropped because the migration is complete.
     pub(super) async fn are_gone(&self) -> bool {
         self.client.table("", TABLE).await.is_err_and(|e| e.code == Code::TableNotFound)
     }
 
-    /// The names of the tables whose migration has begun and is not complete.
+    /// Returns the names of the tables whose migration has started but is not complete.
     pub(super) async fn incomplete_tables(&self) -> Result<BTreeSet<String>> {
         let (mut tables, mut cursor) = (BTreeSet::new(), Some(bytes::Bytes::new()));
         while let Some(start) = cursor {
@@ -165,7 +166,7 @@ impl Marks {
         Ok(tables)
     }
 
-    /// Removes the marks if every table that has one is complete.
+    /// Drops the checkpoint table if every table in it is complete.
     pub(super) async fn end(&self) -> Result<()> {
         if !self.incomplete_tables().await?.is_empty() {
             return Ok(());

@@ -1,17 +1,17 @@
-//! `stela openmldb`: moves tables from OpenMLDB.
+//! `stela openmldb`: migrates tables from OpenMLDB.
 //!
 //! ```text
 //! directories --survey--> tables --define--> a table of Stela
-//!             --rows--> feed (one thread for each partition) --> batches with ids --> client
-//!                                                                      \--> marks: how far each partition is
-//! a running cluster --logs of its leaders--> follow --> rows and deletes with ids --> client, marks
+//!             --rows--> partition import (one thread each) --> batches with ids --> client
+//!                                                                      \--> checkpoints of each partition
+//! a running cluster --logs of its leaders--> follow --> rows and deletes with ids --> client, checkpoints
 //! ```
 //!
 //! Invariants:
-//! * The directories are only read.
-//! * A row is stored once, also if the command is interrupted at any moment and started again.
-//! * A table counts as moved when as many rows are in Stela as were read, with the same checksum. Only then it gets its
-//!   times to live, since rows of OpenMLDB may be older than these.
+//! * The source directories are never modified.
+//! * Each row is stored exactly once, even if the command is interrupted at any point and restarted.
+//! * A table counts as migrated when Stela holds as many rows as were read, with the same checksum. Its TTLs are
+//!   applied only then, because OpenMLDB's rows may already be older than them.
 
 mod compare;
 mod define;
@@ -35,44 +35,44 @@ use anyhow::{Result, bail, ensure};
 
 use self::define::name;
 
-/// The status if something is missing from what was read or stored.
+/// The exit status if some data could not be read or stored.
 const PARTLY: u8 = 3;
 
 /// The subcommands of `stela openmldb`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum Command {
-    /// Show the tables in directories of OpenMLDB's tablets, and whether they are complete
+    /// List the tables in OpenMLDB tablet directories, and check that they are complete
     #[command(alias = "look")]
     Inspect(inspect::Args),
-    /// Bring the tables in directories of OpenMLDB's tablets into a cluster
+    /// Import the tables in OpenMLDB tablet directories into a cluster
     Import(import::Args),
-    /// Bring tables from a running OpenMLDB into a cluster, and every later change until programs have moved
+    /// Import tables from a running OpenMLDB, and replicate every later change until applications have switched over
     Follow(follow::Args),
-    /// Tell OpenMLDB to send nothing more to a `follow` that ended without doing so
+    /// Stop OpenMLDB from replicating to a `follow` that exited without deregistering
     Release(follow::ReleaseArgs),
 }
 
-/// Directories of tablets, and which tables of them are wanted.
+/// The tablet directories to read, and the tables to select from them.
 #[derive(clap::Args, Clone, Debug)]
 struct Source {
-    /// Data directories (--db_root_path) of OpenMLDB's tablets, from all machines and disks. The tablets are stopped, or
-    /// the directories were copied
+    /// Data directories (--db_root_path) of OpenMLDB's tablets, from all machines and disks. The tablets must be
+    /// stopped, or the directories must be copies
     #[arg(value_name = "DIR", required = true)]
     dir: Vec<PathBuf>,
     #[command(flatten)]
     wanted: Wanted,
 }
 
-/// Which tables are wanted, and how they are read.
+/// Selects the tables and the encoding of their strings.
 #[derive(clap::Args, Clone, Debug)]
 struct Wanted {
     /// Only the tables of this database
     #[arg(long, value_name = "NAME")]
     db: Option<String>,
-    /// Only this table: its name, with its database if it has one
+    /// Only this table, with its database if it has one
     #[arg(long, value_name = "DB/TABLE")]
     table: Option<String>,
-    /// The encoding of the texts that are not UTF-8, for example gbk
+    /// The encoding of strings that are not UTF-8, for example gbk
     #[arg(long, value_name = "NAME", value_parser = texts::encoding)]
     encoding: Option<&'static encoding_rs::Encoding>,
 }
@@ -83,7 +83,7 @@ impl Wanted {
         self.db.is_some() || self.table.is_some()
     }
 
-    /// Whether this table is wanted.
+    /// Whether the table is selected.
     fn has(&self, db: &str, name: &str) -> bool {
         self.db.as_ref().is_none_or(|wanted| wanted == db)
             && self.table.as_ref().is_none_or(|wanted| match wanted.split_once('/') {
@@ -94,8 +94,8 @@ impl Wanted {
 }
 
 impl Source {
-    /// The wanted tables, and whether one may be missing since no copy describes it.
-    /// What holds no rows of users is left out, and said.
+    /// Returns the selected tables, and whether one may be missing because no replica describes it. Directories without
+    /// user rows are skipped and reported.
     fn tables(&self) -> Result<(Vec<Table>, bool)> {
         let Survey { mut tables, skipped, undescribed } = survey(&self.dir)?;
         let mut reasons: Vec<(&str, usize, PathBuf)> = Vec::new();
@@ -123,8 +123,8 @@ impl Source {
     }
 }
 
-/// Names the copies that are passed over, and the logs whose last entries may be missing. `follow` needs no such warning: it
-/// checks the last entries with the leaders.
+/// Warns about skipped replicas, and about logs whose last entries may be missing. `follow` needs no such warning,
+/// because it checks the last entries against the leaders.
 fn tell_odd_ends(table: &Table) {
     for other in table.parts.iter().flat_map(|part| &part.passed_over) {
         stela_terminal::tell(&format!("{}: {}", name(table), other.text));
@@ -141,7 +141,7 @@ fn tell_odd_ends(table: &Table) {
     }
 }
 
-/// Reports the default values of columns, which Stela does not have.
+/// Warns that column defaults are not migrated, because Stela has none.
 fn tell_defaults(table: &Table) {
     if !table.defaults.is_empty() {
         let columns = table.defaults.join(", ");
@@ -152,17 +152,17 @@ fn tell_defaults(table: &Table) {
     }
 }
 
-/// Whether the end of a log is missing. All that OpenMLDB itself would load from this copy is there.
+/// Whether the tail of a log is torn. The replica still has everything that OpenMLDB itself would load from it.
 fn is_torn(table: &Table) -> bool {
     table.parts.iter().filter_map(|part| best(part)?.odd_end.as_ref()).any(|end| end.is_torn)
 }
 
-/// Whether a copy that is not read may have rows that the cluster has served.
+/// Whether a skipped replica may have rows that the cluster has served.
 fn is_ambiguous(table: &Table) -> bool {
     table.parts.iter().flat_map(|part| &part.passed_over).any(|other| other.is_ambiguous)
 }
 
-/// What shows at first sight to be missing or wrong in a table.
+/// Returns the problems of a table that are evident without reading its rows.
 fn problems(table: &Table) -> Vec<String> {
     let mut found = table.differences.clone();
     for part in &table.parts {
@@ -181,11 +181,11 @@ fn best(part: &Part) -> Option<&crate::survey::Copy> {
     part.copies.get(part.best?)
 }
 
-/// How to get the rows of a table that only OpenMLDB itself can read.
+/// Returns instructions for exporting a table that only OpenMLDB itself can read.
 fn by_sql(table: &Table) -> String {
-    let of = if table.db.is_empty() { String::new() } else { format!("{}.", table.db) };
+    let prefix = if table.db.is_empty() { String::new() } else { format!("{}.", table.db) };
     format!(
-        r#"export it in OpenMLDB with SET @@execute_mode='online'; SELECT * FROM {of}{0} INTO OUTFILE '/tmp/{0}.csv' OPTIONS(null_value='\\N', quote='"'); then create the table and use stela import --raw-times (docs/from-openmldb.md#disk-tables lists what changes)"#,
+        r#"export it in OpenMLDB with SET @@execute_mode='online'; SELECT * FROM {prefix}{0} INTO OUTFILE '/tmp/{0}.csv' OPTIONS(null_value='\\N', quote='"'); then create the table and use stela import --raw-times (docs/from-openmldb.md#disk-tables lists what changes)"#,
         table.name
     )
 }
@@ -193,7 +193,7 @@ fn by_sql(table: &Table) -> String {
 /// Runs the command.
 ///
 /// # Errors
-/// The cause and the cure.
+/// Fails if the subcommand fails. The message states the cause and the remedy.
 pub fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Inspect(args) => inspect::run(&args),

@@ -1,15 +1,15 @@
-//! Puts rows together, once.
+//! Idempotent batch writes.
 
 use anyhow::Result;
 use stela_client::{Client, Row, TableHandle};
 
 use stela_files::import::send::blames_a_row;
 
-/// Stores rows, or finds that they were stored before with the same `id`. Returns those that the table does not take: their
-/// places among the rows, and why.
+/// Stores rows, unless they were already stored with the same `id`. Returns the position and reason of each row that
+/// the table rejects.
 ///
 /// # Errors
-/// It is not known which rows are stored. The same rows have to be put again with the same `id`.
+/// On an error, it is unknown which rows are stored. The caller must retry the same rows with the same `id`.
 pub(super) async fn put_once(
     client: &Client,
     to: &TableHandle,
@@ -21,13 +21,13 @@ pub(super) async fn put_once(
         Err(error) if blames_a_row(&error) => {}
         Err(error) => return Err(error.into()),
     }
-    let mut refused = Vec::new();
+    let mut rejected = Vec::new();
     for (at, row) in rows.into_iter().enumerate() {
         match client.put_once(to, vec![row], format!("{id} {at}")).await {
             Ok(_) => {}
-            Err(error) if blames_a_row(&error) => refused.push((at, error.to_string())),
+            Err(error) if blames_a_row(&error) => rejected.push((at, error.to_string())),
             Err(error) => return Err(error.into()),
         }
     }
-    Ok(refused)
+    Ok(rejected)
 }

@@ -1,5 +1,5 @@
-//! The progress that a released `stela openmldb` stored in a cluster is read and written unchanged
-//! (`docs/compatibility.md`). `follow::part` and `follow::lease` check their own types with [`compare`].
+//! Checks that the checkpoints stored by a released `stela openmldb` are read and written unchanged
+//! (`docs/compatibility.md`). `follow::progress` and `follow::lease` check their own types with [`compare`].
 
 use std::fmt::Debug;
 

@@ -1,32 +1,34 @@
-//! The texts of OpenMLDB. It stores whatever bytes a program gives it, which need not be UTF-8.
+//! Decodes OpenMLDB strings. OpenMLDB stores whatever bytes an application sends, which need not be UTF-8.
 
 use std::borrow::Cow;
 
 use anyhow::{Context as _, Result};
 use encoding_rs::Encoding;
 
-/// The encoding of the texts that are not UTF-8, as `--encoding` names it.
+/// The encoding, given by `--encoding`, for strings that are not UTF-8.
 pub(super) type Other = Option<&'static Encoding>;
 
 /// Parses the name of an encoding.
 pub(super) fn encoding(name: &str) -> Result<&'static Encoding> {
     Encoding::for_label_no_replacement(name.as_bytes())
-        .context("it is not known: give for example gbk, big5, or shift_jis")
+        .context("unknown encoding: use for example gbk, big5, or shift_jis")
 }
 
-/// Reads a text; `None`: it is neither UTF-8 nor of the other encoding.
-pub(super) fn read(bytes: &[u8], other: Other) -> Option<Cow<'_, str>> {
-    match (str::from_utf8(bytes), other) {
+/// Decodes a string. Returns `None` if it is valid in neither UTF-8 nor the fallback encoding.
+pub(super) fn read(bytes: &[u8], fallback: Other) -> Option<Cow<'_, str>> {
+    match (str::from_utf8(bytes), fallback) {
         (Ok(text), _) => Some(text.into()),
-        (Err(_), Some(other)) => other.decode_without_bom_handling_and_without_replacement(bytes),
+        (Err(_), Some(fallback)) => {
+            fallback.decode_without_bom_handling_and_without_replacement(bytes)
+        }
         (Err(_), None) => None,
     }
 }
 
-/// Why a text cannot be read, and the cure.
-pub(super) fn refusal(other: Other) -> String {
-    match other {
-        Some(other) => format!("neither UTF-8 nor {}", other.name()),
+/// Returns the part of an error message that explains why a string cannot be decoded.
+pub(super) fn refusal(fallback: Other) -> String {
+    match fallback {
+        Some(fallback) => format!("neither UTF-8 nor {}", fallback.name()),
         None => "not UTF-8: name its encoding with --encoding, for example gbk".into(),
     }
 }

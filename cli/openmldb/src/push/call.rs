@@ -1,4 +1,4 @@
-//! Asks tablets of OpenMLDB to send their logs to a receiver, or to stop.
+//! An RPC client for OpenMLDB tablets, mainly to start and stop replication to a receiver.
 
 use std::io;
 use std::time::Duration;
@@ -18,58 +18,58 @@ use super::messages::{
 };
 use crate::PartitionId;
 
-/// How long a tablet may take to answer, unless something else is said.
+/// The default timeout of a call.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why a tablet did not do what it was asked.
+/// An error from a call to a tablet.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// It does not have the partition.
+    /// The tablet does not have the partition.
     #[error("the tablet does not have this partition")]
     NoTable,
     /// Another tablet leads the partition.
     #[error("the tablet does not lead this partition")]
     NotLeader,
-    /// The receiver was added before, and the leader goes on from where it was. If the receiver has lost entries since,
-    /// it has to be taken out first.
+    /// The receiver is already registered, and the leader continues from its old position. If the receiver has lost
+    /// entries since, it must be removed first.
     #[error("the receiver is added already")]
     AlreadyAdded,
     /// The tablet could not add the receiver.
     #[error("the tablet cannot add the receiver: {0}")]
     NotAdded(String),
-    /// The tablet is making a snapshot, or sends one.
+    /// The tablet is making or sending a snapshot.
     #[error("the tablet is busy with a snapshot")]
     Busy,
-    /// It sent a file that cannot be written here.
+    /// A file sent by the tablet cannot be written locally.
     #[error("its snapshot cannot be stored: {0}")]
     NotStored(String),
-    /// Any other answer.
+    /// Any other error response.
     #[error("the tablet answers with code {code}: {text}")]
     Other {
-        /// A number of OpenMLDB's.
+        /// OpenMLDB's status code.
         code: i32,
-        /// The same in words.
+        /// The status message.
         text: String,
     },
-    /// The call did not get through to the tablet's code.
+    /// brpc rejected the call before it reached the tablet's handler.
     #[error("the server refuses the call with brpc's code {code}: {text}")]
     Refused {
-        /// A number of brpc's.
+        /// brpc's error code.
         code: i32,
-        /// The same in words.
+        /// The error message.
         text: String,
     },
-    /// The connection ended. A tablet closes it, too, if it does not accept the user or the password.
+    /// The connection was closed. A tablet also closes it if it rejects the user or password.
     #[error(
         "the connection ended without an answer (this may also mean a wrong user or password: see --from-user)"
     )]
     Closed,
-    /// There is no connection, or no sensible answer in time. The call may have had its effect nevertheless.
+    /// The connection failed, or no valid response arrived in time. The call may still have taken effect.
     #[error("no answer: {0}")]
     Unreachable(#[from] io::Error),
 }
 
-/// A tablet server of OpenMLDB.
+/// A client for one OpenMLDB tablet server.
 #[derive(Clone)]
 pub struct Tablet {
     address: String,
@@ -78,7 +78,7 @@ pub struct Tablet {
 }
 
 impl Tablet {
-    /// The tablet at `host:port`, called by `root` without a password, as in a new installation.
+    /// Creates a client for `host:port` that logs in as `root` without a password, as in a new installation.
     #[must_use]
     pub fn new(address: impl Into<String>) -> Self {
         Self {
@@ -88,13 +88,13 @@ impl Tablet {
         }
     }
 
-    /// Calls it as this user.
+    /// Sets the credentials.
     #[must_use]
     pub fn login(self, user: &str, password: &str) -> Self {
         Self { authentication: authentication(user, password), ..self }
     }
 
-    /// How long each call may take.
+    /// Sets the timeout of each call.
     #[must_use]
     pub fn patience(self, patience: Duration) -> Self {
         Self { patience, ..self }
@@ -102,27 +102,28 @@ impl Tablet {
 
     /// Asks the leader of a partition to send its log to `receiver` (`host:port`).
     ///
-    /// From then on it keeps all binlogs that the receiver has not acknowledged, until [`del_replica`](Self::del_replica)
-    /// or its restart.
+    /// The leader then retains all binlogs that the receiver has not acknowledged, until
+    /// [`del_replica`](Self::del_replica) is called or the leader restarts.
     ///
     /// # Errors
-    /// It does not.
+    /// Fails if the tablet is unreachable or rejects the request.
     pub async fn add_replica(&self, tid: u32, pid: u32, receiver: &str) -> Result<(), Error> {
         self.ask(ADD_REPLICA, tid, pid, receiver).await
     }
 
-    /// Asks the leader of a partition to send nothing more to `receiver`. It is no error if it did not send anything.
+    /// Asks the leader of a partition to stop sending to `receiver`. This succeeds even if the receiver was not
+    /// registered.
     ///
     /// # Errors
-    /// It may go on.
+    /// Fails if the tablet is unreachable or rejects the request, in which case it may keep sending.
     pub async fn del_replica(&self, tid: u32, pid: u32, receiver: &str) -> Result<(), Error> {
         self.ask(DEL_REPLICA, tid, pid, receiver).await
     }
 
-    /// Asks the leader of each of these partitions how long its log is, and who gets it.
+    /// Returns the log offset and the followers of each of these partitions.
     ///
     /// # Errors
-    /// The tablet does not answer. It may answer for some partitions only: it does not lead the others.
+    /// Fails if the tablet does not respond. Partitions that it does not lead have an error of their own in the result.
     pub async fn logs(
         &self,
         partitions: &[PartitionId],
@@ -132,8 +133,8 @@ impl Tablet {
         let mut found = Vec::with_capacity(partitions.len());
         for &PartitionId { tid, pid } in partitions {
             let request = Replica { tid, pid, endpoint: String::new() };
-            let asked = channel.call::<Followers>(GET_FOLLOWERS, &request);
-            let answer = timeout(self.patience, asked).await.map_err(io::Error::from)??;
+            let response = channel.call::<Followers>(GET_FOLLOWERS, &request);
+            let answer = timeout(self.patience, response).await.map_err(io::Error::from)??;
             found.push(match answer.code {
                 code::NO_FOLLOWER => Ok(answer),
                 code => error(code, answer.msg.clone()).map_or(Ok(answer), Err),
@@ -142,10 +143,10 @@ impl Tablet {
         Ok(found)
     }
 
-    /// Asks for the state of all partitions. The list is empty if the tablet does not report it.
+    /// Returns the state of all partitions. The list is empty if the tablet does not report it.
     ///
     /// # Errors
-    /// The tablet does not answer.
+    /// Fails if the tablet does not respond.
     pub async fn statuses(&self) -> Result<Vec<Status>, Error> {
         match self.once::<Statuses>(GET_STATUS, &()).await {
             Ok(answer) => Ok(answer.partitions),
@@ -155,10 +156,10 @@ impl Tablet {
         }
     }
 
-    /// Asks for the newest snapshot of each of these partitions. `None`: the tablet cannot tell.
+    /// Returns the manifest of the newest snapshot of each partition, or `None` where the tablet does not report one.
     ///
     /// # Errors
-    /// The tablet does not answer.
+    /// Fails if the tablet does not respond.
     pub async fn manifests(
         &self,
         partitions: &[PartitionId],
@@ -168,8 +169,8 @@ impl Tablet {
         let mut found = Vec::with_capacity(partitions.len());
         for &PartitionId { tid, pid } in partitions {
             let request = Partition { tid, pid };
-            let asked = timeout(self.patience, channel.call::<Shown>(GET_MANIFEST, &request));
-            found.push(match asked.await.map_err(io::Error::from)? {
+            let response = timeout(self.patience, channel.call::<Shown>(GET_MANIFEST, &request));
+            found.push(match response.await.map_err(io::Error::from)? {
                 Ok(answer) => answer.manifest,
                 Err(Error::Refused { .. }) => None,
                 Err(error) => return Err(error),
@@ -204,14 +205,14 @@ impl Tablet {
         &self,
         PartitionId { tid, pid }: PartitionId,
     ) -> Result<bool, Error> {
-        let shown: Shown = self.once(GET_MANIFEST, &Partition { tid, pid }).await?;
-        match error(shown.code, shown.msg) {
+        let response: Shown = self.once(GET_MANIFEST, &Partition { tid, pid }).await?;
+        match error(response.code, response.msg) {
             Some(error) => Err(error),
-            None => Ok(shown.manifest.is_some_and(|manifest| !manifest.name.is_empty())),
+            None => Ok(response.manifest.is_some_and(|manifest| !manifest.name.is_empty())),
         }
     }
 
-    /// Asks the leader of a partition to make no snapshots.
+    /// Asks the leader of a partition to pause making snapshots.
     pub(super) async fn pause_snapshots(
         &self,
         PartitionId { tid, pid }: PartitionId,
@@ -219,10 +220,10 @@ impl Tablet {
         self.done(PAUSE_SNAPSHOT, &Partition { tid, pid }).await
     }
 
-    /// Lets it make snapshots again. It is no error if it does.
+    /// Asks the leader of a partition to resume making snapshots. This succeeds even if they were not paused.
     ///
     /// # Errors
-    /// It may not.
+    /// Fails if the tablet is unreachable or rejects the request, in which case snapshots may stay paused.
     pub async fn resume_snapshots(
         &self,
         PartitionId { tid, pid }: PartitionId,
@@ -230,7 +231,7 @@ impl Tablet {
         self.done(RECOVER_SNAPSHOT, &Partition { tid, pid }).await
     }
 
-    /// Asks the leader of a partition to send its snapshot, which it does afterwards.
+    /// Asks the leader of a partition to send its snapshot. The transfer starts after the response.
     pub(super) async fn send_snapshot(
         &self,
         PartitionId { tid, pid }: PartitionId,
@@ -241,7 +242,7 @@ impl Tablet {
     }
 }
 
-/// The meaning of a code; `None`: it is done.
+/// Converts a status code to an error, or to `None` for success.
 fn error(code: i32, text: String) -> Option<Error> {
     Some(match code {
         code::OK => return None,
@@ -254,19 +255,19 @@ fn error(code: i32, text: String) -> Option<Error> {
     })
 }
 
-/// What the first request of a connection says about the caller.
+/// Returns the authentication data for the first request of a connection.
 pub fn authentication(user: &str, password: &str) -> Bytes {
     let hash = digest(&SHA256, password.as_bytes());
     let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     format!("u{user}:1{hash}").into()
 }
 
-/// A connection for one call after the other. After an error it is of no use.
+/// A connection for sequential calls. It must not be used after an error.
 pub struct Channel {
     stream: TcpStream,
     arrived: BytesMut,
     calls: i64,
-    /// For the first call.
+    /// The credentials, until the first call has sent them.
     authentication: Option<Bytes>,
 }
 
@@ -309,7 +310,7 @@ impl Channel {
         let mut sent = BytesMut::new();
         frame::put(&meta, &[&request.encode_to_vec(), attachment].concat(), &mut sent);
         self.stream.write_all(&sent).await?;
-        let bad = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
+        let bad = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
         let answer = loop {
             if let Some(frame) = frame::take(&mut self.arrived).map_err(|e| bad(e.to_string()))? {
                 break frame;

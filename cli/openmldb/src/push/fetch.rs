@@ -1,6 +1,6 @@
-//! Gets the snapshots of partitions from their leaders.
+//! Fetches the snapshots of partitions from their leaders.
 //!
-//! **Invariant**: a leader makes no new snapshot while it sends one. Whatever happens, [`Fetch::end`] lets it go on.
+//! **Invariant**: a leader's snapshots are paused while it sends one. Whatever happens, [`Fetch::end`] resumes them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,91 +14,91 @@ use super::call::{Error, Tablet};
 use super::files::Files;
 use crate::PartitionId;
 
-/// The pause before a leader is asked again that is making a snapshot.
+/// The delay before retrying a leader that is busy making a snapshot.
 const AGAIN: Duration = Duration::from_secs(1);
-/// A leader that sends nothing for so long is asked again.
+/// The request is retried if the leader sends nothing for this long.
 const SILENT: Duration = Duration::from_secs(15);
-/// How often, before it is given up.
 const ASKED: usize = 8;
 
-/// Snapshots on their way.
+/// Manages the snapshot transfers in progress.
 #[derive(Default)]
 pub struct Fetch {
-    /// Where they arrive.
+    /// Receives the snapshot files.
     pub files: Files,
-    /// The partitions whose leaders make no snapshots.
+    /// The partitions whose snapshots are paused, with their leaders.
     paused: Mutex<BTreeMap<PartitionId, Tablet>>,
 }
 
 impl Fetch {
-    /// Brings the newest snapshot of a partition into an empty directory, which is then like that of a tablet. `receiver`
-    /// (`host:port`) is where its leader reaches the [files](Self::files).
+    /// Fetches the newest snapshot of a partition into an empty directory, in the layout of a tablet. `receiver`
+    /// (`host:port`) is the address at which the leader reaches the [files](Self::files).
     ///
     /// # Errors
-    /// The leader does not send it, or it cannot be stored.
+    /// Fails if the leader does not send the snapshot, or if it cannot be stored.
     pub async fn snapshot(
         &self,
-        place: PartitionId,
+        partition: PartitionId,
         leader: &Tablet,
         receiver: &str,
         dir: &Path,
     ) -> Result<(), Error> {
-        self.files.expect(place, dir)?;
-        self.paused.lock().insert(place, leader.clone());
-        while let Err(error) = leader.pause_snapshots(place).await {
+        self.files.expect(partition, dir)?;
+        self.paused.lock().insert(partition, leader.clone());
+        while let Err(error) = leader.pause_snapshots(partition).await {
             if !matches!(error, Error::Busy) {
                 return Err(error);
             }
             sleep(AGAIN).await;
         }
-        // It is the last file. Without a snapshot, the binlogs have everything.
-        let last = if leader.has_snapshot(place).await? { "MANIFEST" } else { "table_meta.txt" };
-        let sent = self.sent(place, leader, receiver, last).await;
-        self.files.forget(place);
+        // Wait for the file that is sent last. Without a snapshot, the binlogs have all entries.
+        let last =
+            if leader.has_snapshot(partition).await? { "MANIFEST" } else { "table_meta.txt" };
+        let sent = self.sent(partition, leader, receiver, last).await;
+        self.files.forget(partition);
         sent?;
-        leader.resume_snapshots(place).await?;
-        self.paused.lock().remove(&place);
+        leader.resume_snapshots(partition).await?;
+        self.paused.lock().remove(&partition);
         Ok(())
     }
 
     async fn sent(
         &self,
-        place: PartitionId,
+        partition: PartitionId,
         leader: &Tablet,
         receiver: &str,
         last: &str,
     ) -> Result<(), Error> {
         let mut arrived = self.files.arrived.subscribe();
         for _ in 0..ASKED {
-            match leader.send_snapshot(place, receiver).await {
+            match leader.send_snapshot(partition, receiver).await {
                 Ok(()) | Err(Error::Busy) => {}
                 Err(error) => return Err(error),
             }
-            let mut heard = Instant::now();
-            while heard.elapsed() < SILENT {
-                if self.files.has(place, last) {
+            let mut last_activity = Instant::now();
+            while last_activity.elapsed() < SILENT {
+                if self.files.has(partition, last) {
                     return Ok(());
                 }
-                if let Some(why) = self.files.failure(place) {
-                    return Err(Error::NotStored(why));
+                if let Some(reason) = self.files.failure(partition) {
+                    return Err(Error::NotStored(reason));
                 }
                 if let Ok(Ok(())) = timeout(SILENT, arrived.changed()).await {
-                    heard = Instant::now();
+                    last_activity = Instant::now();
                 }
             }
         }
         Err(io::Error::new(io::ErrorKind::TimedOut, "it does not send its snapshot").into())
     }
 
-    /// Lets all leaders make snapshots again. Returns those that did not answer.
+    /// Resumes snapshots on all paused leaders. Returns a message for each partition where that failed.
     pub async fn end(&self) -> Vec<String> {
         let paused = std::mem::take(&mut *self.paused.lock());
-        let mut silent = Vec::new();
-        for (place, leader) in paused {
-            if let Err(error) = leader.resume_snapshots(place).await {
-                silent.push(format!("{place}: {error}"));
+        let mut failures = Vec::new();
+        for (partition, leader) in paused {
+            if let Err(error) = leader.resume_snapshots(partition).await {
+                failures.push(format!("{partition}: {error}"));
             }
         }
-        silent
+        failures
     }
 }

@@ -1,8 +1,9 @@
 //! Receives the snapshots of partitions, file by file.
 //!
 //! **Invariants**
-//! * Files are written only for partitions that are expected, and only into their directories.
-//! * A file is whole when it is as long as the leader says. It may begin anew at any time before.
+//! * Files are written only for expected partitions, and only into their directories.
+//! * A file is complete once it has the length that the leader announces. Until then, its transfer may restart at any
+//!   time.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
@@ -17,7 +18,7 @@ use tokio::sync::watch;
 use super::messages::{CheckFile, Done, SendData, code};
 use crate::PartitionId;
 
-/// The reason why a part of a snapshot file is rejected.
+/// The reason why a block of a snapshot file is rejected.
 #[derive(Debug, thiserror::Error)]
 enum TransferError {
     #[error("no snapshot of this partition is expected")]
@@ -48,56 +49,56 @@ impl TransferError {
     }
 }
 
-/// The snapshots that are received.
+/// Receives the files of the expected snapshots.
 #[derive(Default)]
 pub struct Files {
     expected: Mutex<HashMap<PartitionId, Arc<Mutex<Incoming>>>>,
-    /// Something has arrived.
+    /// Notified on every request from a leader.
     pub(super) arrived: watch::Sender<()>,
 }
 
-/// A partition, as a tablet keeps it.
+/// A snapshot being received into a directory with a tablet's layout.
 struct Incoming {
     dir: PathBuf,
-    /// The files that have begun, with the number of the last block.
+    /// The files being transferred, with the number of the last block written.
     begun: HashMap<String, (File, u64)>,
     whole: HashSet<String>,
-    /// Why a file could not be written.
+    /// The error from the last failed write, if any.
     failure: Option<String>,
 }
 
 impl Files {
-    /// Takes the snapshot of a partition from now on, into an empty directory.
+    /// Starts accepting the snapshot of a partition into an empty directory.
     ///
     /// # Errors
-    /// It cannot be created.
-    pub(super) fn expect(&self, place: PartitionId, dir: &Path) -> io::Result<()> {
+    /// Fails if the directory cannot be created.
+    pub(super) fn expect(&self, partition: PartitionId, dir: &Path) -> io::Result<()> {
         fs::create_dir_all(dir.join("snapshot"))?;
         fs::create_dir_all(dir.join("binlog"))?;
-        // What comes after the snapshot is not sent as a file.
+        // The entries after the snapshot arrive by replication, so the binlog is empty.
         File::create(dir.join("binlog/00000000.log"))?;
         let (begun, whole) = (HashMap::new(), HashSet::new());
         let incoming = Incoming { dir: dir.into(), begun, whole, failure: None };
-        self.expected.lock().insert(place, Arc::new(Mutex::new(incoming)));
+        self.expected.lock().insert(partition, Arc::new(Mutex::new(incoming)));
         Ok(())
     }
 
-    pub(super) fn forget(&self, place: PartitionId) {
-        self.expected.lock().remove(&place);
+    pub(super) fn forget(&self, partition: PartitionId) {
+        self.expected.lock().remove(&partition);
     }
 
-    /// Whether the last file of the snapshot is there.
-    pub(super) fn has(&self, place: PartitionId, name: &str) -> bool {
-        self.incoming(place).is_some_and(|incoming| incoming.lock().whole.contains(name))
+    /// Whether the named file has been received completely.
+    pub(super) fn has(&self, partition: PartitionId, name: &str) -> bool {
+        self.incoming(partition).is_some_and(|incoming| incoming.lock().whole.contains(name))
     }
 
-    /// Why files of a partition cannot be written; `None`: they can.
-    pub(super) fn failure(&self, place: PartitionId) -> Option<String> {
-        self.incoming(place)?.lock().failure.clone()
+    /// Returns the error if a file of the partition could not be written.
+    pub(super) fn failure(&self, partition: PartitionId) -> Option<String> {
+        self.incoming(partition)?.lock().failure.clone()
     }
 
-    fn incoming(&self, place: PartitionId) -> Option<Arc<Mutex<Incoming>>> {
-        self.expected.lock().get(&place).cloned()
+    fn incoming(&self, partition: PartitionId) -> Option<Arc<Mutex<Incoming>>> {
+        self.expected.lock().get(&partition).cloned()
     }
 
     pub(super) fn data(&self, request: &SendData, bytes: &Bytes) -> Done {
@@ -126,7 +127,7 @@ impl Files {
 }
 
 impl Incoming {
-    /// Where a file of a tablet is.
+    /// Returns the local path for a file that the leader sends, rejecting names that could leave the directory.
     fn path(&self, name: &str, dir: &str) -> Result<PathBuf, TransferError> {
         let is_plain = !name.is_empty() && !name.starts_with('.') && !name.contains('/');
         match name {
@@ -153,7 +154,7 @@ impl Incoming {
         let begun = self.begun.get_mut(&request.file_name);
         let (file, last) = begun.ok_or(TransferError::NotStarted)?;
         if request.block_id == *last {
-            return Ok(()); // the answer was lost
+            return Ok(()); // a retry after a lost response
         }
         if request.block_id != *last + 1 || bytes.len() != request.block_size as usize {
             return Err(TransferError::UnexpectedBlock { expected: *last + 1 });
@@ -200,7 +201,7 @@ mod tests {
         assert_eq!(send(data("MANIFEST", 0, "")), code::NO_TABLE);
         files.expect(PLACE, root.path()).unwrap();
         assert_eq!(send(data("MANIFEST", 1, "ab")), code::NO_FILE);
-        // The leader begins anew after an answer that was lost, and repeats a block.
+        // After lost responses, the leader restarts the file and retries a block.
         for (block, bytes) in [(0, ""), (1, "ab"), (0, ""), (1, "ab"), (1, "ab"), (2, "c")] {
             assert_eq!(send(data("MANIFEST", block, bytes)), code::OK);
         }

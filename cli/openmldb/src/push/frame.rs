@@ -1,48 +1,46 @@
-//! How requests and answers follow each other on a connection: brpc's protocol `baidu_std`.
+//! The framing of requests and responses in brpc's `baidu_std` protocol.
 //!
-//! A head of 12 bytes has the length of all that follows it, and the length of the [`Meta`] message. That message comes
-//! next, then the request or the answer, then the attachment.
+//! A 12-byte header holds the length of the rest of the frame and the length of the [`Meta`] message. That message
+//! comes next, then the request or response, then the attachment.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
 
 use super::messages::Meta;
 
-/// The bytes before each frame.
 const HEAD: usize = 12;
-/// What each frame begins with.
 const MAGIC: &[u8; 4] = b"PRPC";
-/// The longest frame, without its head: brpc's own limit.
+/// brpc's size limit for a frame, excluding the header.
 pub const LONGEST: usize = 64 << 20;
-/// The longest [`Meta`]. It has a few names and numbers.
+/// The size limit of [`Meta`], which holds only a few names and numbers.
 const LONGEST_META: usize = 64 << 10;
 
-/// A request or an answer.
+/// A request or a response.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Frame {
-    /// Which of both it is, and to what it belongs.
+    /// The RPC metadata: the kind of frame and the call that it belongs to.
     pub meta: Meta,
-    /// The message itself.
+    /// The encoded message.
     pub body: Bytes,
-    /// Bytes that belong to the message.
+    /// Raw bytes that accompany the message.
     pub attachment: Bytes,
 }
 
-/// Why nothing more can be read from a connection.
+/// A framing error, after which the connection cannot be read any further.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BadFrame {
-    /// The other side speaks another protocol.
-    #[error("these are no frames of brpc")]
+    /// The peer uses another protocol.
+    #[error("the peer does not use the brpc protocol")]
     Foreign,
-    /// It is longer than brpc allows.
+    /// The frame exceeds brpc's size limit.
     #[error("a frame has {0} bytes, more than any tablet sends")]
     TooLong(usize),
-    /// Its parts do not fit together.
+    /// The frame's lengths or metadata are invalid.
     #[error("a frame cannot be read: {0}")]
     Malformed(String),
 }
 
-/// Adds a frame to what is sent next. An attachment is the end of the body.
+/// Appends a frame to the send buffer. Any attachment must be at the end of `body`.
 pub fn put(meta: &Meta, body: &[u8], to: &mut BytesMut) {
     let length = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
     let meta = meta.encode_to_vec();
@@ -54,10 +52,10 @@ pub fn put(meta: &Meta, body: &[u8], to: &mut BytesMut) {
     to.put_slice(body);
 }
 
-/// The length of the next frame with its head; `None`: too little has arrived to tell.
+/// Returns the length of the next frame including its header, or `None` if the header is incomplete.
 ///
 /// # Errors
-/// It is no frame, or one that is too long.
+/// Fails if the data is not a frame, or the frame is too long.
 pub fn length(from: &[u8]) -> Result<Option<usize>, BadFrame> {
     if from.iter().zip(MAGIC).any(|(is, expected)| is != expected) {
         return Err(BadFrame::Foreign);
@@ -69,21 +67,21 @@ pub fn length(from: &[u8]) -> Result<Option<usize>, BadFrame> {
     if all > LONGEST { Err(BadFrame::TooLong(all)) } else { Ok(Some(HEAD + all)) }
 }
 
-/// Takes the next frame out of what has arrived; `None`: it is not complete yet.
+/// Removes the next frame from the receive buffer, or returns `None` if it is incomplete.
 ///
 /// # Errors
-/// It is no frame: nothing after it can be read.
+/// Fails if the data is not a valid frame. Nothing after it can be read.
 pub fn take(from: &mut BytesMut) -> Result<Option<Frame>, BadFrame> {
     let Some(length) = length(from)? else { return Ok(None) };
     if from.len() < length {
         return Ok(None);
     }
-    let malformed = |why: &str| BadFrame::Malformed(why.to_owned());
+    let malformed = |reason: &str| BadFrame::Malformed(reason.to_owned());
     let mut rest = from.split_to(length).freeze();
     rest.advance(HEAD - size_of::<u32>());
     let meta = rest.get_u32() as usize;
     if meta > rest.len().min(LONGEST_META) {
-        return Err(malformed("its first part is too long"));
+        return Err(malformed("its metadata is too long"));
     }
     let meta = Meta::decode(rest.split_to(meta)).map_err(|e| malformed(&e.to_string()))?;
     let attachment = usize::try_from(meta.attachment_size).ok();
@@ -110,14 +108,14 @@ mod tests {
             put(&meta, &body, &mut sent);
         }
         for piece in 1..sent.len() {
-            let (mut arrived, mut heard) = (BytesMut::new(), Vec::new());
+            let (mut arrived, mut decoded) = (BytesMut::new(), Vec::new());
             for bytes in sent.chunks(piece) {
                 arrived.extend_from_slice(bytes);
                 while let Some(frame) = take(&mut arrived).unwrap() {
-                    heard.push((frame.meta, frame.body.to_vec()));
+                    decoded.push((frame.meta, frame.body.to_vec()));
                 }
             }
-            assert_eq!(heard, [0, 1, 2].map(frame), "pieces of {piece} bytes");
+            assert_eq!(decoded, [0, 1, 2].map(frame), "pieces of {piece} bytes");
         }
     }
 
@@ -135,7 +133,7 @@ mod tests {
         assert_eq!(refused(b"GE"), BadFrame::Foreign);
         assert_eq!(refused(b"PRPX"), BadFrame::Foreign);
         assert_eq!(refused(b"PRPC\x04\0\0\x01\0\0\0\0"), BadFrame::TooLong(LONGEST + 1));
-        // The first part is longer than the frame, no message, or has an impossible attachment.
+        // The metadata is longer than the frame, is not a valid message, or has an impossible attachment size.
         assert!(matches!(refused(b"PRPC\0\0\0\x01\0\0\0\x02\0"), BadFrame::Malformed(_)));
         assert!(matches!(refused(b"PRPC\0\0\0\x01\0\0\0\x01\xff"), BadFrame::Malformed(_)));
         for attachment_size in [-1, 3] {

@@ -1,14 +1,14 @@
-//! The part of a replica, to which a leader sends its log.
+//! Acts as an OpenMLDB replica, to which a leader sends its log.
 //!
-//! * [`receiver`]: answers leaders, and hands on what they send.
-//! * [`call`]: asks a leader to send its log to a receiver, or to stop.
-//! * [`fetch`]: gets a snapshot, which arrives as [`files`].
-//! * [`nameserver`]: asks for the tables of a cluster, and who leads their partitions.
-//! * [`server`]: the RPC server under the receiver.
-//! * [`frame`], [`messages`], [`tables`]: what they put on the wire.
+//! * [`receiver`] accepts entries from leaders and passes them to a sink.
+//! * [`call`] asks a leader to start or stop sending its log to a receiver.
+//! * [`fetch`] requests a snapshot, which [`files`] receives.
+//! * [`nameserver`] lists the tables of a cluster and the leaders of their partitions.
+//! * [`server`] is the RPC server beneath the receiver.
+//! * [`frame`], [`messages`] and [`tables`] define the wire format.
 //!
-//! A leader sends only what it still has in its binlogs, so whoever receives needs a copy of the partition that ends
-//! behind the oldest of them.
+//! A leader sends only the entries that are still in its binlogs, so the receiver needs a copy of the partition that
+//! reaches at least to the oldest of them.
 
 pub mod call;
 pub mod fetch;

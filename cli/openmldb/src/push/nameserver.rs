@@ -8,7 +8,6 @@ use tokio::time::timeout;
 use super::call::{Channel, Error, Tablet, authentication};
 use super::tables::{NAMESERVER, NOT_LEADER, SHOW_TABLE, ShowTable, Shown, TableInfo};
 
-/// How long a nameserver may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// No nameserver returned the list of tables.
@@ -31,7 +30,7 @@ enum NameserverError {
     Timeout { address: String },
 }
 
-/// The nameservers of a cluster of OpenMLDB.
+/// A client for the nameservers of an OpenMLDB cluster.
 #[derive(Clone)]
 pub struct Nameservers {
     addresses: Vec<String>,
@@ -40,28 +39,28 @@ pub struct Nameservers {
 }
 
 impl Nameservers {
-    /// Some of them as `host:port`, called by `root` without a password.
+    /// Creates a client for these `host:port` addresses that logs in as `root` without a password.
     #[must_use]
     pub fn new(addresses: Vec<String>) -> Self {
         Self { addresses, user: "root".into(), password: String::new() }
     }
 
-    /// Calls the nameservers and the tablets as this user.
+    /// Sets the credentials for the nameservers and the tablets.
     #[must_use]
     pub fn login(self, user: &str, password: &str) -> Self {
         Self { user: user.into(), password: password.into(), ..self }
     }
 
-    /// A tablet of this cluster, with the same login.
+    /// Returns a client for a tablet of this cluster, with the same credentials.
     #[must_use]
     pub fn tablet(&self, address: &str) -> Tablet {
         Tablet::new(address).login(&self.user, &self.password)
     }
 
-    /// All tables, also those of OpenMLDB itself. The first nameserver that leads gives them.
+    /// Returns all tables, including OpenMLDB's system tables, from the first nameserver that is the leader.
     ///
     /// # Errors
-    /// None does: what each of them says.
+    /// Fails if no nameserver returns them. The error lists the failure of each.
     pub async fn tables(&self) -> Result<Vec<TableInfo>, NoLeaderError> {
         let mut failures = Vec::new();
         for address in self.addresses.iter().cloned() {
@@ -86,10 +85,10 @@ impl Nameservers {
         channel.call_of(NAMESERVER, SHOW_TABLE, &all, &[]).await
     }
 
-    /// The address of this machine from which a nameserver is reached.
+    /// Returns the local IP address from which a nameserver is reached.
     ///
     /// # Errors
-    /// None can be reached.
+    /// Fails if no nameserver is reachable.
     pub async fn reached_from(&self) -> io::Result<std::net::IpAddr> {
         let mut last = io::Error::from(io::ErrorKind::NotFound);
         for address in &self.addresses {

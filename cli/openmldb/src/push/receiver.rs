@@ -2,14 +2,14 @@
 //!
 //! **Invariants**
 //! * Entries are acknowledged after [`Sink::store`] has stored them, never before.
-//! * Each entry is stored once, in the order of the log, without gaps. What is stored already is skipped; what would leave
-//!   a gap is refused.
-//! * Calls of one partition follow one another. Those of several partitions do not wait for each other.
-//! * A leader with a lower term than one that was heard before is refused, unless it has just added the receiver: a
+//! * Each entry is stored once, in log order, without gaps. Entries that are already stored are skipped, and those that
+//!   would leave a gap are rejected.
+//! * Calls for one partition are serialized. Calls for different partitions run concurrently.
+//! * A leader with a lower term than one seen before is rejected, unless it has just added the receiver, because a
 //!   restarted leader has a lower term.
-//! * The sink sees the last stored entry whenever a leader sends it again, and can reject a log that has another one there.
+//! * Whenever a leader resends the last stored entry, the sink sees it and can reject a log that differs there.
 //!
-//! A leader sends refused entries again after a second, for ever.
+//! A leader retries rejected entries every second, indefinitely.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -32,7 +32,7 @@ use super::turns::{Turn, Turns};
 use crate::PartitionId;
 use crate::entry::Entry;
 
-/// The most entries and keys in one request. Usually it has 32 entries, and each has a key for every index.
+/// The limit on the entries plus keys in one request. A typical request has 32 entries, each with one key per index.
 const PARTS: usize = 1 << 16;
 
 /// The reason why the receiver rejects the entries of a request. `E` is the error of the [`Sink`].
@@ -77,18 +77,18 @@ impl<E> AppendError<E> {
     }
 }
 
-/// Where received entries go.
+/// Stores the entries that the receiver accepts.
 pub trait Sink: Send + Sync + 'static {
     /// The error with which the sink rejects entries. The leader receives its alternate form (`{:#}`).
     type Error: fmt::Display + Send;
 
-    /// The last log index that is stored for a partition; `None`: the partition is not followed.
+    /// Returns the last stored log index of a partition, or `None` if the partition is not followed.
     fn last(&self, tid: u32, pid: u32) -> impl Future<Output = Option<u64>> + Send;
 
     /// Stores entries. They are in order and without gaps, and the first one follows the [last](Self::last).
     ///
     /// # Errors
-    /// Nothing is acknowledged, and the leader sends all of them again. Some may be stored nevertheless.
+    /// On an error, nothing is acknowledged and the leader resends all entries. Some may have been stored anyway.
     fn store(
         &self,
         tid: u32,
@@ -102,33 +102,35 @@ pub trait Sink: Send + Sync + 'static {
         true
     }
 
-    /// A leader has added the receiver. Returns the log index after which it is to send, which is at most `last`.
+    /// Called when a leader adds the receiver. Returns the log index after which the leader must send, which is at most
+    /// `last`.
     fn attach(&self, _tid: u32, _pid: u32, last: u64) -> u64 {
         last
     }
 
-    /// A leader has sent an entry with the last stored log index.
+    /// Called when a leader resends the entry at the last stored log index.
     ///
     /// # Errors
-    /// It is not the stored entry.
+    /// Fails if the entry differs from the stored one.
     fn verify(&self, _tid: u32, _pid: u32, _entry: &Entry) -> Result<(), Self::Error> {
         Ok(())
     }
 
-    /// Where snapshots go; `None`: none are expected.
+    /// Returns the receiver of snapshots, or `None` if none are expected.
     fn files(&self) -> Option<Arc<Fetch>> {
         None
     }
 
-    /// Hears that a leader was refused. It tries again each second, and may need help: after a gap, the receiver has to be
-    /// taken out and added again.
+    /// Called when a leader's entries were rejected. The leader retries every second, but after a gap it recovers only
+    /// if the receiver is removed and added again.
     fn refused(&self, _tid: u32, _pid: u32, _error: &AppendError<Self::Error>) {}
 }
 
-/// Answers leaders until `stop`. What is being stored then is still stored and acknowledged.
+/// Serves leaders until `stop` completes. Entries that are being stored at that point are still stored and
+/// acknowledged.
 ///
 /// # Errors
-/// Nobody can connect to the listener.
+/// Fails if the listener cannot accept connections.
 pub async fn serve<S: Sink>(
     listener: TcpListener,
     sink: Arc<S>,
@@ -141,11 +143,11 @@ pub async fn serve<S: Sink>(
 struct Receiver<S> {
     sink: Arc<S>,
     turns: Arc<Turns>,
-    /// The highest term that was heard, for the partitions that are or were followed.
+    /// The highest term seen for each partition that is or was followed.
     terms: Mutex<HashMap<PartitionId, u64>>,
 }
 
-/// The partition of a request. The entries are decoded when its turn has come.
+/// The partition fields of a request. Its entries are decoded only when it reaches the front of the queue.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Address {
     #[prost(uint32, tag = "6")]
@@ -154,7 +156,7 @@ struct Address {
     pid: u32,
 }
 
-/// A call whose turn may have to come.
+/// A call that has been accepted and may be waiting in a queue.
 enum Begun {
     Entries(PartitionId, Option<Turn>),
     File(Arc<Fetch>),
@@ -171,7 +173,7 @@ impl<S: Sink> Service for Receiver<S> {
         request: Bytes,
         attachment: Bytes,
     ) -> impl Future<Output = Result<Vec<u8>, Failure>> + Send + 'static {
-        let begun = match (self.sink.files(), method.as_str()) {
+        let accepted = match (self.sink.files(), method.as_str()) {
             (_, APPEND_ENTRIES) => {
                 let address = Address::decode(request.clone());
                 address.map_err(|e| Failure::bad_request(&e)).map(|Address { tid, pid }| {
@@ -183,14 +185,14 @@ impl<S: Sink> Service for Receiver<S> {
             _ => Err(Failure::no_method(&method)),
         };
         async move {
-            let (place, turn) = match begun? {
-                Begun::Entries(place, turn) => (place, turn),
+            let (id, ticket) = match accepted? {
+                Begun::Entries(id, ticket) => (id, ticket),
                 Begun::File(fetch) => return file(fetch, &method, request, attachment).await,
             };
-            let answer = match self.append(place, turn, request).await? {
+            let answer = match self.append(id, ticket, request).await? {
                 Ok(last) => Appended { log_offset: Some(last), code: code::OK, msg: "ok".into() },
                 Err(error) => {
-                    self.sink.refused(place.tid, place.pid, &error);
+                    self.sink.refused(id.tid, id.pid, &error);
                     Appended { log_offset: None, code: error.code(), msg: error.to_string() }
                 }
             };
@@ -199,7 +201,7 @@ impl<S: Sink> Service for Receiver<S> {
     }
 }
 
-/// Writes a part of a file, or checks a whole one.
+/// Writes a block of a snapshot file, or checks a completed file.
 async fn file(
     fetch: Arc<Fetch>,
     method: &str,
@@ -222,36 +224,36 @@ async fn file(
 }
 
 impl<S: Sink> Receiver<S> {
-    /// Stores what is new. Returns the last log index that is stored then.
+    /// Stores the new entries, and returns the last stored log index.
     async fn append(
         &self,
-        place @ PartitionId { tid, pid }: PartitionId,
-        turn: Option<Turn>,
+        partition @ PartitionId { tid, pid }: PartitionId,
+        ticket: Option<Turn>,
         request: Bytes,
     ) -> Result<Result<u64, AppendError<S::Error>>, Failure> {
         let refused = |error| Ok(Err(error));
-        let Some(mut turn) = turn else {
+        let Some(mut ticket) = ticket else {
             return refused(AppendError::QueueFull);
         };
-        turn.comes().await;
+        ticket.comes().await;
         let Some(last) = self.sink.last(tid, pid).await else {
             return refused(AppendError::NotFollowed);
         };
         if parts(&request, &[4, 6]).is_none_or(|parts| parts > PARTS) {
-            return Err(Failure::bad_request(&"it has too many entries, or none that are whole"));
+            return Err(Failure::bad_request(&"it has too many entries, or is malformed"));
         }
         let request = AppendEntries::decode(request).map_err(|e| Failure::bad_request(&e))?;
         let term = request.term;
         if request.entries.is_empty() && request.pre_log_index == 0 {
-            self.terms.lock().insert(place, term);
+            self.terms.lock().insert(partition, term);
             return Ok(Ok(self.sink.attach(tid, pid, last)));
         }
-        if let Err(later) = self.heard(place, term) {
+        if let Err(later) = self.heard(partition, term) {
             return refused(AppendError::StaleTerm { term, later });
         }
         let (mut entries, mut end) = (request.entries, last);
-        if let Some(again) = entries.iter().find(|entry| entry.log_index == last)
-            && let Err(error) = self.sink.verify(tid, pid, again)
+        if let Some(resent) = entries.iter().find(|entry| entry.log_index == last)
+            && let Err(error) = self.sink.verify(tid, pid, resent)
         {
             return refused(AppendError::Sink(error));
         }
@@ -270,10 +272,10 @@ impl<S: Sink> Receiver<S> {
         Ok(Ok(end))
     }
 
-    /// Remembers the term, unless a later one is known.
-    fn heard(&self, place: PartitionId, term: u64) -> Result<(), u64> {
+    /// Records the term. Returns the known term as an error if that is higher.
+    fn heard(&self, partition: PartitionId, term: u64) -> Result<(), u64> {
         let mut terms = self.terms.lock();
-        let known = terms.entry(place).or_default();
+        let known = terms.entry(partition).or_default();
         if term < *known {
             return Err(*known);
         }
@@ -282,8 +284,8 @@ impl<S: Sink> Receiver<S> {
     }
 }
 
-/// How many messages there are in the first of these fields, and in the others within them; `None`: it is no message.
-/// Empty ones take much more memory than bytes on the wire, so they are counted before they are decoded.
+/// Counts the messages in field `fields[0]`, and recursively in the remaining fields within them. Returns `None` for
+/// malformed input. Empty messages take far more memory than wire bytes, so they are counted before decoding.
 fn parts(mut message: &[u8], fields: &[u32]) -> Option<usize> {
     let Some((field, within)) = fields.split_first() else { return Some(0) };
     let mut found = 0;

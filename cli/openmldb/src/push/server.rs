@@ -1,14 +1,14 @@
-//! Accepts connections and answers the calls on them.
+//! A minimal brpc server.
 //!
 //! **Invariants**
-//! * Calls begin in the order in which they arrive, run at the same time, and are answered as soon as they end.
-//! * What has begun ends: neither a lost connection nor the end of the server interrupts a call.
-//! * Connections, calls and the memory for their frames are limited. At the limit of connections, the one that has been
-//!   silent for longest is closed; otherwise they may be silent for ever, as that of a leader without news is. At the
-//!   other limits, nothing more is read.
-//! * A frame takes part of the common memory only after its first bytes have arrived, and not for long if the rest does
-//!   not come.
-//! * Whoever sends no frames, or does not read the answers, loses the connection.
+//! * Calls start in arrival order, run concurrently, and are answered as soon as they finish.
+//! * A started call always finishes. Neither a lost connection nor a server shutdown interrupts it.
+//! * Connections, calls and frame memory are limited. At the connection limit, the connection that has been idle
+//!   longest is closed; otherwise connections may idle forever, as that of a leader without new entries does. At the
+//!   other limits, reading pauses.
+//! * A frame reserves shared memory only after its first bytes have arrived, and releases it after a timeout if the
+//!   rest does not follow.
+//! * A peer that sends invalid frames or does not read its responses is disconnected.
 
 use std::io;
 use std::net::IpAddr;
@@ -28,26 +28,25 @@ use tokio::time::{Instant, sleep, timeout};
 use super::frame::{self, Frame};
 use super::messages::{Meta, Request, Response, SERVICE};
 
-/// The most connections. A tablet opens one, or a few.
+/// The connection limit. A tablet opens only a few.
 pub(crate) const CONNECTIONS: usize = 256;
-/// The most calls that run on one connection. A tablet makes one at a time for each partition.
+/// The limit on concurrent calls per connection. A tablet makes one call at a time for each partition.
 const CALLS: usize = 4096;
-/// The most bytes in frames that are being received or answered.
+/// The memory budget for frames that are being received or processed.
 const MEMORY: usize = 4 * frame::LONGEST;
-/// What a call takes besides its frame.
+/// The memory charged per call in addition to its frame.
 const CALL: usize = 4 << 10;
-/// How much of a frame must have arrived before room is made for the rest.
+/// How much of a frame must have arrived before memory is reserved for the rest.
 const PIECE: usize = 16 << 10;
-/// How long a frame may take to arrive once it has begun, and an answer to be taken.
+/// The timeout for receiving the rest of a started frame, and for sending a response.
 pub(crate) const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a connection may take to end before another one is closed, too.
+/// How long to wait for an evicted connection to close before evicting another one.
 const MAKES_ROOM: Duration = Duration::from_secs(1);
-/// The pause after an error of the system before the next attempt.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What is called.
+/// An RPC service.
 pub trait Service: Send + Sync + 'static {
-    /// Its name.
+    /// The service name that requests must specify.
     const NAME: &'static str = SERVICE;
 
     /// Whether a connection from this address is accepted.
@@ -55,12 +54,12 @@ pub trait Service: Send + Sync + 'static {
         true
     }
 
-    /// Whether calls are answered on a connection that begins with this.
+    /// Whether a connection with this authentication data may make calls.
     fn admits(&self, _authentication: Option<&[u8]>) -> bool {
         true
     }
 
-    /// Begins a call. What it returns gives the encoded answer.
+    /// Starts a call. The returned future yields the encoded response.
     fn call(
         self: Arc<Self>,
         method: String,
@@ -69,7 +68,7 @@ pub trait Service: Send + Sync + 'static {
     ) -> impl Future<Output = Result<Vec<u8>, Failure>> + Send + 'static;
 }
 
-/// A call that gets no answer of its method.
+/// An RPC-level error, which is returned instead of the method's response.
 #[derive(Debug)]
 pub struct Failure {
     code: i32,
@@ -77,7 +76,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    // The numbers are brpc's.
+    // The error codes are brpc's.
     fn no_service(name: &str) -> Self {
         Self { code: 1001, text: format!("there is no service {name:?}") }
     }
@@ -88,12 +87,12 @@ impl Failure {
     }
 
     /// Returns the failure for a request that cannot be decoded.
-    pub fn bad_request(why: &impl ToString) -> Self {
-        Self { code: 1003, text: format!("the request cannot be read: {}", why.to_string()) }
+    pub fn bad_request(reason: &impl ToString) -> Self {
+        Self { code: 1003, text: format!("the request cannot be read: {}", reason.to_string()) }
     }
 }
 
-/// Answers calls until `stop`, and then those that have begun.
+/// Serves calls until `stop` completes, and then finishes the calls in progress.
 pub async fn serve<S: Service>(
     listener: TcpListener,
     service: Arc<S>,
@@ -114,11 +113,11 @@ pub async fn serve<S: Service>(
                     () = &mut stop => break Ok(()),
                     () = open.make_room() => {}
                 }
-                open.add(|signs| connection(stream, service.clone(), memory.clone(), signs));
+                open.add(|state| connection(stream, service.clone(), memory.clone(), state));
             }
-            // It does not listen at all.
+            // The socket is not listening.
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => break Err(e),
-            // The other side has given up, or the system is short of something.
+            // The peer has aborted, or the system is short of resources.
             Err(_) => sleep(PAUSE).await,
         }
     };
@@ -127,28 +126,28 @@ pub async fn serve<S: Service>(
     ended
 }
 
-/// The connections that are open.
+/// The open connections.
 #[derive(Default)]
 struct Open {
     tasks: JoinSet<()>,
     signs: Vec<(AbortHandle, Arc<Signs>)>,
 }
 
-/// What a connection and its server tell each other.
+/// The state shared between a connection and the server.
 struct Signs {
-    /// When the last frame came.
+    /// The arrival time of the last frame.
     heard: Mutex<Instant>,
-    /// Nothing more is to be read.
+    /// Tells the connection to stop reading.
     close: Notify,
 }
 
 impl Open {
     fn add<F: Future<Output = ()> + Send + 'static>(&mut self, run: impl FnOnce(Arc<Signs>) -> F) {
-        let signs = Arc::new(Signs { heard: Mutex::new(Instant::now()), close: Notify::new() });
-        self.signs.push((self.tasks.spawn(run(signs.clone())), signs));
+        let state = Arc::new(Signs { heard: Mutex::new(Instant::now()), close: Notify::new() });
+        self.signs.push((self.tasks.spawn(run(state.clone())), state));
     }
 
-    /// Waits for room for one connection.
+    /// Evicts the longest-idle connections until a new one fits.
     async fn make_room(&mut self) {
         loop {
             while self.tasks.try_join_next().is_some() {}
@@ -156,17 +155,17 @@ impl Open {
             if self.tasks.len() < CONNECTIONS {
                 return;
             }
-            let silent = self.signs.iter().enumerate().min_by_key(|(_, (_, s))| *s.heard.lock());
-            if let Some(at) = silent.map(|(at, _)| at) {
-                let (_, signs) = self.signs.swap_remove(at);
-                signs.close.notify_one();
+            let idlest = self.signs.iter().enumerate().min_by_key(|(_, (_, s))| *s.heard.lock());
+            if let Some(at) = idlest.map(|(at, _)| at) {
+                let (_, state) = self.signs.swap_remove(at);
+                state.close.notify_one();
             }
             let _ = timeout(MAKES_ROOM, self.tasks.join_next()).await;
         }
     }
 
     async fn end(mut self) {
-        self.signs.iter().for_each(|(_, signs)| signs.close.notify_one());
+        self.signs.iter().for_each(|(_, state)| state.close.notify_one());
         while self.tasks.join_next().await.is_some() {}
     }
 }
@@ -175,17 +174,17 @@ async fn connection<S: Service>(
     stream: TcpStream,
     service: Arc<S>,
     memory: Arc<Semaphore>,
-    signs: Arc<Signs>,
+    state: Arc<Signs>,
 ) {
     let _ = stream.set_nodelay(true); // small answers would be delayed without it
     let (read, write) = stream.into_split();
     let mut incoming = Incoming { read, arrived: BytesMut::with_capacity(PIECE), memory };
     let write = Arc::new(tokio::sync::Mutex::new(write));
     let mut calls = JoinSet::new();
-    let hear = async {
+    let read_loop = async {
         let mut admitted = false;
-        while let Ok((frame, room)) = incoming.next().await {
-            *signs.heard.lock() = Instant::now();
+        while let Ok((frame, permit)) = incoming.next().await {
+            *state.heard.lock() = Instant::now();
             let Frame { meta, body, attachment } = frame;
             let Some(request) = meta.request else { return };
             admitted = admitted || service.admits(meta.authentication_data.as_deref());
@@ -197,38 +196,38 @@ async fn connection<S: Service>(
                 calls.join_next().await;
             }
             let answer = begin(&service, request, meta.compress_type, (body, attachment));
-            let (write, signs) = (write.clone(), signs.clone());
+            let (write, state) = (write.clone(), state.clone());
             calls.spawn(async move {
                 let answer = encoded(meta.correlation_id, answer.await);
                 if !matches!(timeout(FRAME_TIMEOUT, send(&write, &answer)).await, Ok(Ok(()))) {
-                    signs.close.notify_one();
+                    state.close.notify_one();
                 }
-                drop(room);
+                drop(permit);
             });
         }
     };
     tokio::select! {
-        () = hear => {}
-        () = signs.close.notified() => {}
+        () = read_loop => {}
+        () = state.close.notified() => {}
     }
     while calls.join_next().await.is_some() {}
 }
 
-/// Begins a call if there is such a service.
+/// Starts a call, if the request names this service and is not compressed.
 fn begin<S: Service>(
     service: &Arc<S>,
     request: Request,
     compress_type: i32,
     (body, attachment): (Bytes, Bytes),
 ) -> impl Future<Output = Result<Vec<u8>, Failure>> + Send + use<S> {
-    let begun = if request.service_name != S::NAME {
+    let started = if request.service_name != S::NAME {
         Err(Failure::no_service(&request.service_name))
     } else if compress_type != 0 {
         Err(Failure::bad_request(&"it is compressed"))
     } else {
         Ok(service.clone().call(request.method_name, body, attachment))
     };
-    async move { begun?.await }
+    async move { started?.await }
 }
 
 fn encoded(correlation_id: i64, answer: Result<Vec<u8>, Failure>) -> BytesMut {
@@ -246,7 +245,7 @@ async fn send(write: &tokio::sync::Mutex<OwnedWriteHalf>, answer: &[u8]) -> io::
     write.lock().await.write_all(answer).await
 }
 
-/// The frames that arrive on a connection.
+/// Reads the frames of one connection.
 struct Incoming {
     read: OwnedReadHalf,
     arrived: BytesMut,
@@ -254,7 +253,7 @@ struct Incoming {
 }
 
 impl Incoming {
-    /// The next frame, and the room that it takes until it has been answered. An error ends the connection.
+    /// Returns the next frame, and the memory permit to hold until it is answered. An error closes the connection.
     async fn next(&mut self) -> io::Result<(Frame, OwnedSemaphorePermit)> {
         let bad = |e| io::Error::new(io::ErrorKind::InvalidData, e);
         self.until(1).await?;
@@ -268,17 +267,18 @@ impl Incoming {
             }
         });
         let length = length.await??;
-        let room = u32::try_from(length + CALL).unwrap_or(u32::MAX);
-        let room = self.memory.clone().acquire_many_owned(room).await.map_err(io::Error::other)?;
+        let permit = u32::try_from(length + CALL).unwrap_or(u32::MAX);
+        let permit =
+            self.memory.clone().acquire_many_owned(permit).await.map_err(io::Error::other)?;
         timeout(FRAME_TIMEOUT, self.until(length)).await??;
         let frame = frame::take(&mut self.arrived).map_err(bad)?;
-        // The frame keeps its memory for itself.
-        let behind = std::mem::replace(&mut self.arrived, BytesMut::with_capacity(PIECE));
-        self.arrived.extend_from_slice(&behind);
-        Ok((frame.ok_or(io::ErrorKind::UnexpectedEof)?, room))
+        // Start a new buffer, so that the frame's allocation is freed together with the frame.
+        let leftover = std::mem::replace(&mut self.arrived, BytesMut::with_capacity(PIECE));
+        self.arrived.extend_from_slice(&leftover);
+        Ok((frame.ok_or(io::ErrorKind::UnexpectedEof)?, permit))
     }
 
-    /// Reads until there are this many bytes.
+    /// Reads until the buffer holds at least `length` bytes.
     async fn until(&mut self, length: usize) -> io::Result<()> {
         while let Some(missing) = length.checked_sub(self.arrived.len()).filter(|n| *n > 0) {
             self.arrived.reserve(missing);

@@ -1,34 +1,34 @@
-//! The messages in which a nameserver describes tables, and what they mean.
+//! The messages in which a nameserver describes tables, and their conversion to table definitions.
 
 use crate::schema::SchemaVersion;
 use crate::schema::{Column, Index, Kind, Ttl, TtlKind};
 use crate::survey::Table;
 
-/// The service of a nameserver.
+/// The name of the nameserver service.
 pub const NAMESERVER: &str = "openmldb.nameserver.NameServer";
 /// Asks for tables: [`ShowTable`], answered by [`Shown`].
 pub const SHOW_TABLE: &str = "ShowTable";
-/// The code in the answer of a nameserver that does not lead.
+/// The status code of a nameserver that is not the leader.
 pub const NOT_LEADER: i32 = 300;
 
-/// The databases of OpenMLDB itself.
+/// OpenMLDB's system databases.
 const SYSTEM: [&str; 3] = ["__INTERNAL_DB", "INFORMATION_SCHEMA", "__PRE_AGG_DB"];
 
-/// Which tables are wanted. Without a name, those without a database are among them.
+/// Selects the tables to list. Without a name, tables without a database are included.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ShowTable {
     /// Only the table with this name.
     #[prost(string, optional, tag = "1")]
     pub name: Option<String>,
-    /// Its database.
+    /// The table's database.
     #[prost(string, optional, tag = "2")]
     pub db: Option<String>,
-    /// The tables of all databases.
+    /// Whether to list the tables of all databases.
     #[prost(bool, optional, tag = "3")]
     pub show_all: Option<bool>,
 }
 
-/// The answer to [`ShowTable`].
+/// The response to [`ShowTable`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Shown {
     /// The tables.
@@ -37,14 +37,14 @@ pub struct Shown {
     /// 0, or [`NOT_LEADER`].
     #[prost(int32, required, tag = "2")]
     pub code: i32,
-    /// The same in words.
+    /// The status message.
     #[prost(string, tag = "3")]
     pub msg: String,
 }
 
-/// A table. Indexes that were dropped are left out.
+/// A table. Dropped indexes are omitted.
 #[derive(Clone, PartialEq, prost::Message)]
-#[allow(missing_docs)] // they are explained where a table is described: `survey::Table`
+#[allow(missing_docs)] // the fields are documented in `survey::Table`
 pub struct TableInfo {
     #[prost(string, tag = "1")]
     pub name: String,
@@ -64,15 +64,15 @@ pub struct TableInfo {
     pub added_columns: Vec<ColumnInfo>,
     #[prost(string, tag = "13")]
     pub db: String,
-    /// The columns that choose the partition of a row; none: the keys do.
+    /// The columns that determine a row's partition. If empty, the index keys do.
     #[prost(string, repeated, tag = "14")]
     pub partition_key: Vec<String>,
     #[prost(message, repeated, tag = "15")]
     pub versions: Vec<VersionInfo>,
-    /// 0 or 1: in memory.
+    /// The storage engine; 0 and 1 mean in memory.
     #[prost(int32, tag = "17")]
     pub storage_mode: i32,
-    /// Not 0: the rows are derived from those of another table.
+    /// The id of the table from which this one is derived, or 0.
     #[prost(uint32, tag = "18")]
     pub base_table: u32,
 }
@@ -80,13 +80,13 @@ pub struct TableInfo {
 /// A partition.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct PartitionInfo {
-    /// Its number.
+    /// The partition id.
     #[prost(uint32, required, tag = "1")]
     pub pid: u32,
-    /// Where it is.
+    /// The replicas of the partition.
     #[prost(message, repeated, tag = "2")]
     pub replicas: Vec<ReplicaInfo>,
-    /// Its terms.
+    /// The history of the partition's terms.
     #[prost(message, repeated, tag = "3")]
     pub terms: Vec<Term>,
 }
@@ -97,21 +97,21 @@ pub struct ReplicaInfo {
     /// `host:port` of the tablet.
     #[prost(string, required, tag = "1")]
     pub endpoint: String,
-    /// Whether it leads.
+    /// Whether this replica is the leader.
     #[prost(bool, required, tag = "2")]
     pub is_leader: bool,
-    /// Whether it answers.
+    /// Whether the replica is reachable.
     #[prost(bool, optional, tag = "3")]
     pub is_alive: Option<bool>,
 }
 
-/// The time of one leader.
+/// The term of one leader.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct Term {
-    /// Its number. Later ones are higher.
+    /// The term number, which increases with each election.
     #[prost(uint64, required, tag = "1")]
     pub term: u64,
-    /// The log index of its first entry; 0: it was the first leader.
+    /// The log index of the term's first entry, or 0 for the first leader.
     #[prost(uint64, required, tag = "2")]
     pub first: u64,
 }
@@ -122,10 +122,10 @@ pub struct ColumnInfo {
     /// The name.
     #[prost(string, required, tag = "1")]
     pub name: String,
-    /// The number of its type.
+    /// OpenMLDB's numeric type code.
     #[prost(int32, optional, tag = "2")]
     pub kind: Option<i32>,
-    /// Whether it always has a value.
+    /// Whether the column is `NOT NULL`.
     #[prost(bool, tag = "3")]
     pub not_null: bool,
     /// The value that an insertion without this column stores.
@@ -133,7 +133,7 @@ pub struct ColumnInfo {
     pub default_value: Option<Vec<u8>>,
 }
 
-/// How many columns the rows of a version have.
+/// The number of columns in one schema version.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct VersionInfo {
     /// The version.
@@ -153,42 +153,42 @@ pub struct IndexInfo {
     /// The columns of the key.
     #[prost(string, repeated, tag = "2")]
     pub columns: Vec<String>,
-    /// The column with the time.
+    /// The time column.
     #[prost(string, optional, tag = "3")]
     pub time: Option<String>,
-    /// Not 0: it was dropped.
+    /// Nonzero if the index was dropped.
     #[prost(uint32, tag = "4")]
     pub flag: u32,
-    /// When rows expire.
+    /// The TTL of the index.
     #[prost(message, optional, tag = "5")]
     pub ttl: Option<TtlInfo>,
-    /// 0: an index of the usual kind.
+    /// The index type; 0 is a regular index.
     #[prost(int32, tag = "6")]
     pub kind: i32,
 }
 
-/// When rows expire.
+/// The TTL of an index.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct TtlInfo {
-    /// Which limits count.
+    /// The TTL type, which selects the limits that apply.
     #[prost(int32, optional, tag = "1")]
     pub kind: Option<i32>,
-    /// The limit for the age in minutes.
+    /// The maximum age in minutes.
     #[prost(uint64, tag = "2")]
     pub minutes: u64,
-    /// The limit for the number of rows of a key.
+    /// The maximum number of rows per key.
     #[prost(uint64, tag = "3")]
     pub rows: u64,
 }
 
 impl TableInfo {
-    /// Whether it has rows of users that are not derived from others.
+    /// Whether this is a user table, rather than a system or derived table.
     #[must_use]
     pub fn is_of_users(&self) -> bool {
         self.base_table == 0 && !SYSTEM.contains(&self.db.as_str())
     }
 
-    /// The table, as its files would describe it. It has no copies.
+    /// Converts the message to a table definition without replicas.
     #[must_use]
     pub fn table(&self) -> Table {
         let columns = self.columns.iter().chain(&self.added_columns).map(ColumnInfo::column);
@@ -225,7 +225,7 @@ impl TableInfo {
         table
     }
 
-    /// Why its rows cannot be read.
+    /// Returns the reason why the table's rows cannot be read, if any.
     fn obstacle(&self, table: &Table) -> Option<String> {
         if self.storage_mode > 1 {
             return Some("it is kept on disk by RocksDB".into());
@@ -247,7 +247,7 @@ impl TableInfo {
 }
 
 impl PartitionInfo {
-    /// The address of its leader; `None`: it has none at present.
+    /// Returns the leader's address, or `None` if there is currently no live leader.
     #[must_use]
     pub fn leader(&self) -> Option<&str> {
         let leads = |replica: &&ReplicaInfo| replica.is_leader && replica.is_alive != Some(false);

@@ -1,8 +1,8 @@
-//! The calls of each partition follow one another.
+//! Serializes the calls of each partition.
 //!
 //! **Invariants**
-//! * A call begins when the one that arrived before it for the same partition has ended.
-//! * Only a few wait for each partition, and nothing is kept for a partition without calls.
+//! * A call starts only after the previous call for the same partition has finished.
+//! * Each queue is bounded, and a partition without calls keeps no state.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -13,35 +13,41 @@ use tokio::sync::oneshot;
 
 use crate::PartitionId;
 
-/// The most calls of one partition. A leader makes one after the other, but gives up those that take long.
+/// The maximum number of queued calls per partition. A leader makes one call at a time, but abandons and retries slow
+/// ones.
 const MOST: usize = 4;
 
-/// Who is next, for each partition.
+/// A FIFO queue of calls for each partition.
 #[derive(Default)]
 pub(super) struct Turns(Mutex<HashMap<PartitionId, Line>>);
 
 #[derive(Default)]
 struct Line {
     calls: usize,
-    /// Completes when the call that arrived last has ended.
+    /// Completes when the most recently queued call has finished.
     last: Option<oneshot::Receiver<Infallible>>,
 }
 
 impl Turns {
-    /// A place behind the calls that are there; `None`: they are too many. To be kept until the call has ended.
-    pub(super) fn enter(self: &Arc<Self>, place: PartitionId) -> Option<Turn> {
-        let mut lines = self.0.lock();
-        let line = lines.entry(place).or_default();
-        if line.calls == MOST {
+    /// Enqueues a call, or returns `None` if the queue is full. The ticket must be held until the call has finished.
+    pub(super) fn enter(self: &Arc<Self>, partition: PartitionId) -> Option<Turn> {
+        let mut queues = self.0.lock();
+        let queue = queues.entry(partition).or_default();
+        if queue.calls == MOST {
             return None;
         }
-        line.calls += 1;
+        queue.calls += 1;
         let (ends, ended) = oneshot::channel();
-        Some(Turn { turns: self.clone(), place, before: line.last.replace(ended), _ends: ends })
+        Some(Turn {
+            turns: self.clone(),
+            place: partition,
+            before: queue.last.replace(ended),
+            _ends: ends,
+        })
     }
 }
 
-/// One call.
+/// A call's position in its queue. Dropping it lets the next call start.
 pub(super) struct Turn {
     turns: Arc<Turns>,
     place: PartitionId,
@@ -50,10 +56,10 @@ pub(super) struct Turn {
 }
 
 impl Turn {
-    /// Waits for the calls before this one.
+    /// Waits until all earlier calls have finished.
     pub(super) async fn comes(&mut self) {
         if let Some(before) = &mut self.before {
-            // It never sends anything: it is dropped when its call has ended.
+            // The sender never sends. It is dropped when its call has finished.
             let _ = before.await;
             self.before = None;
         }
@@ -62,11 +68,11 @@ impl Turn {
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        let mut lines = self.turns.0.lock();
-        if let Some(line) = lines.get_mut(&self.place) {
-            line.calls -= 1;
-            if line.calls == 0 {
-                lines.remove(&self.place);
+        let mut queues = self.turns.0.lock();
+        if let Some(queue) = queues.get_mut(&self.place) {
+            queue.calls -= 1;
+            if queue.calls == 0 {
+                queues.remove(&self.place);
             }
         }
     }
@@ -80,7 +86,7 @@ mod tests {
 
     use super::*;
 
-    /// Whether its turn has come.
+    /// Whether the call is at the front of its queue.
     async fn is_next(turn: &mut Turn) -> bool {
         let mut comes = pin!(turn.comes());
         poll_fn(|cx| Poll::Ready(comes.as_mut().poll(cx).is_ready())).await
@@ -91,7 +97,7 @@ mod tests {
         let turns = Arc::new(Turns::default());
         let mut calls: Vec<Turn> =
             (0..MOST).map(|_| turns.enter(PartitionId::new(1, 0)).unwrap()).collect();
-        assert!(turns.enter(PartitionId::new(1, 0)).is_none(), "the line has no end");
+        assert!(turns.enter(PartitionId::new(1, 0)).is_none(), "the queue must be bounded");
         assert!(is_next(&mut turns.enter(PartitionId::new(1, 1)).unwrap()).await);
         while !calls.is_empty() {
             for (at, call) in calls.iter_mut().enumerate() {

@@ -1,4 +1,4 @@
-//! The choice between copies whose terms decrease, or whose logs diverge.
+//! Tests which replica is read when terms decrease or logs diverge.
 
 use std::fs;
 
@@ -6,15 +6,17 @@ use stela_openmldb::entry::Entry;
 use stela_openmldb::survey::survey;
 use stela_stand_in::binlog;
 
-/// Runs of entries: their term, their number, and the value that tells them from the entries of another leader.
+/// A log as runs of entries. Each run has a term, an entry count, and a value that distinguishes its entries from those
+/// of another leader.
 type Log<'a> = &'a [(u64, u64, &'static str)];
 
-/// The position of the copy that is read, and whether each copy that is passed over is ambiguous.
+/// Writes one replica per log. Returns the index of the selected replica and, for each rejected one, whether the choice
+/// was ambiguous.
 fn choose(logs: &[Log<'_>]) -> (usize, Vec<bool>) {
     choose_with_snapshot(logs, None)
 }
 
-/// The same, where the log of the last copy is a snapshot with this offset and term.
+/// Like [`choose`], but stores the log of the last replica as a snapshot with the given offset and term.
 fn choose_with_snapshot(logs: &[Log<'_>], snapshot: Option<(u64, u64)>) -> (usize, Vec<bool>) {
     let root = tempfile::tempdir().unwrap();
     for (at, runs) in logs.iter().enumerate() {

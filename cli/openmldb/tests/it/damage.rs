@@ -1,5 +1,5 @@
-//! Bytes of all files are changed, and files are cut off and lost: a reader gives whole rows that were put, and if
-//! any is missing, or a deleted one is back, it says so.
+//! Tests with corrupt, truncated and missing files. The reader must return only intact rows that were written, and must
+//! report a problem if a row is missing or a deleted row reappears.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +11,7 @@ use stela_stand_in::write::{Packing, Writer};
 
 use crate::written::{notes, row};
 
-/// A partition with a snapshot, three binlogs and deletes.
+/// Writes a partition with a snapshot, three binlogs and deletes.
 fn write(root: &Path, packing: Packing) {
     let mut writer = Writer::new(root, &notes(), 0).unwrap();
     for number in 0..60 {
@@ -20,7 +20,7 @@ fn write(root: &Path, packing: Packing) {
             9 => writer.roll().unwrap(),
             15 => writer.delete(0, b"key5").unwrap(),
             30 => writer.snapshot(packing).unwrap(),
-            // Longer than a block.
+            // This row is longer than a block.
             35 => writer.put(1_700_000_000_000, &row(497)).unwrap(),
             40 => writer.delete(0, b"key20").unwrap(),
             45 => writer.roll().unwrap(),
@@ -30,28 +30,28 @@ fn write(root: &Path, packing: Packing) {
     writer.finish().unwrap();
 }
 
-/// What comes out, and all that is told about it.
+/// Returns the rows that can be read, and all reported problems.
 fn read(root: &Path) -> (Vec<Row>, Vec<String>) {
     let Survey { tables, skipped, .. } = survey(&[root.into()]).unwrap();
-    let mut told: Vec<String> = skipped.into_iter().map(|skipped| skipped.reason).collect();
+    let mut problems: Vec<String> = skipped.into_iter().map(|skipped| skipped.reason).collect();
     let mut found = Vec::new();
     for table in &tables {
-        told.extend(table.differences.iter().cloned());
+        problems.extend(table.differences.iter().cloned());
         for part in &table.parts {
             let Some(best) = part.best else {
-                told.push(format!("partition {} is missing", part.pid));
+                problems.push(format!("partition {} is missing", part.pid));
                 continue;
             };
             match rows(table, &part.copies[best]) {
                 Ok(rows) => rows.for_each(|row| match row {
                     Ok(row) => found.push(row),
-                    Err(problem) => told.push(problem.to_string()),
+                    Err(problem) => problems.push(problem.to_string()),
                 }),
-                Err(error) => told.push(error.to_string()),
+                Err(error) => problems.push(error.to_string()),
             }
         }
     }
-    (found, told)
+    (found, problems)
 }
 
 fn files(dir: &Path) -> Vec<PathBuf> {
@@ -66,9 +66,9 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 
 struct Checker {
     root: tempfile::TempDir,
-    /// What the undamaged directory gives.
+    /// The rows of the intact directory.
     expected: Vec<Row>,
-    /// All that was ever put, by log index.
+    /// Every row that was ever written, by log index.
     put: BTreeMap<u64, Row>,
 }
 
@@ -76,8 +76,8 @@ impl Checker {
     fn new(packing: Packing) -> Self {
         let root = tempfile::tempdir().unwrap();
         write(root.path(), packing);
-        let (expected, told) = read(root.path());
-        assert_eq!((expected.len(), told), (59, vec![]));
+        let (expected, problems) = read(root.path());
+        assert_eq!((expected.len(), problems), (59, vec![]));
         let mut put: BTreeMap<u64, Row> =
             expected.iter().map(|row| (row.log_index, row.clone())).collect();
         for number in [5, 20] {
@@ -87,29 +87,30 @@ impl Checker {
         Self { root, expected, put }
     }
 
-    /// Looks at the directory with one damage, which may be told or not.
-    fn check(&self, what: &str, may_be_silent: bool) {
-        let (found, told) = read(self.root.path());
+    /// Reads the directory after one corruption and checks the result. If `may_be_silent` is set, rows may be lost
+    /// without a report.
+    fn check(&self, corruption: &str, may_be_silent: bool) {
+        let (found, problems) = read(self.root.path());
         for row in &found {
-            assert_eq!(Some(row), self.put.get(&row.log_index), "{what}: {told:?}");
+            assert_eq!(Some(row), self.put.get(&row.log_index), "{corruption}: {problems:?}");
         }
         let mut indexes: Vec<u64> = found.iter().map(|row| row.log_index).collect();
         indexes.dedup();
-        assert_eq!(indexes.len(), found.len(), "{what}: a row comes twice: {told:?}");
-        if found != self.expected && told.is_empty() {
+        assert_eq!(indexes.len(), found.len(), "{corruption}: a row is duplicated: {problems:?}");
+        if found != self.expected && problems.is_empty() {
             let missing = self.expected.iter().filter(|row| !found.contains(row)).count();
             assert!(
                 may_be_silent && missing > 0,
-                "{what}: {missing} rows are missing, and nothing is told"
+                "{corruption}: {missing} rows are missing, but no problem is reported"
             );
         }
     }
 
-    fn with(&self, file: &Path, bytes: &[u8], what: &str, may_be_silent: bool) {
-        let whole = fs::read(file).unwrap();
+    fn with(&self, file: &Path, bytes: &[u8], corruption: &str, may_be_silent: bool) {
+        let original = fs::read(file).unwrap();
         fs::write(file, bytes).unwrap();
-        self.check(&format!("{}: {what}", file.display()), may_be_silent);
-        fs::write(file, whole).unwrap();
+        self.check(&format!("{}: {corruption}", file.display()), may_be_silent);
+        fs::write(file, original).unwrap();
     }
 }
 
@@ -118,17 +119,18 @@ fn a_changed_byte_is_told_if_it_costs_a_row() {
     for packing in [Packing::None, Packing::Snappy] {
         let checker = Checker::new(packing);
         for file in files(checker.root.path()) {
-            let whole = fs::read(&file).unwrap();
-            // Texts have no checksums, so each byte of them matters.
+            let original = fs::read(&file).unwrap();
+            // Text files have no checksums, so every byte is tested.
             let text = file.extension().is_none_or(|extension| extension == "txt");
             if packing != Packing::None
                 && !file.ends_with("snapshot/202601020304.sdb.snappy.snappy")
             {
                 continue;
             }
-            let places = (0..whole.len()).step_by(if text { 1 } else { whole.len() / 100 + 1 });
-            for (at, change) in places.zip([1, 0x80, 0xff, 2, 8].into_iter().cycle()) {
-                let mut bytes = whole.clone();
+            let positions =
+                (0..original.len()).step_by(if text { 1 } else { original.len() / 100 + 1 });
+            for (at, change) in positions.zip([1, 0x80, 0xff, 2, 8].into_iter().cycle()) {
+                let mut bytes = original.clone();
                 bytes[at] ^= change;
                 checker.with(&file, &bytes, &format!("byte {at} ^ {change}"), false);
             }
@@ -140,14 +142,14 @@ fn a_changed_byte_is_told_if_it_costs_a_row() {
 fn a_file_that_is_cut_off_is_told_unless_it_is_the_end_of_the_log() {
     let checker = Checker::new(Packing::None);
     for file in files(checker.root.path()) {
-        let whole = fs::read(&file).unwrap();
+        let original = fs::read(&file).unwrap();
         let last = file.ends_with("binlog/00000002.log");
-        for at in (0..whole.len()).step_by(whole.len() / 50 + 1) {
-            checker.with(&file, &whole[..at], &format!("cut at {at}"), last);
+        for at in (0..original.len()).step_by(original.len() / 50 + 1) {
+            checker.with(&file, &original[..at], &format!("truncated at {at}"), last);
         }
         fs::remove_file(&file).unwrap();
-        checker.check(&format!("{} is gone", file.display()), last);
-        fs::write(&file, whole).unwrap();
+        checker.check(&format!("{} is missing", file.display()), last);
+        fs::write(&file, original).unwrap();
     }
 }
 
@@ -159,22 +161,23 @@ fn zeros_and_end_marks_in_the_middle_are_told() {
         if file.extension().is_none_or(|extension| extension == "txt") {
             continue;
         }
-        let whole = fs::read(&file).unwrap();
+        let original = fs::read(&file).unwrap();
         let mut at = 0;
-        while let Some(&[.., low, high, _]) = whole[at..].first_chunk::<7>() {
-            let mut bytes = whole.clone();
+        while let Some(&[.., low, high, _]) = original[at..].first_chunk::<7>() {
+            let mut bytes = original.clone();
             bytes[at..at + 7].copy_from_slice(&MARK);
-            // The last record looks as if it had been torn, and the mark written over it later.
+            // A marker in the last record looks like a torn write that was later overwritten by the marker, so it need
+            // not be reported.
             let end = at + 7 + usize::from(u16::from_le_bytes([low, high]));
-            checker.with(&file, &bytes, &format!("an end mark at {at}"), end == whole.len());
+            checker.with(&file, &bytes, &format!("an end marker at {at}"), end == original.len());
             for len in [7, 100, 5000] {
-                let mut bytes = whole.clone();
-                bytes[at..whole.len().min(at + len)].fill(0);
+                let mut bytes = original.clone();
+                bytes[at..original.len().min(at + len)].fill(0);
                 checker.with(&file, &bytes, &format!("{len} zeros at {at}"), false);
             }
             at = if end % 4096 > 4089 { end.next_multiple_of(4096) } else { end };
         }
-        assert_eq!(at, whole.len());
+        assert_eq!(at, original.len());
     }
 }
 
@@ -184,29 +187,29 @@ fn a_whole_copy_is_read_instead_of_one_that_is_damaged_in_the_middle() {
     let roots = copies.each_ref().map(|copy| copy.root.path().to_owned());
     for root in &roots {
         let file = files(root).into_iter().find(|file| file.ends_with("202601020304.sdb")).unwrap();
-        let whole = fs::read(&file).unwrap();
-        fs::write(&file, &whole[..100]).unwrap();
+        let original = fs::read(&file).unwrap();
+        fs::write(&file, &original[..100]).unwrap();
         let mut part = survey(&roots).unwrap().tables.remove(0).parts.remove(0);
         part.avoid_damage();
         assert!(!part.copies[part.best.unwrap()].dir.starts_with(root));
-        fs::write(&file, whole).unwrap();
+        fs::write(&file, original).unwrap();
     }
 }
 
 #[test]
 fn signs_of_an_interrupted_copy_are_named() {
     let Checker { root, .. } = Checker::new(Packing::None);
-    let look = || survey(&[root.path().into()]).unwrap();
-    let copy = || look().tables.remove(0).parts.remove(0).copies.remove(0);
-    assert_eq!((copy().odd_end, look().undescribed), (None, vec![]));
+    let inspect = || survey(&[root.path().into()]).unwrap();
+    let copy = || inspect().tables.remove(0).parts.remove(0).copies.remove(0);
+    assert_eq!((copy().odd_end, inspect().undescribed), (None, vec![]));
     let last = copy().dir.join("binlog/00000002.log");
-    let whole = fs::read(&last).unwrap();
-    fs::write(&last, &whole[..whole.len() - 3]).unwrap();
+    let original = fs::read(&last).unwrap();
+    fs::write(&last, &original[..original.len() - 3]).unwrap();
     let torn = copy().odd_end.unwrap();
     assert!(torn.is_torn && torn.text.contains("in the middle of an entry"));
     fs::remove_file(last).unwrap();
     let closed = copy().odd_end.unwrap();
     assert!(!closed.is_torn && closed.text.contains("no later binlog follows"));
     fs::remove_file(copy().dir.join("table_meta.txt")).unwrap();
-    assert_eq!(look().undescribed, [notes().tid]);
+    assert_eq!(inspect().undescribed, [notes().tid]);
 }

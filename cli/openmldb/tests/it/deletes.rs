@@ -8,9 +8,9 @@ use stela_stand_in::write::{Packing, Writer, table};
 #[test]
 fn more_deletes_than_are_kept_at_once_are_applied_in_several_runs() {
     let columns = vec![Column { name: "k".into(), kind: Kind::Text, not_null: true }];
-    let (name, columns_of) = ("first".into(), vec!["k".into()]);
+    let (name, index_columns) = ("first".into(), vec!["k".into()]);
     let index =
-        Index { name, columns: columns_of, time: None, ttl: Ttl::default(), dropped: false };
+        Index { name, columns: index_columns, time: None, ttl: Ttl::default(), dropped: false };
     let (table, root) = (table(1, "t", columns, vec![index], 1), tempfile::tempdir().unwrap());
     let mut writer = Writer::new(root.path(), &table, 0).unwrap();
     for time in 0..3000 {
@@ -19,17 +19,17 @@ fn more_deletes_than_are_kept_at_once_are_applied_in_several_runs() {
             writer.snapshot(Packing::None).unwrap();
         }
     }
-    // One for each time, as OpenMLDB deletes rows that it found by another index.
+    // Write one delete per timestamp, as OpenMLDB does for rows that it found through another index.
     for time in (0..3000u64).filter(|time| time % 3 == 0) {
         let dimensions = vec![Dimension { key: format!("{}", time % 10).into(), index: 0 }];
         let (time, after, method) = (Some(time), time.checked_sub(1), Some(DELETE));
         writer.append(Entry { time, after, dimensions, method, ..Entry::default() }).unwrap();
     }
     writer.finish().unwrap();
-    for most in [10, 600, 2 << 20] {
-        let rows = open(&table, &root.path().join("1_0"), 0, most);
-        assert_eq!(rows.needed_several_passes(), most <= 600);
+    for max_deletes in [10, 600, 2 << 20] {
+        let rows = open(&table, &root.path().join("1_0"), 0, max_deletes);
+        assert_eq!(rows.needed_several_passes(), max_deletes <= 600);
         let found = rows.map(|row| row.unwrap().put);
-        assert!(found.eq((0..3000).filter(|time| time % 3 != 0)), "{most}");
+        assert!(found.eq((0..3000).filter(|time| time % 3 != 0)), "{max_deletes}");
     }
 }

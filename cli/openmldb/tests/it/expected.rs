@@ -1,4 +1,4 @@
-//! The rows that a folder of the test data must give, and those that it gives.
+//! Helpers that load the expected and the actual rows of a fixture folder.
 
 use std::path::{Path, PathBuf};
 
@@ -6,12 +6,12 @@ use serde_json::{Map, Value as Json, json};
 use stela_openmldb::rows::{Problem, Row, Value, rows};
 use stela_openmldb::survey::{Survey, Table, survey};
 
-/// A folder of the test data.
+/// Returns the path of a fixture folder.
 pub(crate) fn folder(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(name)
 }
 
-/// The lines of a file: when a row was put, and its columns.
+/// Parses a file of expected rows into pairs of write time and columns.
 pub(crate) fn lines(folder: &Path, name: &str) -> Vec<(u64, Json)> {
     let text = std::fs::read_to_string(folder.join(name)).unwrap();
     let lines = text.lines().map(|line| {
@@ -25,7 +25,7 @@ pub(crate) fn find(folder: &Path) -> Survey {
     survey(&[folder.into()]).unwrap()
 }
 
-/// The rows of all partitions, from the best copy of each, and the problems.
+/// Reads the best replica of each partition, and returns all rows and problems.
 pub(crate) fn read(table: &Table) -> (Vec<Row>, Vec<Problem>) {
     let (mut found, mut problems) = (Vec::new(), Vec::new());
     for part in &table.parts {
@@ -40,7 +40,7 @@ pub(crate) fn read(table: &Table) -> (Vec<Row>, Vec<Problem>) {
     (found, problems)
 }
 
-/// Rows as they stand in the files with expected ones.
+/// Converts rows to the format of the files of expected rows.
 pub(crate) fn as_json(table: &Table, rows: &[Row]) -> Vec<(u64, Json)> {
     let row = |row: &Row| {
         let columns =
@@ -73,8 +73,7 @@ fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).unwrap()
 }
 
-/// Counts the years and months up to a day, which needs no formula that could be wrong in the same way as the
-/// reader's.
+/// Formats a date by counting months up to it. This avoids a formula that could share a bug with the reader's.
 fn date(days: i32) -> String {
     let mut left = days + 25_567;
     let (mut year, mut month) = (1900, 1);
@@ -103,7 +102,7 @@ fn base64(bytes: &[u8]) -> String {
     text
 }
 
-/// A key to compare rows by, whatever their order.
+/// Formats and sorts rows, so that they can be compared regardless of their order.
 pub(crate) fn sorted(rows: Vec<(u64, Json)>) -> Vec<String> {
     let mut rows: Vec<String> = rows.into_iter().map(|(put, row)| format!("{put} {row}")).collect();
     rows.sort();

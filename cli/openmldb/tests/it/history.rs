@@ -1,4 +1,5 @@
-//! Directories that show what has happened to their table: changes that a replica has missed, and those of old releases.
+//! Tests of directories that reflect the history of their table: changes that a replica has missed, and formats of old
+//! releases.
 
 use std::fs;
 use std::path::Path;
@@ -16,7 +17,7 @@ fn written(root: &Path, table: &Table, count: i32) -> Writer {
     writer
 }
 
-/// The only table, its number of rows, and why something was left out. Nothing may be damaged.
+/// Returns the only table, its row count, and the reasons why directories were skipped. Panics if anything is corrupt.
 fn look(root: &Path) -> (Table, usize, Vec<String>) {
     let Survey { tables, skipped, .. } = survey(&[root.into()]).unwrap();
     let [table] = <[Table; 1]>::try_from(tables).unwrap();
@@ -31,12 +32,12 @@ fn look(root: &Path) -> (Table, usize, Vec<String>) {
 fn a_table_that_was_dropped_while_a_tablet_was_away_does_not_count() {
     let root = tempfile::tempdir().unwrap();
     written(&root.path().join("away"), &notes(), 3).finish().unwrap();
-    let mut again = notes();
-    again.tid += 5;
-    written(&root.path().join("here"), &again, 10).finish().unwrap();
+    let mut recreated = notes();
+    recreated.tid += 5;
+    written(&root.path().join("here"), &recreated, 10).finish().unwrap();
     let (table, count, skipped) = look(root.path());
-    assert_eq!((table.tid, count), (again.tid, 10));
-    assert!(matches!(&skipped[..], [why] if why.contains("created again")), "{skipped:?}");
+    assert_eq!((table.tid, count), (recreated.tid, 10));
+    assert!(matches!(&skipped[..], [reason] if reason.contains("created again")), "{skipped:?}");
 }
 
 #[test]
@@ -51,8 +52,8 @@ fn the_definition_is_that_of_the_furthest_copy() {
     written(&root.path().join("b"), &notes(), 8).finish().unwrap();
     let (table, count, skipped) = look(root.path());
     assert_eq!((table.indexes, count), (notes().indexes, 8));
-    assert!(matches!(&skipped[..], [why] if why.contains("it is behind")), "{skipped:?}");
-    // Between copies that are equally far, such a difference is damage.
+    assert!(matches!(&skipped[..], [reason] if reason.contains("the replica lags")), "{skipped:?}");
+    // Between equally up-to-date replicas, a different definition indicates corruption.
     written(&root.path().join("d"), &earlier, 8).finish().unwrap();
     assert_eq!(survey(&[root.path().into()]).unwrap().tables[0].differences.len(), 1);
 }
@@ -111,5 +112,5 @@ fn an_old_index_may_have_several_times_and_the_ttl_of_its_table() {
     let expected =
         [("card", Some("sold"), 90), ("shop", None, 90), ("card_paid", Some("paid"), 90)];
     assert_eq!(indexes.collect::<Vec<_>>(), expected);
-    assert!(!table.columns[3].not_null, "earlier rows have no value there");
+    assert!(!table.columns[3].not_null, "earlier rows have no value in an added column");
 }

@@ -1,6 +1,6 @@
-//! Reads directories of OpenMLDB's tablets.
+//! Tests of reading the data directories of OpenMLDB tablets.
 
-#![allow(clippy::unwrap_used)] // helpers of tests
+#![allow(clippy::unwrap_used)] // test helpers may panic
 
 mod copies;
 mod damage;

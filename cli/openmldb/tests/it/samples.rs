@@ -1,4 +1,4 @@
-//! Each folder of the test data gives the rows that it should.
+//! Checks that each fixture folder yields its expected rows.
 
 use stela_openmldb::rows::{Lost, Problem};
 

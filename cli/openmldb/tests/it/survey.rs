@@ -1,4 +1,4 @@
-//! What is found below the paths that a user names.
+//! Tests of discovering tables and replicas under the paths that a user specifies.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use stela_openmldb::survey::{Kind, Survey, Ttl, TtlKind, survey};
 
 use crate::expected::{as_json, find, folder, lines, read, sorted};
 
-/// Copies a folder of the test data, to change it.
+/// Copies a fixture folder to a temporary directory, so that a test can modify it.
 fn copy_of(name: &str) -> tempfile::TempDir {
     fn copy(from: &Path, to: &Path) {
         fs::create_dir_all(to).unwrap();
@@ -63,7 +63,7 @@ fn any_directory_above_the_partitions_will_do_and_each_is_found_once() {
     let all = folder("index_added_and_dropped");
     let paths =
         |names: &[&str]| -> Vec<PathBuf> { names.iter().map(|name| all.join(name)).collect() };
-    let ways = [
+    let root_lists = [
         paths(&[""]),
         paths(&["tablet1"]),
         paths(&["tablet1/disk1", "tablet1/disk2"]),
@@ -75,11 +75,11 @@ fn any_directory_above_the_partitions_will_do_and_each_is_found_once() {
             "tablet1/disk2/25_1",
         ]),
     ];
-    for way in ways {
-        let found = survey(&way).unwrap();
-        let [table] = &found.tables[..] else { panic!("{way:?}: {found:?}") };
+    for roots in root_lists {
+        let found = survey(&roots).unwrap();
+        let [table] = &found.tables[..] else { panic!("{roots:?}: {found:?}") };
         let copies: Vec<usize> = table.parts.iter().map(|part| part.copies.len()).collect();
-        assert_eq!(copies, [1, 1, 1, 1], "{way:?}");
+        assert_eq!(copies, [1, 1, 1, 1], "{roots:?}");
         let recycled = found.skipped.iter().all(|skipped| skipped.path.ends_with("recycle"));
         assert!(recycled, "{:?}", found.skipped);
     }
@@ -91,7 +91,7 @@ fn the_copy_with_the_latest_entry_is_read() {
     let found = find(&folder("events"));
     let best: Vec<_> =
         found.tables[0].parts.iter().map(|part| &part.copies[part.best.unwrap()]).collect();
-    // The other copy of partition 0 ends with entry 93.
+    // The other replica of partition 0 ends at entry 93.
     assert!(best[0].dir.ends_with("tablet1/db/12_0") && best[0].last == 99, "{best:?}");
     assert_eq!((best[0].term, &best[0].problems[..]), (3, &[][..]));
 }
@@ -168,7 +168,7 @@ fn what_holds_no_rows_of_users_is_skipped() {
 
 #[test]
 fn tables_that_cannot_be_read_say_why() {
-    for (from, to, why) in [
+    for (from, to, expected_reason) in [
         ("kMemory", "kSSD", "it is kept on disk by RocksDB (kSSD)"),
         ("data_type: kString", "data_type: kArray", "column `k` has the type `kArray`"),
         (
@@ -179,7 +179,7 @@ fn tables_that_cannot_be_read_say_why() {
         (
             "column_key {",
             "colunn_key {",
-            "its table_meta.txt is damaged: `column_key` became `colunn_key`",
+            "its table_meta.txt is corrupt: `column_key` became `colunn_key`",
         ),
         (
             "db: \"shop\"",
@@ -191,9 +191,11 @@ fn tables_that_cannot_be_read_say_why() {
         change(&root.path().join("tablet1/db/27_0/table_meta.txt"), from, to);
         let found = find(root.path());
         let table = &found.tables[0];
-        assert_eq!(table.unsupported.as_deref(), Some(why));
+        assert_eq!(table.unsupported.as_deref(), Some(expected_reason));
         let error = rows(table, &table.parts[0].copies[0]).err();
-        assert!(matches!(error, Some(ReadError::Unsupported(_, reason)) if reason == why));
+        assert!(
+            matches!(error, Some(ReadError::Unsupported(_, reason)) if reason == expected_reason)
+        );
     }
 }
 

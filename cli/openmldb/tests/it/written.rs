@@ -1,4 +1,4 @@
-//! Reads what the writer wrote: more than the samples hold.
+//! Round-trip tests through the fixture writer, with more rows than the sample folders hold.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use stela_stand_in::write::{Packing, Writer, table};
 
 use crate::expected::{find, read};
 
-/// A table with a key, a time, a number, and a text.
+/// Returns a table with a key, a timestamp, a date and a string column.
 pub(crate) fn notes() -> Table {
     let column = |name: &str, kind| Column { name: name.into(), kind, not_null: false };
     let columns = vec![

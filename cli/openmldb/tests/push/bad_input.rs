@@ -1,4 +1,4 @@
-//! What no leader sends, or should not.
+//! Tests of invalid requests, which a correct leader does not send.
 
 use stela_openmldb::push::messages::{APPEND_ENTRIES, SERVICE, code};
 use tokio::io::AsyncWriteExt as _;
@@ -16,7 +16,7 @@ async fn a_wrong_call_gets_an_error_and_the_connection_goes_on() {
     assert_eq!(caller.error().await, 1001);
     caller.send(3, SERVICE, APPEND_ENTRIES, b"\xff").await;
     assert_eq!(caller.error().await, 1003);
-    // Each empty entry takes two bytes here, and a hundred times as much in memory.
+    // Each empty entry takes two bytes on the wire, and a hundred times as much in memory.
     let many = [&b"\x30\x05\x38\0"[..], &b"\x22\0".repeat(1 << 20)].concat();
     caller.send(4, SERVICE, APPEND_ENTRIES, &many).await;
     assert_eq!(caller.error().await, 1003);
@@ -61,16 +61,16 @@ async fn whoever_sends_nonsense_loses_the_connection_and_others_do_not() {
     let mut leader = Caller::connect(&receiver).await;
     let too_long = b"PRPC\xff\xff\xff\xff\0\0\0\x01";
     let answer = b"PRPC\0\0\0\x08\0\0\0\x08\x12\x02\x08\0\x18\0\x20\x01";
-    for (index, nonsense) in (1..).zip([&b"GET / HTTP/1.1\r\n\r\n"[..], too_long, answer]) {
+    for (index, malformed) in (1..).zip([&b"GET / HTTP/1.1\r\n\r\n"[..], too_long, answer]) {
         let mut caller = Caller::connect(&receiver).await;
-        caller.stream.write_all(nonsense).await.unwrap();
+        caller.stream.write_all(malformed).await.unwrap();
         assert_eq!(caller.frame().await, None);
         leader.append(1, &push(5, 0, index..=index)).await;
         assert_eq!(leader.appended().await.1.log_offset, Some(index));
     }
 }
 
-/// The clock of this test jumps ahead whenever everything waits.
+/// Tokio's paused clock advances whenever all tasks are idle, so the timeout expires immediately.
 #[tokio::test(start_paused = true)]
 async fn half_a_frame_does_not_hold_its_connection_for_ever() {
     let receiver = Receiver::start().await;
@@ -79,23 +79,23 @@ async fn half_a_frame_does_not_hold_its_connection_for_ever() {
     assert_eq!(caller.frame().await, None);
 }
 
-/// The clock jumps here, too.
+/// Tokio's paused clock lets the timeouts expire immediately.
 #[tokio::test(start_paused = true)]
 async fn announced_frames_hold_up_a_leader_for_a_while_at_most() {
     let receiver = Receiver::start().await;
     receiver.sink.follow(5, 0, vec![]);
     let mut leader = Caller::connect(&receiver).await;
-    // Together, they would take all the memory for frames.
-    let mut announces = Vec::new();
+    // Together, these frames would use the entire memory budget for frames.
+    let mut stalled_callers = Vec::new();
     for _ in 0..4 {
         let mut caller = Caller::connect(&receiver).await;
-        let begins = [&b"PRPC\x04\0\0\0\0\0\0\0"[..], &[0; 20_000]].concat();
-        caller.stream.write_all(&begins).await.unwrap();
-        announces.push(caller);
+        let frame_prefix = [&b"PRPC\x04\0\0\0\0\0\0\0"[..], &[0; 20_000]].concat();
+        caller.stream.write_all(&frame_prefix).await.unwrap();
+        stalled_callers.push(caller);
     }
     leader.append(1, &push(5, 0, 1..=32)).await;
     assert_eq!(leader.appended().await.1.log_offset, Some(32));
-    for mut caller in announces {
+    for mut caller in stalled_callers {
         assert_eq!(caller.frame().await, None);
     }
 }

@@ -1,4 +1,4 @@
-//! What a tablet may answer to somebody who wants its log.
+//! Tests of a tablet's responses to requests that add or remove a replica.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpSocket};
 use crate::delivery::impatient;
 use crate::support::soon;
 
-/// An address that refuses connections. It belongs to the test for as long as the socket is there.
+/// Returns an address that refuses connections. The address stays reserved for as long as the socket is alive.
 fn nobody() -> (TcpSocket, String) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -20,49 +20,49 @@ fn nobody() -> (TcpSocket, String) {
 
 #[tokio::test]
 async fn known_codes_have_names() {
-    let (_socket, nobody) = nobody();
+    let (_socket, closed_address) = nobody();
     let (leader, other) =
         (Tablet::start(impatient()).await.unwrap(), Tablet::start(impatient()).await.unwrap());
     let tablet = call::Tablet::new(leader.address());
-    let missing = tablet.add_replica(5, 0, &nobody).await;
+    let missing = tablet.add_replica(5, 0, &closed_address).await;
     assert!(matches!(missing, Err(Error::NoTable)), "{missing:?}");
     leader.create(5, 0, 1);
-    tablet.add_replica(5, 0, &nobody).await.unwrap();
-    let twice = tablet.add_replica(5, 0, &nobody).await;
+    tablet.add_replica(5, 0, &closed_address).await.unwrap();
+    let twice = tablet.add_replica(5, 0, &closed_address).await;
     assert!(matches!(twice, Err(Error::AlreadyAdded)), "{twice:?}");
-    // The second time, it is gone already.
+    // The second call succeeds although the replica has already been removed.
     for _ in 0..2 {
-        tablet.del_replica(5, 0, &nobody).await.unwrap();
+        tablet.del_replica(5, 0, &closed_address).await.unwrap();
         assert!(leader.replicas(5, 0).is_empty());
     }
     leader.change_leader(&other, 5, 0, 0);
-    let follower = tablet.del_replica(5, 0, &nobody).await;
+    let follower = tablet.del_replica(5, 0, &closed_address).await;
     assert!(matches!(follower, Err(Error::NotLeader)), "{follower:?}");
 }
 
 #[tokio::test]
 async fn a_tablet_may_want_a_password() {
-    let (_socket, nobody) = nobody();
+    let (_socket, closed_address) = nobody();
     let login = Some(("anna".to_owned(), "secret".to_owned()));
     let leader = Tablet::start(Options { login, ..impatient() }).await.unwrap();
     leader.create(5, 0, 1);
     let tablet = call::Tablet::new(leader.address());
-    for stranger in [tablet.clone(), tablet.clone().login("anna", "Secret")] {
-        let refused = stranger.add_replica(5, 0, &nobody).await;
+    for unauthenticated in [tablet.clone(), tablet.clone().login("anna", "Secret")] {
+        let refused = unauthenticated.add_replica(5, 0, &closed_address).await;
         assert!(matches!(refused, Err(Error::Closed)), "{refused:?}");
     }
-    tablet.login("anna", "secret").add_replica(5, 0, &nobody).await.unwrap();
+    tablet.login("anna", "secret").add_replica(5, 0, &closed_address).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_tablet_may_be_silent_or_gone() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (_socket, nobody) = nobody();
+    let (_socket, closed_address) = nobody();
     let address = silent.local_addr().unwrap().to_string();
     let tablet = call::Tablet::new(address).patience(Duration::from_millis(20));
-    let late = soon(tablet.add_replica(5, 0, &nobody)).await;
+    let late = soon(tablet.add_replica(5, 0, &closed_address)).await;
     assert!(matches!(&late, Err(Error::Unreachable(e)) if e.kind() == ErrorKind::TimedOut));
-    let gone = call::Tablet::new(&nobody).add_replica(5, 0, &nobody).await;
+    let gone = call::Tablet::new(&closed_address).add_replica(5, 0, &closed_address).await;
     assert!(
         matches!(&gone, Err(Error::Unreachable(e)) if e.kind() == ErrorKind::ConnectionRefused),
         "{gone:?}"

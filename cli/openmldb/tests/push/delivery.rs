@@ -1,4 +1,4 @@
-//! A log arrives whole, and each entry once.
+//! Tests that a pushed log arrives completely, with each entry stored exactly once.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use stela_stand_in::{Options, Tablet};
 use crate::proxy::{Fault, proxy};
 use crate::support::{Caller, Receiver, push, soon};
 
-/// A tablet that does not let a test wait.
+/// Returns tablet options with a short retry delay and timeout, to keep tests fast.
 pub fn impatient() -> Options {
     let (again, patience) = (Duration::from_millis(5), Duration::from_millis(300));
     Options { again, patience, ..Options::default() }
@@ -48,16 +48,16 @@ async fn nothing_is_lost_or_doubled_by_broken_connections_lost_answers_and_a_ful
     put(&leader, 5, 0, 300);
     receiver.sink.follow(5, 0, vec![]);
     *receiver.sink.fails.lock().unwrap() = 3;
-    // The question has less than 200 bytes, and a call with 32 entries more than 4,000.
+    // The leader's initial probe is shorter than 200 bytes, and a call with 32 entries is longer than 4,000.
     let mut faults = vec![Fault::Breaks(0), Fault::Breaks(50), Fault::LosesAnswers];
     faults.extend([300, 4_500, 9_000, 5_000].map(Fault::Breaks));
     faults.extend([Fault::LosesAnswers, Fault::Breaks(10_000)]);
-    let all = faults.len();
+    let fault_count = faults.len();
     let (address, connections) = proxy(receiver.address.clone(), faults).await;
     call::Tablet::new(leader.address()).add_replica(5, 0, &address).await.unwrap();
     soon(leader.caught_up(5, 0)).await;
     assert_eq!(receiver.sink.log(5, 0), leader.log(5, 0));
-    assert!(*connections.borrow() > all, "some faults did not happen");
+    assert!(*connections.borrow() > fault_count, "some faults did not happen");
     let refusals = receiver.sink.refusals.borrow().clone();
     assert_eq!(refusals, ["the disk is full"; 3]);
 }
@@ -86,7 +86,7 @@ async fn calls_of_one_partition_follow_one_another_and_do_not_hold_up_others() {
     receiver.sink.held.send_replace(Some(PartitionId::new(5, 0)));
     let mut leader = Caller::connect(&receiver).await;
     leader.append(1, &push(5, 0, 1..=32)).await;
-    // The leader has lost its patience.
+    // The leader times out and retries.
     leader.append(2, &push(5, 0, 1..=32)).await;
     leader.append(3, &push(5, 0, 33..=40)).await;
     leader.append(4, &push(5, 1, 1..=10)).await;
@@ -107,8 +107,8 @@ async fn what_is_being_stored_at_the_end_is_acknowledged() {
     let (mut leader, mut silent) =
         (Caller::connect(&receiver).await, Caller::connect(&receiver).await);
     leader.append(1, &push(5, 0, 1..=3)).await;
-    let mut came = receiver.sink.came.subscribe();
-    soon(came.wait_for(|came| !came.is_empty())).await.unwrap();
+    let mut arrivals = receiver.sink.came.subscribe();
+    soon(arrivals.wait_for(|arrivals| !arrivals.is_empty())).await.unwrap();
     receiver.stop.send(()).unwrap();
     assert_eq!(silent.frame().await, None);
     assert!(!receiver.server.is_finished());

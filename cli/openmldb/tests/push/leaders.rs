@@ -1,4 +1,4 @@
-//! Leaders that change, restart, and keep their logs for a receiver.
+//! Tests of leader changes, leader restarts, and log retention for a receiver.
 
 use stela_openmldb::PartitionId;
 use stela_openmldb::push::call::{self, Error};
@@ -48,9 +48,9 @@ async fn a_receiver_goes_on_with_the_next_leader_and_refuses_the_old_one() {
     assert_eq!(receiver.sink.log(5, 0), new.log(5, 0));
     assert_eq!(receiver.sink.log(5, 0).last().unwrap().term, 2);
 
-    let mut cut_off = Caller::connect(&receiver).await;
-    cut_off.append(1, &push(5, 0, 67..=67)).await;
-    assert_eq!(cut_off.appended().await.1.code, code::NOT_APPENDED);
+    let mut stale_leader = Caller::connect(&receiver).await;
+    stale_leader.append(1, &push(5, 0, 67..=67)).await;
+    assert_eq!(stale_leader.appended().await.1.code, code::NOT_APPENDED);
     assert_eq!(receiver.sink.log(5, 0).len(), 66);
 }
 

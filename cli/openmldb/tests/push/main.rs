@@ -1,5 +1,5 @@
-//! Leaders, recorded and played, that push their logs to a receiver.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)] // recorded files are read as they are
+//! Tests in which recorded and simulated OpenMLDB leaders push their logs to a receiver.
+#![allow(clippy::disallowed_methods, clippy::unwrap_used)] // recorded files are read directly with `std::fs`
 
 mod bad_input;
 mod calls;

@@ -1,4 +1,4 @@
-//! What nameservers and leaders say about tables.
+//! Tests of the table metadata that nameservers and leaders report.
 
 use stela_openmldb::PartitionId;
 use stela_openmldb::push::call;
@@ -13,8 +13,8 @@ use crate::delivery::impatient;
 async fn the_nameserver_that_leads_is_found() {
     let (one, other) = (Nameserver::start().await.unwrap(), Nameserver::start().await.unwrap());
     let both = Nameservers::new(vec![one.address().into(), other.address().into()]);
-    let why = both.tables().await.unwrap_err().to_string();
-    assert_eq!(why.matches("is not the leading nameserver").count(), 2, "{why}");
+    let error = both.tables().await.unwrap_err().to_string();
+    assert_eq!(error.matches("is not the leading nameserver").count(), 2, "{error}");
     let table = TableInfo { name: "t".into(), tid: 5, ..TableInfo::default() };
     other.show(vec![table.clone()]);
     assert_eq!(both.tables().await.unwrap(), [table]);

@@ -1,19 +1,20 @@
-//! A network between leaders and a receiver that fails as a test wants.
+//! A TCP proxy that injects faults between leaders and a receiver.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, sink};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-/// What becomes of a connection.
+/// The fault to inject into one connection.
 #[derive(Clone, Copy, Debug)]
 pub enum Fault {
-    /// It breaks after this many bytes of the leader.
+    /// The connection breaks after this many bytes from the leader.
     Breaks(u64),
-    /// The answers do not arrive.
+    /// The receiver's responses are discarded.
     LosesAnswers,
 }
 
-/// Carries connections to `to`, the first ones with these faults. Returns its address, and how many have come.
+/// Starts a proxy to `to` that injects `faults` into the first connections, one each. Returns the proxy's address and a
+/// count of accepted connections.
 pub async fn proxy(to: String, faults: Vec<Fault>) -> (String, watch::Receiver<usize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -33,18 +34,18 @@ async fn carry(mut leader: TcpStream, to: String, fault: Option<Fault>) -> std::
     let mut receiver = TcpStream::connect(to).await?;
     let (mut from_leader, mut to_leader) = leader.split();
     let (mut from_receiver, mut to_receiver) = receiver.split();
-    let most = if let Some(Fault::Breaks(most)) = fault { most } else { u64::MAX };
+    let max_bytes = if let Some(Fault::Breaks(max_bytes)) = fault { max_bytes } else { u64::MAX };
     let requests = async {
-        copy(&mut (&mut from_leader).take(most), &mut to_receiver).await?;
+        copy(&mut (&mut from_leader).take(max_bytes), &mut to_receiver).await?;
         to_receiver.shutdown().await
     };
-    let answers = async {
+    let responses = async {
         match fault {
             Some(Fault::LosesAnswers) => copy(&mut from_receiver, &mut sink()).await,
             _ => copy(&mut from_receiver, &mut to_leader).await,
         }
     };
-    // What the receiver answers before it sees the end still arrives.
-    tokio::try_join!(requests, answers)?;
+    // Responses that the receiver sends before it sees the end of the stream are still delivered.
+    tokio::try_join!(requests, responses)?;
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! `frames/` has what a leader of OpenMLDB sent to a new replica of partition 27/0, and the answers that it accepts.
+//! Replays `frames/`, which holds the requests that an OpenMLDB leader sent to a new replica of partition 27/0, and the
+//! responses that it accepts.
 
 use std::path::Path;
 
@@ -11,7 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::support::{Caller, Receiver, soon};
 
-/// The log index before each call, and the number of its entries.
+/// The previous log index and the entry count of each call.
 const CALLS: [(u64, usize); 4] = [(0, 0), (0, 32), (32, 9), (41, 5)];
 
 fn bytes(call: usize, kind: &str) -> Vec<u8> {
@@ -28,7 +29,7 @@ fn the_requests_are_read() {
         assert!(bytes.is_empty() && frame.attachment.is_empty());
         let called = frame.meta.request.unwrap();
         assert_eq!((&*called.service_name, &*called.method_name), (SERVICE, APPEND_ENTRIES));
-        // Only the first one says who calls.
+        // Only the first request carries credentials.
         assert_eq!(frame.meta.authentication_data.is_some(), call == 0);
         let request = AppendEntries::decode(frame.body).unwrap();
         assert_eq!((request.tid, request.pid, request.term), (27, 0, 3));
@@ -40,11 +41,11 @@ fn the_requests_are_read() {
             if index == 41 {
                 assert_eq!((entry.method, &key[..]), (Some(DELETE), &b"k3"[..]));
             } else {
-                // One put in each millisecond, with seven keys in turn.
+                // There is one put per millisecond, cycling through seven keys.
                 let put = index - 1 - u64::from(index > 41);
                 assert_eq!(entry.time, Some(1_700_000_000_000 + put));
                 assert_eq!(key, &format!("k{}", put % 7));
-                assert!(entry.value.ends_with(key), "the row ends with its only text");
+                assert!(entry.value.ends_with(key), "the row ends with its only string");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! A receiver that keeps entries in memory, and a caller that chooses its bytes.
+//! A receiver that stores entries in memory, and a client that can send arbitrary bytes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -18,28 +18,28 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
-/// Waits for what must happen, but not for ever.
+/// Awaits a future, and panics if it does not complete within 60 s.
 pub async fn soon<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(60), future).await.expect("it does not happen")
+    tokio::time::timeout(Duration::from_secs(60), future).await.expect("timed out after 60 s")
 }
 
-/// The logs of the partitions that are followed.
+/// An in-memory sink that holds the logs of the followed partitions.
 #[derive(Default)]
 pub struct Memory {
     logs: Mutex<BTreeMap<PartitionId, Vec<Entry>>>,
-    /// How often storing still fails.
+    /// The number of upcoming `store` calls that will fail.
     pub fails: Mutex<u32>,
-    /// Storing waits while its partition is here.
+    /// While a partition is set here, `store` blocks for it.
     pub held: watch::Sender<Option<PartitionId>>,
-    /// Partitions whose entries have come, in that order.
+    /// The partition of each `store` call, in order of arrival.
     pub came: watch::Sender<Vec<PartitionId>>,
-    /// Why leaders were refused.
+    /// The errors with which leaders' requests were rejected.
     pub refusals: watch::Sender<Vec<String>>,
 }
 
 impl Memory {
-    pub fn follow(&self, tid: u32, pid: u32, has: Vec<Entry>) {
-        self.logs.lock().unwrap().insert(PartitionId { tid, pid }, has);
+    pub fn follow(&self, tid: u32, pid: u32, initial_entries: Vec<Entry>) {
+        self.logs.lock().unwrap().insert(PartitionId { tid, pid }, initial_entries);
     }
 
     pub fn log(&self, tid: u32, pid: u32) -> Vec<Entry> {
@@ -61,7 +61,7 @@ impl Sink for Memory {
         _: u64,
         entries: Vec<Entry>,
     ) -> Result<(), Self::Error> {
-        self.came.send_modify(|came| came.push(PartitionId { tid, pid }));
+        self.came.send_modify(|arrivals| arrivals.push(PartitionId { tid, pid }));
         let _ =
             self.held.subscribe().wait_for(|held| *held != Some(PartitionId { tid, pid })).await;
         let mut fails = self.fails.lock().unwrap();
@@ -69,7 +69,7 @@ impl Sink for Memory {
         *fails = fails.saturating_sub(1);
         let mut logs = self.logs.lock().unwrap();
         let log = logs.get_mut(&PartitionId { tid, pid }).unwrap();
-        // The first entry is stored even then, as on a disk that becomes full.
+        // A failing call still stores its first entry, like a disk that fills up midway.
         for entry in entries.into_iter().take(if fail { 1 } else { usize::MAX }) {
             assert_eq!(entry.log_index, log.len() as u64 + 1, "not the next entry");
             log.push(entry);
@@ -82,7 +82,7 @@ impl Sink for Memory {
     }
 }
 
-/// A receiver with its memory.
+/// A running receiver and its in-memory sink.
 pub struct Receiver {
     pub address: String,
     pub sink: Arc<Memory>,
@@ -100,7 +100,7 @@ impl Receiver {
     }
 }
 
-/// A connection to a receiver.
+/// A raw brpc connection to a receiver.
 pub struct Caller {
     pub stream: TcpStream,
     arrived: BytesMut,
@@ -112,20 +112,20 @@ impl Caller {
         Self { stream, arrived: BytesMut::new() }
     }
 
-    /// Sends entries without waiting for the answer.
-    pub async fn append(&mut self, number: i64, request: &AppendEntries) {
-        self.send(number, SERVICE, APPEND_ENTRIES, &request.encode_to_vec()).await;
+    /// Sends entries without waiting for the response.
+    pub async fn append(&mut self, correlation_id: i64, request: &AppendEntries) {
+        self.send(correlation_id, SERVICE, APPEND_ENTRIES, &request.encode_to_vec()).await;
     }
 
-    pub async fn send(&mut self, number: i64, service: &str, method: &str, body: &[u8]) {
+    pub async fn send(&mut self, correlation_id: i64, service: &str, method: &str, body: &[u8]) {
         let (service_name, method_name) = (service.to_owned(), method.to_owned());
         let request = Some(Request { service_name, method_name, log_id: 0 });
         let mut sent = BytesMut::new();
-        frame::put(&Meta { request, correlation_id: number, ..Meta::default() }, body, &mut sent);
+        frame::put(&Meta { request, correlation_id, ..Meta::default() }, body, &mut sent);
         self.stream.write_all(&sent).await.unwrap();
     }
 
-    /// The next answer; `None`: the connection is closed.
+    /// Returns the next response, or `None` if the connection is closed.
     pub async fn frame(&mut self) -> Option<Frame> {
         soon(async {
             loop {
@@ -140,26 +140,26 @@ impl Caller {
         .await
     }
 
-    /// The next answer to entries, with the number of their call.
+    /// Returns the correlation ID and the body of the next `AppendEntries` response.
     pub async fn appended(&mut self) -> (i64, Appended) {
         let frame = self.frame().await.expect("the connection is closed");
         assert_eq!(frame.meta.response.unwrap().error_code, 0);
         (frame.meta.correlation_id, Appended::decode(frame.body).unwrap())
     }
 
-    /// brpc's code in the next answer.
+    /// Returns the brpc error code of the next response.
     pub async fn error(&mut self) -> i32 {
         let frame = self.frame().await.expect("the connection is closed");
         frame.meta.response.unwrap().error_code
     }
 }
 
-/// Entries with these log indexes.
+/// Returns empty entries with the given log indexes.
 pub fn entries(indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
     indexes.map(|log_index| Entry { log_index, ..Entry::default() }).collect()
 }
 
-/// A call with such entries.
+/// Returns a request that appends empty entries with the given log indexes.
 pub fn push(tid: u32, pid: u32, indexes: std::ops::RangeInclusive<u64>) -> AppendEntries {
     let pre_log_index = indexes.start() - 1;
     AppendEntries { pre_log_index, entries: entries(indexes), tid, pid, term: 1 }

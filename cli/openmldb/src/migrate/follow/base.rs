@@ -1,4 +1,5 @@
-//! The rows with which following begins: from copies of directories, or from snapshots that the leaders send.
+//! Imports the base data from which following starts: either copies of data directories, or snapshots sent by the
+//! leaders.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,7 +18,6 @@ use super::super::marks::State;
 use super::super::name;
 use super::round::Follow;
 
-/// The snapshots that come at a time.
 const AT_ONCE: usize = 4;
 const FETCH_ATTEMPTS: u32 = 5;
 const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -35,14 +35,14 @@ pub(super) async fn import(follow: &mut Follow<'_>) -> Result<()> {
     if source.dir.is_empty() {
         return Ok(());
     }
-    // A table that these directories lack is noticed when it is followed.
+    // A table that is missing from these directories is detected later, when it is followed.
     let (tables, _) = source.tables()?;
     follow.hold().await?;
     for table in tables {
         if table.unsupported.is_some() || follow.left_out.contains(&table.tid) {
             continue;
         }
-        let (before, tid, partitions) = (name(&table), table.tid, table.partitions);
+        let (table_name, tid, partitions) = (name(&table), table.tid, table.partitions);
         let (args, client, marks) = (follow.args, follow.client, follow.marks);
         let one = One { args, client, marks, table: Arc::new(table), then: State::Follows };
         let imported = async {
@@ -57,10 +57,10 @@ pub(super) async fn import(follow: &mut Follow<'_>) -> Result<()> {
             Err(error)
                 if error.chain().any(|cause| cause.is::<Refusal>() || cause.is::<WriteError>()) =>
             {
-                return Err(error.context(before));
+                return Err(error.context(table_name));
             }
             Err(error) => {
-                follow.give_up(tid, &before, &format!("{error:#}")).await;
+                follow.give_up(tid, &table_name, &format!("{error:#}")).await;
                 continue;
             }
         }
@@ -73,8 +73,8 @@ pub(super) async fn import(follow: &mut Follow<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Gets the snapshots of all tables that are not there yet. Returns whether there are any. What was fetched before an
-/// interruption is kept, since its import may have begun.
+/// Fetches the snapshots of all tables that are not imported yet, and returns whether there are any. Snapshots fetched
+/// before an interruption are kept, because their import may have started.
 async fn fetch(follow: &mut Follow<'_>, dir: &Path) -> Result<bool> {
     let infos = follow.tables().await?;
     let mut found = false;
@@ -105,19 +105,19 @@ async fn fetch_one(
     dir: &Path,
 ) -> Result<()> {
     let pid = partition.pid;
-    let whole = dir.join(format!("{}_{pid}", info.tid));
-    if fs::exists(&whole) {
+    let final_dir = dir.join(format!("{}_{pid}", info.tid));
+    if fs::exists(&final_dir) {
         return Ok(());
     }
-    let part = dir.join(format!("{}_{pid}.part", info.tid));
+    let temp_dir = dir.join(format!("{}_{pid}.part", info.tid));
     stela_terminal::tell(&format!(
-        "{}: fetches the snapshot of partition {pid}",
+        "{}: fetching the snapshot of partition {pid}",
         name(&info.table())
     ));
     let (mut partition, mut attempts) = (partition.clone(), 0);
     loop {
-        if fs::exists(&part) {
-            fs::remove_dir_all(&part)?;
+        if fs::exists(&temp_dir) {
+            fs::remove_dir_all(&temp_dir)?;
         }
         let term = partition.terms.iter().map(|term| term.term).max().unwrap_or(0);
         follow.marks.set_fetched_in(info.tid, pid, term).await?;
@@ -127,7 +127,7 @@ async fn fetch_one(
                     PartitionId::new(info.tid, pid),
                     &leader,
                     follow.listen,
-                    &part,
+                    &temp_dir,
                 );
                 let mut fetch = std::pin::pin!(fetch);
                 loop {
@@ -144,7 +144,7 @@ async fn fetch_one(
         };
         attempts += 1;
         match fetched {
-            Ok(()) => return Ok(fs::Disk::real().rename(&part, &whole)?),
+            Ok(()) => return Ok(fs::Disk::real().rename(&temp_dir, &final_dir)?),
             Err(error) if attempts == FETCH_ATTEMPTS || matches!(error, Error::NotStored(_)) => {
                 return Err(error.into());
             }

@@ -14,7 +14,7 @@ use super::round::Follow;
 use super::target::Target;
 use super::verify::received;
 
-/// While applications write, a count can be ahead of the log for a moment.
+/// How long the stored count may exceed OpenMLDB's. While applications write, the two can differ briefly.
 const SURPLUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the tablets may take to apply a new ttl.
 const TTL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -22,7 +22,7 @@ const TTL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REMEDY: &str = "it was probably truncated: drop the table in Stela, and begin again";
 
 impl Target {
-    /// OpenMLDB's count of rows, if exactly its logs are stored.
+    /// Returns OpenMLDB's row count, if the stored log positions match its logs exactly.
     pub(super) fn source_rows(&self) -> Option<u64> {
         self.parts.iter().map(|part| part.seen.lock().source_rows()).sum()
     }
@@ -33,7 +33,7 @@ impl Target {
 }
 
 impl Follow<'_> {
-    /// Fails if OpenMLDB has removed rows without an entry, and its ttl cannot be the cause.
+    /// Fails if OpenMLDB has removed rows without a log entry, and its TTL cannot be the cause.
     pub(super) fn check_truncation(&mut self, target: &Target, now: Instant) -> Result<()> {
         let ttl = target.first_ttl();
         for part in &target.parts {
@@ -59,8 +59,8 @@ impl Follow<'_> {
     }
 }
 
-/// Whether a partition had no rows in OpenMLDB at some point, and the counts do not show that expiry was the cause. The table
-/// must have its ttl.
+/// Whether a partition was empty in OpenMLDB at some point, and the counts do not show that expiry was the cause. The
+/// table's TTL must already be applied.
 pub(super) async fn may_be_truncated(target: &Target, to: &TableHandle) -> Result<bool> {
     if target.parts.iter().all(|part| part.seen.lock().emptied_at().is_none()) {
         return Ok(false);
@@ -76,7 +76,7 @@ pub(super) async fn may_be_truncated(target: &Target, to: &TableHandle) -> Resul
     Ok(true)
 }
 
-/// Compares the counts at the end of a migration, when the table has its ttl.
+/// Compares the row counts at the end of a migration, after the table's TTL is applied.
 pub(super) async fn compare_with_source(target: &Target, to: &TableHandle) -> Result<()> {
     let (name, mut stored) = (target.name(), received(target).rows);
     let Some(rows) = target.source_rows() else {

@@ -1,4 +1,4 @@
-//! Deletes of OpenMLDB in a table of Stela.
+//! Applies OpenMLDB deletes to a Stela table.
 
 use std::collections::BTreeSet;
 
@@ -14,19 +14,20 @@ use stela_types::schema::{ColumnType, Table};
 use super::super::compare::{Tally, sum};
 use super::super::texts::{self, Other};
 
-/// What OpenMLDB has in a key for null, and for the empty text.
+/// OpenMLDB's markers for null and for the empty string in a key.
 const NULL: &str = "!N@U#L$L%";
 const EMPTY: &str = "!@#$%";
-/// The most ways to take a key apart.
+/// The maximum number of ways in which a key may split into columns.
 const MOST: usize = 1000;
-/// The rows that are read at a time.
+/// The number of rows fetched per request.
 const PAGE: u32 = 1000;
 
-/// The keys in Stela for the key of a delete. OpenMLDB joins columns with `|` without escapes, so one of its keys can be several.
+/// Returns the Stela keys that correspond to the key of a delete. OpenMLDB joins columns with `|` without escaping, so
+/// one of its keys can map to several.
 ///
 /// # Errors
-/// Such a delete cannot be repeated in Stela.
-pub(super) fn keys(schema: &Table, range: &Range, other: Other) -> Result<Vec<Bytes>> {
+/// Fails if the delete cannot be reproduced in Stela.
+pub(super) fn keys(schema: &Table, range: &Range, fallback: Other) -> Result<Vec<Bytes>> {
     if range.newest == Some(0) {
         bail!("it deletes rows with the time 0: delete them in Stela, too");
     }
@@ -39,22 +40,22 @@ pub(super) fn keys(schema: &Table, range: &Range, other: Other) -> Result<Vec<By
         index.columns.iter().filter_map(|name| Some(schema.columns[schema.column(name)?].kind));
     let kinds: Vec<ColumnType> = kinds.collect();
     let mut found = Vec::new();
-    split(&kinds, key, other, &mut Vec::new(), &mut found);
-    if found.is_empty() && texts::read(key, other).is_none() {
-        bail!("its key is {}", texts::refusal(other));
+    split(&kinds, key, fallback, &mut Vec::new(), &mut found);
+    if found.is_empty() && texts::read(key, fallback).is_none() {
+        bail!("its key is {}", texts::refusal(fallback));
     }
     if found.len() > MOST {
-        bail!("its key can be taken apart in too many ways");
+        bail!("its key can be split into columns in too many ways");
     }
     Ok(found.iter().map(|texts| schema.key_of(index, texts).0).collect())
 }
 
-/// Takes a key apart into columns of these types, in every way.
+/// Collects every way to split `key` into columns of the given types.
 fn split(
     kinds: &[ColumnType],
     key: &[u8],
-    other: Other,
-    begin: &mut Vec<Option<String>>,
+    fallback: Other,
+    prefix: &mut Vec<Option<String>>,
     found: &mut Vec<Vec<Option<String>>>,
 ) {
     let Some((kind, rest)) = kinds.split_first() else { return };
@@ -62,21 +63,22 @@ fn split(
         return;
     }
     if rest.is_empty() {
-        if let Some(value) = texts::read(key, other).and_then(|text| value(*kind, &text)) {
-            found.push(begin.iter().cloned().chain([value]).collect());
+        if let Some(value) = texts::read(key, fallback).and_then(|text| value(*kind, &text)) {
+            found.push(prefix.iter().cloned().chain([value]).collect());
         }
         return;
     }
     for (at, _) in key.iter().enumerate().filter(|(_, byte)| **byte == b'|') {
-        let text = texts::read(&key[..at], other);
+        let text = texts::read(&key[..at], fallback);
         let Some(value) = text.and_then(|text| value(*kind, &text)) else { continue };
-        begin.push(value);
-        split(rest, &key[at + 1..], other, begin, found);
-        begin.pop();
+        prefix.push(value);
+        split(rest, &key[at + 1..], fallback, prefix, found);
+        prefix.pop();
     }
 }
 
-/// The text that a column has in a key of Stela; `None`: no value of that type is written so.
+/// Converts one column of an OpenMLDB key to its text in a Stela key. Returns `None` if it is not a valid value of the
+/// type, and `Some(None)` for null.
 fn value(kind: ColumnType, text: &str) -> Option<Option<String>> {
     if text == NULL {
         return Some(None);
@@ -103,7 +105,7 @@ fn value(kind: ColumnType, text: &str) -> Option<Option<String>> {
     Some(Some(text))
 }
 
-/// The keys with rows in a range of times, of those that are in this partition of OpenMLDB.
+/// Returns the keys that have rows in the time range and belong to OpenMLDB partition `pid`.
 pub(super) async fn keys_of_partition(
     client: &Client,
     table: &TableHandle,
@@ -134,7 +136,7 @@ pub(super) async fn keys_of_partition(
     Ok(keys.into_iter().collect())
 }
 
-/// The key that OpenMLDB has for a row under the first index.
+/// Returns the key that OpenMLDB uses for a row in the first index.
 fn old_key(schema: &Table, row: &[Value]) -> Vec<u8> {
     let index = schema.first_index().map(|at| &schema.indexes[at]);
     let columns = index.into_iter().flat_map(|index| &index.columns);
@@ -152,7 +154,7 @@ fn old_key(schema: &Table, row: &[Value]) -> Vec<u8> {
     values.map(text).collect::<Vec<_>>().join("|").into_bytes()
 }
 
-/// The rows that a delete will remove.
+/// Returns the count and checksum of the rows that a delete will remove.
 pub(super) async fn count(
     client: &Client,
     table: &TableHandle,
@@ -180,7 +182,7 @@ pub(super) async fn count(
     Ok(tally)
 }
 
-/// Removes them.
+/// Deletes the rows of `keys` in the time range.
 pub(super) async fn delete(
     client: &Client,
     table: &TableHandle,
@@ -232,7 +234,7 @@ mod tests {
         assert_eq!(found(&[Varchar, Varchar], "a|b|c"), [r"a|b\|c", r"a\|b|c"]);
         assert_eq!(found(&[Date], "8126749"), ["2024-02-29"]);
         assert!(found(&[Date], "2024-2-29").is_empty());
-        // The second byte of some characters is that of `|`.
+        // In GBK, the second byte of some characters equals `|`.
         assert_eq!(found(&[Varchar, BigInt], &b"\x81|\xb1\xb1|7"[..]), ["\u{4e85}\u{5317}|7"]);
     }
 

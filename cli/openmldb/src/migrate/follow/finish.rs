@@ -1,4 +1,4 @@
-//! The end of a move: everything is stored, compared, and set free.
+//! Completes a migration: checks that everything is stored, applies the TTLs and marks the tables complete.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,8 +14,9 @@ use super::target::Target;
 use super::verify::received;
 
 impl Follow<'_> {
-    /// Compares every table with what was received, and with the offsets and counts of OpenMLDB. Returns `false` if entries came meanwhile. Otherwise the tables are
-    /// complete, except those that differ. Programs wait for this, so a table that was compared before is only counted.
+    /// Compares every table with what was received, and with OpenMLDB's offsets and counts. Returns `false` if new
+    /// entries arrived meanwhile. Otherwise, all tables that match are marked complete. Applications are waiting during
+    /// this step, so a table that was verified earlier is only counted.
     pub(super) async fn finish(&mut self) -> Result<bool> {
         let mut compared = Vec::new();
         for (tid, target) in self.store.all() {
@@ -58,7 +59,7 @@ impl Follow<'_> {
         let table = target.source.lock().table.clone();
         let (args, client, marks) = (self.args, self.client, self.marks);
         let one = One { args, client, marks, table, then: State::Complete };
-        // There may be other indexes than at the beginning, and other times to live.
+        // The indexes and TTLs may have changed since following started.
         one.set_ttls(&one.define().await?).await?;
         if let Some(handle) = target.to.get()
             && let Err(error) = counts::compare_with_source(target, handle).await
@@ -91,7 +92,7 @@ impl Follow<'_> {
     }
 }
 
-/// The last entry of each partition.
+/// Returns the last stored log index of each partition.
 fn ends(target: &Target) -> Vec<u64> {
     target.parts.iter().map(|part| part.seen.lock().progress.last).collect()
 }

@@ -1,4 +1,5 @@
-//! One `follow` at a time, and how another command asks it to compare or to finish. All of these are marks.
+//! A lease that allows only one `follow` at a time, and the requests by which another command asks it to compare or
+//! finish. Both are stored in the checkpoint table.
 
 use std::time::Duration;
 
@@ -10,54 +11,54 @@ use tokio::time::{Instant, sleep};
 
 use super::super::marks::Marks;
 
-/// The time between two beats.
 const BEAT: Duration = Duration::from_secs(2);
-/// Whoever is silent for this long has ended.
+/// A holder without a heartbeat for this long is considered dead.
 const SILENT: Duration = Duration::from_secs(7);
-/// The time between two looks for a request or its answer. Programs may not write while `--finish` waits.
+/// The poll interval for requests and replies. It is short because applications cannot write while `--finish` waits.
 const POLL: Duration = Duration::from_millis(25);
-/// The keys of the marks.
+/// The keys in the checkpoint table.
 const FOLLOWER: &str = "follower";
 const REQUEST: &str = "request";
 const COMPARED: &str = "compared";
 
-/// What the last `follow` says about itself.
+/// The stored state of the most recent `follow` process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Follower {
     id: u64,
     beat: u64,
-    /// Where it listens.
+    /// The address at which the process listens.
     pub(super) listen: String,
-    /// Its status, when it has ended.
+    /// The exit status, once the process has exited.
     ended: Option<u8>,
 }
 
-/// What the marks ask of the `follow` that runs.
+/// An instruction for the running `follow`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum Wish {
+    /// Keep following.
     GoOn,
-    /// With a number that the answer repeats.
+    /// Compare all rows. The reply echoes this request number.
     Compare(u64),
     Finish,
-    /// Another one follows.
+    /// Stop, because another process has taken over the lease.
     GiveWay,
 }
 
-/// A wish for one `follow`. A later one does not obey it.
+/// A command addressed to one lease holder. Later holders ignore it.
 #[derive(Serialize, Deserialize)]
 struct Request {
     follower: u64,
     wish: Wish,
 }
 
-/// What a command that has asked prints, and its status.
+/// The output and exit status for the process that made a request.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Answer {
     pub(super) text: String,
     pub(super) status: u8,
 }
 
-/// The right to follow. Others see it as long as this is there.
+/// The exclusive right to follow. It is renewed in the background.
 pub(super) struct Lease {
     marks: Marks,
     follower: Follower,
@@ -65,16 +66,16 @@ pub(super) struct Lease {
     beats: JoinHandle<()>,
 }
 
-/// The last `follow`, if it did not end properly.
+/// Returns the most recent holder, unless it exited cleanly.
 pub(super) async fn other(marks: &Marks) -> Result<Option<Follower>> {
     let last = marks.newest::<Follower>(FOLLOWER).await?;
     Ok(last.map(|(_, last)| last).filter(|last| last.ended.is_none()))
 }
 
-/// Whether it still runs.
+/// Whether the holder is still running. Waits for a heartbeat for up to the lease timeout.
 pub(super) async fn runs(marks: &Marks, follower: &Follower) -> Result<bool> {
-    let begun = Instant::now();
-    while begun.elapsed() < SILENT {
+    let started = Instant::now();
+    while started.elapsed() < SILENT {
         sleep(POLL).await;
         if other(marks).await?.as_ref() != Some(follower) {
             return Ok(true);
@@ -83,16 +84,16 @@ pub(super) async fn runs(marks: &Marks, follower: &Follower) -> Result<bool> {
     Ok(false)
 }
 
-/// Tells it a wish, and waits until that is fulfilled. `None`: it does not run any more.
+/// Sends a command to the holder and waits for its completion. Returns `None` if the holder is no longer running.
 pub(super) async fn ask(marks: &Marks, follower: &Follower, wish: Wish) -> Result<Option<Answer>> {
     marks.replace(REQUEST, &Request { follower: follower.id, wish }).await?;
     let ended = |status| (wish == Wish::Finish).then(|| Answer { status, ..Answer::default() });
-    let (mut last, mut heard) = (follower.clone(), Instant::now());
-    while heard.elapsed() < SILENT {
+    let (mut last, mut last_heartbeat) = (follower.clone(), Instant::now());
+    while last_heartbeat.elapsed() < SILENT {
         sleep(POLL).await;
         let now = match marks.newest::<Follower>(FOLLOWER).await {
             Ok(Some((_, now))) => now,
-            // The marks are dropped when everything is complete.
+            // The checkpoint table is dropped when everything is complete.
             Ok(None) => return Ok(ended(0)),
             Err(_) if marks.are_gone().await => return Ok(ended(0)),
             Err(error) => return Err(error),
@@ -105,44 +106,46 @@ pub(super) async fn ask(marks: &Marks, follower: &Follower, wish: Wish) -> Resul
         }
         if let Wish::Compare(number) = wish {
             let compared = marks.newest::<(u64, Answer)>(COMPARED).await?;
-            if let Some((_, (_, answer))) = compared.filter(|(_, (of, _))| *of == number) {
+            if let Some((_, (_, answer))) =
+                compared.filter(|(_, (replied_to, _))| *replied_to == number)
+            {
                 return Ok(Some(answer));
             }
-            let asked = marks.newest::<Request>(REQUEST).await?;
-            if asked.is_some_and(|(_, asked)| asked.wish != wish) {
-                bail!("another command has asked the follow that runs for something else");
+            let request = marks.newest::<Request>(REQUEST).await?;
+            if request.is_some_and(|(_, request)| request.wish != wish) {
+                bail!("another command has sent a different request to the running follow");
             }
         }
         if now != last {
-            (last, heard) = (now, Instant::now());
+            (last, last_heartbeat) = (now, Instant::now());
         }
     }
     Ok(None)
 }
 
 impl Lease {
-    /// Takes the right. Nobody else may have it.
+    /// Takes the lease. The caller must have checked that no other process holds it.
     pub(super) async fn take(marks: &Marks, listen: String) -> Result<Self> {
         let follower = Follower { id: rand::random(), beat: 0, listen, ended: None };
         marks.replace(FOLLOWER, &follower).await?;
-        let (tell, wish) = watch::channel(Wish::GoOn);
+        let (sender, wish) = watch::channel(Wish::GoOn);
         let (own, now) = (marks.clone(), follower.clone());
         let beats = tokio::spawn(async move {
             tokio::select! {
-                () = pass_on_wishes(&own, now.id, &tell) => {}
+                () = pass_on_wishes(&own, now.id, &sender) => {}
                 () = beat(&own, now.clone()) => {}
             }
-            tell.send_replace(Wish::GiveWay);
+            sender.send_replace(Wish::GiveWay);
         });
         Ok(Self { marks: marks.clone(), follower, wish, beats })
     }
 
-    /// Answers the wish to compare that had this number.
+    /// Publishes the reply to the compare request with this number.
     pub(super) async fn compared(&self, number: u64, answer: Answer) -> Result<()> {
         self.marks.replace(COMPARED, &(number, answer)).await
     }
 
-    /// Gives it back. `status`: how the command ends.
+    /// Releases the lease and records the exit `status`.
     pub(super) async fn end(self, status: u8) -> Result<()> {
         self.beats.abort();
         if *self.wish.borrow() == Wish::GiveWay {
@@ -154,11 +157,11 @@ impl Lease {
     }
 }
 
-/// Shows that a `follow` runs, until another one has taken its place.
+/// Renews the lease until another process takes it over.
 async fn beat(marks: &Marks, mut now: Follower) {
     loop {
         sleep(BEAT).await;
-        // If the cluster does not answer, nobody else can take the right either.
+        // If the cluster is unreachable, no other process can take the lease either.
         let Ok(Some((time, last))) = marks.newest::<Follower>(FOLLOWER).await else { continue };
         if last.id != now.id {
             return;
@@ -168,15 +171,15 @@ async fn beat(marks: &Marks, mut now: Follower) {
     }
 }
 
-/// Passes on what other commands ask of a `follow`. The wish to finish is final.
-async fn pass_on_wishes(marks: &Marks, follower: u64, tell: &watch::Sender<Wish>) {
+/// Forwards the commands that other processes send to this holder. A finish command is final.
+async fn pass_on_wishes(marks: &Marks, follower: u64, sender: &watch::Sender<Wish>) {
     loop {
         sleep(POLL).await;
-        if let Ok(Some((_, asked))) = marks.newest::<Request>(REQUEST).await
-            && asked.follower == follower
-            && ![asked.wish, Wish::Finish].contains(&tell.borrow())
+        if let Ok(Some((_, request))) = marks.newest::<Request>(REQUEST).await
+            && request.follower == follower
+            && ![request.wish, Wish::Finish].contains(&sender.borrow())
         {
-            tell.send_replace(asked.wish);
+            sender.send_replace(request.wish);
         }
     }
 }
@@ -198,7 +201,7 @@ mod released {
         let wishes = [Wish::GoOn, Wish::Compare(5), Wish::Finish, Wish::GiveWay].map(|it| ("", it));
         let variants = variants!(Wish { 3: GoOn Compare Finish GiveWay; });
         compare("Wish", |level| variants.named(level, wishes.to_vec()));
-        // These two types have no equality, so their JSON values are compared.
+        // These two types do not implement `PartialEq`, so their JSON values are compared.
         let request = to_value(Request { follower: 7, wish: Wish::Finish }).unwrap();
         compare("Request", |_| vec![("finish".into(), request.clone())]);
         assert_eq!(from_value::<Request>(request).unwrap().wish, Wish::Finish);

@@ -1,17 +1,18 @@
-//! `stela openmldb follow`: tables from a running OpenMLDB, with every later change.
+//! `stela openmldb follow`: imports tables from a running OpenMLDB and replicates every later change.
 //!
 //! ```text
-//! nameserver --tables, leaders, terms--> round --AddReplica--> leaders --entries--> target --> part --> client, marks
+//! nameserver --tables, leaders, terms--> round --AddReplica--> leaders --entries--> target --> part --> client, checkpoints
 //! ```
 //!
-//! * `round`: looks every few seconds which tables there are and who leads them. `target`: the tables. `part`: stores the
-//!   entries of a partition, `delete` what they delete.
-//! * `seen`: whether a leader has the stored history. `counts`: whether it has the stored rows. `senders`: who may connect.
-//! * `lease`: who follows. `verify`: whether the rows are right. `finish`: the end of a move.
-//!   `release`: OpenMLDB need not send anything more.
+//! * `round` polls every few seconds for the tables and their leaders. `target` holds the state of each table. `part`
+//!   stores the entries of a partition, and `delete` applies their deletes.
+//! * `status` checks that a leader has the stored history, and `counts` that it has the stored rows. `senders` controls
+//!   who may connect.
+//! * `lease` ensures that only one process follows. `verify` compares the rows. `finish` completes a migration.
+//!   `release` deregisters the receiver from OpenMLDB.
 //!
-//! Invariant: whichever way the command ends, it takes the receiver out at the leaders. Only if it is killed, they keep
-//! their logs for it, and it goes on when it is started again.
+//! Invariant: however the command exits, it removes its receiver from the leaders. Only if it is killed do they retain
+//! their logs for it, and it resumes when restarted.
 
 mod base;
 mod counts;
@@ -54,33 +55,34 @@ use super::{Source, Wanted};
 use stela_terminal::of_table::OfCluster;
 use stela_terminal::signals::Signals;
 
-/// The time between two looks at the nameserver and the leaders.
+/// The interval at which the nameserver and the leaders are polled.
 const LOOK: Duration = Duration::from_secs(2);
-/// The shortest time between two of them.
+/// The minimum delay between polls, even if one is requested earlier.
 const PAUSE: Duration = Duration::from_millis(300);
-/// The time between two looks while `--finish` waits for the last entries.
+/// The poll interval while `--finish` waits for the last entries.
 const FINISHING: Duration = Duration::from_millis(25);
-/// The time between two lines about each table.
+/// The interval between the progress lines of each table.
 const SHOW: Duration = Duration::from_secs(5);
 
-/// The arguments.
+/// The arguments of `stela openmldb follow`.
 #[derive(clap::Args, Clone, Debug)]
 #[command(after_help = "\
-Programs go on writing to OpenMLDB while its tables come over, and then every later row and delete. For this the command \
+Applications keep writing to OpenMLDB while its tables are copied, followed by every later row and delete. For this the command \
 is added to each partition as a replica. This is an internal interface of OpenMLDB: try it on a test cluster first.
 
 Most tablets have deleted their first binlogs. So let them send snapshots with --fetch, or copy their data directories \
-and name the copies. Wait until each table is compared and no entries are behind, and let programs read from Stela. Then stop what writes to OpenMLDB, run the command with \
---finish, and let programs write to Stela.
+and name the copies. Wait until each table is compared and no entries are behind, and switch reads to Stela. Then stop all writers to OpenMLDB, run the command with \
+--finish, and switch writes to Stela.
 
-After an interruption the same command goes on, and stores nothing twice.
+After an interruption the same command resumes, and stores nothing twice.
 
 Example: stela openmldb follow --fetch /mnt/space --from 10.0.0.1:6527 --nameservers 10.0.0.5:6527")]
 pub struct Args {
     /// Copies of data directories (--db_root_path) of OpenMLDB's tablets, from all machines and disks
     #[arg(value_name = "DIR")]
     dir: Vec<PathBuf>,
-    /// Without copies: let the leaders send their snapshots, and keep them in this directory until they are imported
+    /// Instead of using copies, fetch snapshots from the leaders and keep them in this directory until they are
+    /// imported
     #[arg(long, value_name = "DIR", conflicts_with = "dir")]
     fetch: Option<PathBuf>,
     #[command(flatten)]
@@ -89,7 +91,8 @@ pub struct Args {
     wanted: Wanted,
     #[command(flatten)]
     at: OfCluster,
-    /// Where the tablets of OpenMLDB reach this command (default: the address that their nameserver sees, and a free port)
+    /// The address at which OpenMLDB's tablets reach this command (default: the address that their nameserver sees, and
+    /// a free port)
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
     /// The address that the tablets of OpenMLDB connect to, if NAT or a container maps it to that of --listen
@@ -101,13 +104,15 @@ pub struct Args {
     /// How long to wait for entries that are older than a leader's snapshot, which it may have deleted
     #[arg(long, value_name = "SECONDS", default_value_t = 120)]
     seek_timeout: u64,
-    /// The replicas of each partition (default: as before, or as many as there are tablets)
+    /// The number of replicas per partition (default: as in OpenMLDB, limited to the number of tablets)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     replicas: Option<u32>,
-    /// End when everything is stored. Nothing may write to OpenMLDB any more. If another follow runs, that one ends, too
+    /// Exit once everything is stored. All writes to OpenMLDB must have stopped. If another follow is running, it exits
+    /// too
     #[arg(long)]
     finish: bool,
-    /// Let the follow that runs compare all rows again, and print the result. Programs may go on writing to OpenMLDB
+    /// Ask the running follow to compare all rows again, and print the result. Applications may keep writing to
+    /// OpenMLDB
     #[arg(long, conflicts_with = "finish")]
     compare: bool,
 }
@@ -119,7 +124,7 @@ pub(super) fn run(args: Args) -> Result<ExitCode> {
 
 async fn follow(args: Args) -> Result<ExitCode> {
     let from = args.origin.nameservers()?;
-    // A source that does not answer now is checked in each round.
+    // If the source does not respond now, it is checked again in each round.
     if !args.compare
         && let Ok(Ok(tables)) = timeout(LOOK, from.tables()).await
     {
@@ -130,8 +135,8 @@ async fn follow(args: Args) -> Result<ExitCode> {
     let other = lease::other(&marks).await?;
     if let Some(other) = &other {
         if args.finish || args.compare {
-            let wish = if args.finish { Wish::Finish } else { Wish::Compare(rand::random()) };
-            if let Some(answer) = lease::ask(&marks, other, wish).await? {
+            let request = if args.finish { Wish::Finish } else { Wish::Compare(rand::random()) };
+            if let Some(answer) = lease::ask(&marks, other, request).await? {
                 stela_terminal::say(&answer.text);
                 return Ok(answer.status.into());
             }
@@ -141,14 +146,16 @@ async fn follow(args: Args) -> Result<ExitCode> {
     }
     if args.compare {
         marks.end().await?;
-        bail!("no stela openmldb follow runs: start one without --compare");
+        bail!("no stela openmldb follow is running: start one without --compare");
     }
     let mut signals = Signals::listen()?;
 
-    let before = other.map(|other| other.listen);
-    let (listener, listen) = listen(&args, &from, before.as_deref()).await?;
-    if let Some(before) = before.filter(|before| *before != listen) {
-        release::release(&from, &before, None).await;
+    let previous_address = other.map(|other| other.listen);
+    let (listener, listen) = listen(&args, &from, previous_address.as_deref()).await?;
+    if let Some(previous_address) =
+        previous_address.filter(|previous_address| *previous_address != listen)
+    {
+        release::release(&from, &previous_address, None).await;
     }
     let lease = Lease::take(&marks, listen.clone()).await?;
     let (stop, stopped) = oneshot::channel::<()>();
@@ -190,10 +197,10 @@ async fn follow(args: Args) -> Result<ExitCode> {
         has_found_tables: false,
         status: 0,
     };
-    let ended = tokio::select! {
-        ended = Box::pin(go_on(&mut follow, &lease, args.finish)) => ended,
+    let outcome = tokio::select! {
+        outcome = Box::pin(go_on(&mut follow, &lease, args.finish)) => outcome,
         caught = signals.next() => {
-            stela_terminal::tell(&format!("{}: the same command goes on", caught.name()));
+            stela_terminal::tell(&format!("{}: run the same command to resume", caught.name()));
             Ok(caught.status())
         }
     };
@@ -204,30 +211,31 @@ async fn follow(args: Args) -> Result<ExitCode> {
             "OpenMLDB may make no snapshots of partition {silent}: use recoversnapshot of its ns_client"
         ));
     }
-    let marked = match *lease.wish.borrow() {
-        Wish::GiveWay => Ok(()), // the other one goes on from the last marks
+    let checkpointed = match *lease.wish.borrow() {
+        Wish::GiveWay => Ok(()), // the new process resumes from the last checkpoints
         Wish::GoOn | Wish::Compare(_) | Wish::Finish => store.end().await,
     };
     let is_released = release::release(&from, &listen, None).await;
-    let ended =
-        ended.map(|status| if status == 0 && !is_released { super::PARTLY } else { status });
-    let given_back = lease.end(*ended.as_ref().unwrap_or(&1)).await;
-    let status = ended?;
-    given_back.and(marked)?;
+    let outcome =
+        outcome.map(|status| if status == 0 && !is_released { super::PARTLY } else { status });
+    let lease_released = lease.end(*outcome.as_ref().unwrap_or(&1)).await;
+    let status = outcome?;
+    lease_released.and(checkpointed)?;
     marks.end().await?;
     Ok(status.into())
 }
 
-/// Opens the port to which OpenMLDB sends, if possible the same as `before`.
+/// Binds the port to which OpenMLDB sends, reusing the `previous` address if possible. Returns the listener and the
+/// address to advertise.
 async fn listen(
     args: &Args,
     from: &Nameservers,
-    before: Option<&str>,
+    previous: Option<&str>,
 ) -> Result<(TcpListener, String)> {
-    if let (None, Some(before)) = (&args.listen, before)
-        && let Ok(listener) = TcpListener::bind(before).await
+    if let (None, Some(previous)) = (&args.listen, previous)
+        && let Ok(listener) = TcpListener::bind(previous).await
     {
-        return Ok((listener, before.to_owned()));
+        return Ok((listener, previous.to_owned()));
     }
     let address = match &args.listen {
         Some(address) => address.clone(),
@@ -253,22 +261,24 @@ async fn listen(
     Ok((listener, advertised))
 }
 
-/// Imports what there is in directories, and follows until everything is stored and that is wanted.
+/// Imports the base data, and then follows the logs until a finish is requested and everything is stored. Returns the
+/// exit status.
 async fn go_on(follow: &mut Follow<'_>, lease: &Lease, finish: bool) -> Result<u8> {
     base::import(follow).await?;
-    let (mut shown, mut wishes, mut answered) = (Instant::now(), lease.wish.clone(), None);
+    let (mut last_progress, mut requests, mut answered) =
+        (Instant::now(), lease.wish.clone(), None);
     loop {
-        // It is read first: what was written before it has to be found.
-        let wish = *wishes.borrow_and_update();
-        if wish == Wish::GiveWay {
+        // Read the request before polling, so that the poll sees everything written before the request.
+        let request = *requests.borrow_and_update();
+        if request == Wish::GiveWay {
             bail!("another stela openmldb follow has begun");
         }
         let all_stored = follow.look().await?;
         if follow.status != 0 && follow.store.all().is_empty() {
-            return Ok(follow.status); // there is nothing that could be followed
+            return Ok(follow.status); // no table is left to follow
         }
-        let finishes = finish || wish == Wish::Finish;
-        match wish {
+        let finishes = finish || request == Wish::Finish;
+        match request {
             _ if finishes && !all_stored => {}
             _ if finishes
                 && !follow.has_found_tables
@@ -280,7 +290,7 @@ async fn go_on(follow: &mut Follow<'_>, lease: &Lease, finish: bool) -> Result<u
                 if follow.finish().await? {
                     return Ok(follow.status);
                 }
-                follow.tell_once("entries still come: stop what writes to OpenMLDB".into());
+                follow.tell_once("entries are still arriving: stop all writers to OpenMLDB".into());
             }
             Wish::Compare(number) if answered.replace(number) != Some(number) => {
                 lease.compared(number, follow.verify_all().await).await?;
@@ -289,9 +299,9 @@ async fn go_on(follow: &mut Follow<'_>, lease: &Lease, finish: bool) -> Result<u
                 follow.verify_new().await
             }
         }
-        if shown.elapsed() > SHOW {
+        if last_progress.elapsed() > SHOW {
             follow.show();
-            shown = Instant::now();
+            last_progress = Instant::now();
         }
         let pause = async {
             sleep(PAUSE).await;
@@ -300,7 +310,7 @@ async fn go_on(follow: &mut Follow<'_>, lease: &Lease, finish: bool) -> Result<u
         tokio::select! {
             () = pause => {}
             () = sleep(FINISHING), if finishes => {}
-            Ok(()) = wishes.changed() => {}
+            Ok(()) = requests.changed() => {}
         }
     }
 }

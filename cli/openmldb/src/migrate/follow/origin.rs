@@ -1,4 +1,4 @@
-//! The arguments that name a running OpenMLDB cluster, and the login there.
+//! The arguments that identify a running OpenMLDB cluster, and its credentials.
 
 use std::path::PathBuf;
 

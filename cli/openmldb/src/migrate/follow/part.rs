@@ -1,12 +1,12 @@
-//! A partition of OpenMLDB: its entries, stored in their order.
+//! Applies the log entries of one OpenMLDB partition in order.
 //!
 //! Invariants:
-//! * What the [`PartProgress`] says is stored, and nothing is acknowledged that it does not say. Its mark may be a batch behind
-//!   while others follow, as long as that batch can be repeated.
-//! * Rows are stored in batches. Each has an id and a mark that says where it ends, so it is the same one when it is
-//!   repeated, and is stored once.
-//! * A delete begins when all rows before it are stored, and a mark follows it before any later row is. So it cannot hit
-//!   a later row when it is repeated.
+//! * Everything that the [`PartProgress`] records is stored, and nothing beyond it is acknowledged. While more entries
+//!   are pending, its checkpoint may lag by one batch, as long as that batch can be retried.
+//! * Rows are stored in batches. Each batch has a request id and a checkpoint of its end, so a retry forms the same
+//!   batch and is stored only once.
+//! * A delete starts only after all earlier rows are stored, and is checkpointed before any later row is stored. A
+//!   retried delete therefore cannot remove a later row.
 
 use crate::changes::{Change, Range};
 use crate::entry::Entry;
@@ -27,13 +27,13 @@ use super::progress::{Deleting, Last, PartProgress};
 use super::seen::Seen;
 use super::source::Source;
 
-/// A partition that is followed.
+/// The state of a followed partition.
 #[derive(Default)]
 pub(super) struct Part {
     pub(super) pid: u32,
-    /// The time of the last mark, and what is stored.
+    /// The timestamp of the last checkpoint, and the current progress.
     marked: tokio::sync::Mutex<(u64, PartProgress)>,
-    /// Shared while entries are stored, and exclusive while the rows are compared.
+    /// Held shared while entries are stored, and exclusively while the rows are compared.
     changing: tokio::sync::RwLock<()>,
     pub(super) seen: Mutex<Seen>,
 }
@@ -43,7 +43,7 @@ impl Part {
         Self { pid, ..Self::default() }
     }
 
-    /// Finds out how far it is. `tid` is the number of the table in OpenMLDB.
+    /// Loads the progress from the last checkpoint. `tid` is the table's id in OpenMLDB.
     pub(super) async fn resume(&self, marks: &Marks, to: &TableHandle, tid: u32) -> Result<()> {
         let found = marks.newest::<PartProgress>(&key(to, self.pid)).await?;
         let (time, mut progress) = match found {
@@ -51,7 +51,12 @@ impl Part {
             None => match marks.mark(to.tid(), self.pid).await? {
                 Some(mark) => {
                     let after = PartProgress::after(&mark);
-                    (0, after.ok_or_else(|| anyhow!("the mark of its import cannot be read"))?)
+                    (
+                        0,
+                        after.ok_or_else(|| {
+                            anyhow!("the checkpoint of its import cannot be read")
+                        })?,
+                    )
                 }
                 None => (0, PartProgress { empty_at: Some(0), ..PartProgress::default() }),
             },
@@ -60,7 +65,7 @@ impl Part {
             bail!("it was dropped in OpenMLDB and created again: drop it in Stela, too");
         }
         progress.tid = tid;
-        // A snapshot whose last entry is unknown is checked by the elections since then.
+        // If a snapshot's last entry is unknown, divergence is detected from the elections since it was fetched.
         let fetched_in = marks.fetched_in(tid, self.pid).await?;
         {
             let mut seen = self.seen.lock();
@@ -70,43 +75,43 @@ impl Part {
         Ok(())
     }
 
-    /// Stores entries that follow the last one. An error means that the leader has to send them again.
+    /// Stores entries that follow the last stored one. On an error, the leader must resend them.
     pub(super) async fn store(
         &self,
         to: Put<'_>,
         source: &Source,
         mut entries: Vec<Entry>,
     ) -> Result<()> {
-        // A request that waited could meet its own repetition.
+        // Fail instead of waiting, because a waiting request could race with its own retry.
         let Ok(_changing) = self.changing.try_read() else { bail!("its rows are being compared") };
-        let mut marked = self.marked.lock().await;
+        let mut checkpoint = self.marked.lock().await;
         self.seen.lock().admit_entries()?;
-        if let Some(batch) = marked.1.batch {
+        if let Some(batch) = checkpoint.1.batch {
             let Some(end) = entries.iter().position(|entry| entry.log_index == batch.last) else {
-                // When it is asked again how far the receiver is, the leader sends as many as it can.
+                // Re-register the receiver, which makes the leader send as many entries as it can in one request.
                 self.seen.lock().again = true;
-                bail!("the entries up to {} have to come together, as before", batch.last);
+                bail!("the entries up to {} must arrive in one request, as before", batch.last);
             };
             if batch.fingerprint.is_some_and(|stored| stored != entries[end].fingerprint()) {
                 self.seen.lock().replaced = Some(batch.last);
                 bail!("entry {} is not the one that was received before", batch.last);
             }
             let later = entries.split_off(end + 1);
-            self.take(to, source, &mut marked, entries).await?;
+            self.take(to, source, &mut checkpoint, entries).await?;
             entries = later;
         }
-        self.take(to, source, &mut marked, entries).await
+        self.take(to, source, &mut checkpoint, entries).await
     }
 
     async fn take(
         &self,
         to: Put<'_>,
         source: &Source,
-        marked: &mut (u64, PartProgress),
+        checkpoint: &mut (u64, PartProgress),
         entries: Vec<Entry>,
     ) -> Result<()> {
-        // What is stored, and what will be when the rows are that wait.
-        let mut done = PartProgress { batch: None, ..marked.1.clone() };
+        // `done` is the progress already stored, and `next` the progress once the pending rows are stored.
+        let mut done = PartProgress { batch: None, ..checkpoint.1.clone() };
         let (mut next, mut rows) = (done.clone(), Vec::new());
         for entry in entries {
             let (index, term) = (entry.log_index, entry.term);
@@ -116,20 +121,20 @@ impl Part {
                 Ok(Change::Put(row)) => {
                     next.put = next.put.max(row.put);
                     match feed::give(&source.table, to.table, &row, to.encoding) {
-                        Ok(given) => rows.push((at, given)),
-                        Err(why) => self.refuse(to, &mut next, index, &why.to_string()),
+                        Ok(converted) => rows.push((at, converted)),
+                        Err(error) => self.refuse(to, &mut next, index, &error.to_string()),
                     }
                 }
                 Ok(Change::Delete(range)) => {
-                    self.put(to, marked, (&done, &mut next), std::mem::take(&mut rows)).await?;
-                    self.delete((to, source), marked, &mut next, index, &range).await?;
+                    self.put(to, checkpoint, (&done, &mut next), std::mem::take(&mut rows)).await?;
+                    self.delete((to, source), checkpoint, &mut next, index, &range).await?;
                 }
                 Err(RowError::Version(version)) => {
-                    self.put(to, marked, (&done, &mut next), rows).await?;
-                    self.mark(to, marked, &next).await?;
+                    self.put(to, checkpoint, (&done, &mut next), rows).await?;
+                    self.mark(to, checkpoint, &next).await?;
                     bail!("entry {index} has version {version} of the columns, which is new");
                 }
-                Err(why) => self.refuse(to, &mut next, index, &why.to_string()),
+                Err(error) => self.refuse(to, &mut next, index, &error.to_string()),
             }
             (next.last, next.term, next.fingerprint) = (index, term, at.fingerprint);
             if rows.is_empty() {
@@ -139,68 +144,68 @@ impl Part {
                 done = next.clone();
             }
         }
-        self.put(to, marked, (&done, &mut next), rows).await?;
+        self.put(to, checkpoint, (&done, &mut next), rows).await?;
         let more_follow = self.seen.lock().end().is_some_and(|end| end > next.last);
         if more_follow {
-            // The mark of the next batch says it, too.
-            self.is_at(marked, next);
+            // The checkpoint of the next batch will cover this progress.
+            self.is_at(checkpoint, next);
             return Ok(());
         }
-        self.mark(to, marked, &next).await
+        self.mark(to, checkpoint, &next).await
     }
 
-    /// Stores no entries while the result exists. The leader keeps them, and sends them again.
+    /// Blocks new entries while the guard is held. The leader retains them and resends them.
     pub(super) async fn hold(&self) -> tokio::sync::RwLockWriteGuard<'_, ()> {
         self.changing.write().await
     }
 
-    /// Marks what is stored, as nothing follows.
+    /// Writes a final checkpoint, because no further batch will follow.
     pub(super) async fn end(&self, to: Put<'_>) -> Result<()> {
-        let mut marked = self.marked.lock().await;
-        let last = marked.1.clone();
+        let mut checkpoint = self.marked.lock().await;
+        let last = checkpoint.1.clone();
         let known = to.marks.newest::<PartProgress>(&key(to.table, self.pid)).await?;
         if known.is_some_and(|(_, known)| known != last) {
-            self.mark(to, &mut marked, &last).await?;
+            self.mark(to, &mut checkpoint, &last).await?;
         }
         Ok(())
     }
 
-    /// Stores rows as one batch. `next` is marked afterwards.
+    /// Stores rows as one batch and adds them to `next`, which the caller checkpoints afterwards.
     async fn put(
         &self,
         to: Put<'_>,
-        marked: &mut (u64, PartProgress),
+        checkpoint: &mut (u64, PartProgress),
         (done, next): (&PartProgress, &mut PartProgress),
         rows: Vec<(Last, Given)>,
     ) -> Result<()> {
         let Some((end, _)) = rows.last() else { return Ok(()) };
-        let end = match marked.1.batch {
-            Some(begun) if begun.last > done.last => begun,
+        let end = match checkpoint.1.batch {
+            Some(pending) if pending.last > done.last => pending,
             _ => {
-                let begun = PartProgress { batch: Some(*end), ..done.clone() };
-                self.mark(to, marked, &begun).await?;
+                let pending = PartProgress { batch: Some(*end), ..done.clone() };
+                self.mark(to, checkpoint, &pending).await?;
                 *end
             }
         };
         let id = format!("openmldb {} {} up to {}", to.table.tid(), self.pid, end.last);
         let (entries, rows): (Vec<_>, Vec<_>) =
             rows.into_iter().map(|(at, given)| ((at.last, given.sum), given.row)).unzip();
-        let refused = put_once(to.client, to.table, rows, &id).await?;
-        next.rows += (entries.len() - refused.len()) as u64;
+        let rejected = put_once(to.client, to.table, rows, &id).await?;
+        next.rows += (entries.len() - rejected.len()) as u64;
         next.sum = entries.iter().fold(next.sum, |all, (_, sum)| all.wrapping_add(*sum));
-        for (at, why) in refused {
+        for (at, reason) in rejected {
             let (entry, sum) = entries[at];
             next.sum = next.sum.wrapping_sub(sum);
-            self.refuse(to, next, entry, &why.to_string());
+            self.refuse(to, next, entry, &reason.to_string());
         }
         Ok(())
     }
 
-    /// Deletes rows. All rows before the entry are stored.
+    /// Applies a delete. All rows before the entry must already be stored.
     async fn delete(
         &self,
         (to, source): (Put<'_>, &Source),
-        marked: &mut (u64, PartProgress),
+        checkpoint: &mut (u64, PartProgress),
         next: &mut PartProgress,
         entry: u64,
         range: &Range,
@@ -220,8 +225,8 @@ impl Part {
                 return Ok(());
             }
         };
-        let begun = next.deleting.take().filter(|deleting| deleting.entry == entry);
-        let deleting = match begun {
+        let pending = next.deleting.take().filter(|deleting| deleting.entry == entry);
+        let deleting = match pending {
             Some(deleting) => deleting,
             None => {
                 let Tally { rows, sum } = delete::count(to.client, to.table, &keys, range).await?;
@@ -232,7 +237,7 @@ impl Part {
             }
         };
         next.deleting = Some(deleting);
-        self.mark(to, marked, next).await?;
+        self.mark(to, checkpoint, next).await?;
         delete::delete(to.client, to.table, &keys, range).await?;
         next.deleting = None;
         next.rows = next.rows.saturating_sub(deleting.rows);
@@ -240,11 +245,11 @@ impl Part {
         Ok(())
     }
 
-    fn refuse(&self, to: Put<'_>, next: &mut PartProgress, entry: u64, why: &str) {
+    fn refuse(&self, to: Put<'_>, next: &mut PartProgress, entry: u64, reason: &str) {
         next.refused += 1;
         let table = to.table.schema().full_name();
         stela_terminal::tell(&format!(
-            "{table}: partition {}: entry {entry} is left out: {why}",
+            "{table}: partition {}: entry {entry} is left out: {reason}",
             self.pid
         ));
     }
@@ -252,24 +257,24 @@ impl Part {
     async fn mark(
         &self,
         to: Put<'_>,
-        marked: &mut (u64, PartProgress),
+        checkpoint: &mut (u64, PartProgress),
         next: &PartProgress,
     ) -> Result<()> {
         // The clock may have been set back.
-        let time = wall_ms().max(marked.0 + 1);
+        let time = wall_ms().max(checkpoint.0 + 1);
         to.marks.set_at(&key(to.table, self.pid), next, time).await?;
-        marked.0 = time;
-        self.is_at(marked, next.clone());
+        checkpoint.0 = time;
+        self.is_at(checkpoint, next.clone());
         Ok(())
     }
 
-    fn is_at(&self, marked: &mut (u64, PartProgress), next: PartProgress) {
-        marked.1 = next.clone();
+    fn is_at(&self, checkpoint: &mut (u64, PartProgress), next: PartProgress) {
+        checkpoint.1 = next.clone();
         self.seen.lock().progress = next;
     }
 }
 
-/// Where rows go.
+/// The target table of a partition, and what is needed to write to it.
 #[derive(Clone, Copy)]
 pub(super) struct Put<'a> {
     pub(super) client: &'a Client,
@@ -278,7 +283,7 @@ pub(super) struct Put<'a> {
     pub(super) encoding: Other,
 }
 
-/// The key of a partition's progress in the table of marks.
+/// Returns the key of a partition's progress in the checkpoint table.
 fn key(to: &TableHandle, pid: u32) -> String {
     format!("follow {} {pid}", to.tid())
 }

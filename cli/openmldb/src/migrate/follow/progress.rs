@@ -4,35 +4,36 @@ use serde::{Deserialize, Serialize};
 
 use super::super::marks::Mark;
 
-/// How far a partition is.
+/// The replication progress of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PartProgress {
-    /// The number of the table in OpenMLDB; 0: nothing was followed yet.
+    /// The table's id in OpenMLDB, or 0 if following has not started.
     pub(super) tid: u32,
-    /// The last entry that is stored.
+    /// The log index of the last stored entry.
     pub(super) last: u64,
-    /// Its term.
+    /// The term of the last stored entry.
     pub(super) term: u64,
-    /// When the newest row was put, by the clock of the client of OpenMLDB.
+    /// The insertion time of the newest row, by the clock of the OpenMLDB client.
     pub(super) put: u64,
-    /// The rows that should be there, and their [sum](super::super::compare::sum).
+    /// The expected number of rows. `sum` is their [checksum](super::super::compare::sum).
     pub(super) rows: u64,
     pub(super) sum: u64,
-    /// The changes that the table did not take.
+    /// The number of changes that the table rejected.
     pub(super) refused: u64,
-    /// The end of the batch behind `last` that has begun, and may be stored.
+    /// The last entry of a batch after `last` that was started and may have been stored.
     pub(super) batch: Option<Last>,
-    /// A delete that has begun.
+    /// A delete that was started and may have been applied.
     pub(super) deleting: Option<Deleting>,
-    /// The fingerprint of the last entry. It is unknown after a snapshot that has dropped that entry.
+    /// The fingerprint of the last entry. It is unknown if a snapshot has dropped that entry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) fingerprint: Option<u64>,
-    /// The last entry after which the partition had no rows, or else the one before the first that could be checked.
+    /// The last log index at which the partition was empty, or else the index before the first one that could be
+    /// checked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) empty_at: Option<u64>,
 }
 
-/// An entry, and the term of the leader that wrote it.
+/// Identifies the last entry of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Last {
     pub(super) last: u64,
@@ -41,7 +42,7 @@ pub(super) struct Last {
     pub(super) fingerprint: Option<u64>,
 }
 
-/// The rows that a delete removes.
+/// A delete in progress, with the count and checksum of the rows that it removes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Deleting {
     pub(super) entry: u64,
@@ -50,7 +51,7 @@ pub(super) struct Deleting {
 }
 
 impl PartProgress {
-    /// Goes on behind the files of a copy that was imported.
+    /// Returns the progress after an import of a replica's files, from which following continues.
     pub(super) fn after(mark: &Mark) -> Option<Self> {
         let mut numbers = mark.copy.split(' ').map(str::parse);
         let (term, last) = (numbers.next()?.ok()?, numbers.next()?.ok()?);
@@ -69,11 +70,11 @@ impl PartProgress {
         })
     }
 
-    /// The last entry that is stored, or may be.
+    /// Returns the highest log index that is or may be stored.
     pub(super) fn reach(&self) -> u64 {
-        let begun =
+        let pending =
             self.batch.map(|batch| batch.last).max(self.deleting.map(|deleting| deleting.entry));
-        self.last.max(begun.unwrap_or(0))
+        self.last.max(pending.unwrap_or(0))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Takes the receiver out at the leaders of OpenMLDB, which keep their logs for as long as they have to send them.
+//! Removes the receiver from OpenMLDB's leaders, which retain their logs for as long as it is registered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -14,14 +14,14 @@ use super::origin::Origin;
 /// The arguments of `stela openmldb release`.
 #[derive(clap::Args, Clone, Debug)]
 #[command(after_help = "\
-As long as a receiver is added, the tablets of OpenMLDB keep their logs for it, and their disks fill. follow takes it out \
-when it ends. This command does it if follow was killed and will not be started again.
+As long as a receiver is added, the tablets of OpenMLDB keep their logs for it, and their disks fill. follow removes it \
+when it exits. Use this command if follow was killed and will not be started again.
 
 Example: stela openmldb release --from 10.0.0.1:6527 --listen 10.0.0.9:40123")]
 pub struct ReleaseArgs {
     #[command(flatten)]
     origin: Origin,
-    /// Where the receiver listened, as follow said
+    /// The address at which the receiver listened, as printed by follow
     #[arg(long, value_name = "HOST:PORT")]
     listen: String,
 }
@@ -29,29 +29,29 @@ pub struct ReleaseArgs {
 pub(crate) fn run(args: &ReleaseArgs) -> Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let from = args.origin.nameservers()?;
-    let left = runtime.block_on(async {
+    let is_released = runtime.block_on(async {
         let tables = from.tables().await;
         let tables = tables.map_err(|why| anyhow!("no nameserver of OpenMLDB answers: {why}"))?;
         resume(&from, &tables, &args.listen).await;
         anyhow::Ok(release(&from, &args.listen, None).await)
     })?;
-    Ok(if left { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_released { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Lets leaders make snapshots again that may have been sending one to the receiver.
+/// Resumes snapshots on leaders that may have paused them to send one to the receiver.
 async fn resume(from: &Nameservers, tables: &[TableInfo], listen: &str) {
     for table in tables {
         for partition in &table.partitions {
-            let (Some(leader), place) =
+            let (Some(leader), id) =
                 (partition.leader(), PartitionId::new(table.tid, partition.pid))
             else {
                 continue;
             };
             let tablet = from.tablet(leader);
-            let logs = tablet.logs(&[place]).await.unwrap_or_default();
+            let logs = tablet.logs(&[id]).await.unwrap_or_default();
             let followers = logs.iter().flatten().flat_map(|log| &log.followers);
             if followers.into_iter().any(|follower| follower.endpoint == listen)
-                && let Err(error) = tablet.resume_snapshots(place).await
+                && let Err(error) = tablet.resume_snapshots(id).await
             {
                 tell_left(listen, &format!("{leader}: {error}"));
             }
@@ -59,7 +59,8 @@ async fn resume(from: &Nameservers, tables: &[TableInfo], listen: &str) {
     }
 }
 
-/// Takes the receiver out of all tables, or of one. Returns whether that is certain, and says if not.
+/// Removes the receiver from all tables, or from table `only`. Returns whether all leaders confirmed it, and warns
+/// about those that did not.
 pub(super) async fn release(from: &Nameservers, listen: &str, only: Option<u32>) -> bool {
     let tables = match from.tables().await {
         Ok(tables) => tables,
@@ -68,14 +69,14 @@ pub(super) async fn release(from: &Nameservers, listen: &str, only: Option<u32>)
             return false;
         }
     };
-    let (mut silent, mut left) = (BTreeMap::<&str, String>::new(), BTreeSet::new());
+    let (mut failed_tablets, mut unreleased) = (BTreeMap::<&str, String>::new(), BTreeSet::new());
     for table in tables.iter().filter(|table| only.is_none_or(|tid| tid == table.tid)) {
         for partition in &table.partitions {
-            // A tablet that the nameserver has replaced may not know that yet, so all replicas are asked.
+            // A replaced leader may not know that yet, so the request goes to all replicas.
             for replica in &partition.replicas {
                 let (endpoint, leads) =
                     (&*replica.endpoint, partition.leader() == Some(&replica.endpoint));
-                let known = silent.get(endpoint).cloned();
+                let known = failed_tablets.get(endpoint).cloned();
                 let failure = match known {
                     Some(why) => Some(why),
                     None => match from
@@ -88,18 +89,18 @@ pub(super) async fn release(from: &Nameservers, listen: &str, only: Option<u32>)
                     },
                 };
                 let Some(why) = failure else { continue };
-                if leads && left.insert(endpoint) {
+                if leads && unreleased.insert(endpoint) {
                     tell_left(listen, &format!("{endpoint}: {why}"));
                 }
-                silent.insert(endpoint, why);
+                failed_tablets.insert(endpoint, why);
             }
         }
     }
-    left.is_empty()
+    unreleased.is_empty()
 }
 
-fn tell_left(listen: &str, why: &str) {
+fn tell_left(listen: &str, reason: &str) {
     stela_terminal::complain(&format!(
-        "OpenMLDB may keep logs for {listen}: {why}; later use stela openmldb release --listen {listen}"
+        "OpenMLDB may keep logs for {listen}: {reason}; later use stela openmldb release --listen {listen}"
     ));
 }

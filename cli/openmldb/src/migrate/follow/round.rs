@@ -1,4 +1,5 @@
-//! What has to be looked at again and again: which tables there are, who leads them, and whether it sends its log here.
+//! One polling round: discovers the tables and their leaders, and checks that each leader sends its log to the
+//! receiver.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::PathBuf;
@@ -27,36 +28,35 @@ use super::senders;
 use super::source::Source;
 use super::target::{Store, Target};
 
-/// The tablets that are asked at a time.
 const AT_ONCE: usize = 16;
 
-/// Everything that following needs.
+/// The state of a running `follow` command.
 pub(super) struct Follow<'a> {
     pub(super) args: &'a import::Args,
     pub(super) client: &'a Client,
     pub(super) marks: &'a Marks,
     pub(super) from: &'a Nameservers,
-    /// Where the leaders reach the receiver.
+    /// The address at which the leaders reach the receiver.
     pub(super) listen: &'a str,
-    /// Where snapshots are kept that leaders send.
+    /// The directory for snapshots fetched from the leaders.
     pub(super) fetch: Option<PathBuf>,
     pub(super) store: &'a Arc<Store>,
     /// How long a leader may take to find an entry that it may have deleted.
     pub(super) seek_timeout: Duration,
-    /// What was said, and is not said again.
+    /// The messages already printed, which are not repeated.
     pub(super) told: HashSet<String>,
-    /// The tables that are not followed, by their numbers in OpenMLDB.
+    /// The OpenMLDB ids of the tables that are not followed.
     pub(super) left_out: BTreeSet<u32>,
-    /// The tables that earlier commands have left incomplete, until they are compared with those of OpenMLDB.
+    /// The tables that earlier runs left incomplete, until they are checked against OpenMLDB's list.
     pub(super) inherited: BTreeSet<String>,
-    /// Whether OpenMLDB has listed any wanted table.
+    /// Whether OpenMLDB has listed any selected table.
     pub(super) has_found_tables: bool,
-    /// The status with which the command ends.
+    /// The exit status of the command.
     pub(super) status: u8,
 }
 
 impl Follow<'_> {
-    /// Looks once. Returns whether the last entry of every leader is stored.
+    /// Runs one round. Returns whether the last entry of every leader is stored.
     pub(super) async fn look(&mut self) -> Result<bool> {
         let infos = match self.tables().await {
             Ok(infos) => infos,
@@ -70,13 +70,13 @@ impl Follow<'_> {
             if self.left_out.contains(&info.tid) {
                 continue;
             }
-            let done = match self.store.target(info.tid) {
+            let result = match self.store.target(info.tid) {
                 Some(target) => target.learn(self.marks, info).await,
                 None => self.begin(info).await,
             };
-            match done {
+            match result {
                 Ok(()) => {}
-                // The cluster does not answer, or not as it should: it may do so later.
+                // An error from the Stela cluster may be temporary, so the next round retries.
                 Err(error) if error.chain().any(|cause| cause.is::<Refusal>()) => {
                     self.tell_once(format!("{}: {error:#}", name(&info.table())));
                 }
@@ -127,7 +127,7 @@ impl Follow<'_> {
         self.status = if self.status == 0 { PARTLY } else { self.status };
     }
 
-    /// The wanted tables of OpenMLDB. Their tablets may connect from now on.
+    /// Returns the selected tables of OpenMLDB, and allows their tablets to connect.
     pub(super) async fn tables(&self) -> Result<Vec<TableInfo>, NoLeaderError> {
         let mut infos = self.from.tables().await?;
         infos.retain(|info| self.wants(info));
@@ -135,13 +135,14 @@ impl Follow<'_> {
         Ok(infos)
     }
 
-    /// Adds the receiver before it can take anything, so that the leaders keep the logs of the tables that will be followed.
+    /// Registers the receiver before it can accept entries, so that the leaders retain the logs of the tables that will
+    /// be followed.
     pub(super) async fn hold(&self) -> Result<()> {
         for info in &self.tables().await.unwrap_or_default() {
             if self.will_follow(info).await? {
                 for partition in &info.partitions {
                     if let Some(leader) = partition.leader() {
-                        // It is tried again when the table is followed.
+                        // A failure is retried when the table is followed.
                         let _ = self
                             .from
                             .tablet(leader)
@@ -154,7 +155,7 @@ impl Follow<'_> {
         Ok(())
     }
 
-    /// Whether nothing that is known so far stands against following a table. [`begin`](Self::begin) reports what does.
+    /// Whether no known obstacle prevents following a table. [`begin`](Self::begin) reports the obstacles.
     pub(super) async fn will_follow(&self, info: &TableInfo) -> Result<bool> {
         let table = info.table();
         let is_wanted = table.unsupported.is_none() && !self.left_out.contains(&info.tid);
@@ -178,9 +179,9 @@ impl Follow<'_> {
         }
     }
 
-    /// Leaves a table as it is. OpenMLDB need not keep its logs.
-    pub(super) async fn give_up(&mut self, tid: u32, name: &str, why: &str) {
-        stela_terminal::complain(&format!("{name}: {why}"));
+    /// Stops following a table after an error, and lets OpenMLDB discard its logs.
+    pub(super) async fn give_up(&mut self, tid: u32, name: &str, reason: &str) {
+        stela_terminal::complain(&format!("{name}: {reason}"));
         self.left_out.insert(tid);
         self.status = 1;
         self.store.targets.write().remove(&tid);
@@ -193,7 +194,7 @@ impl Follow<'_> {
         One { args, client, marks, table, then: State::Follows }
     }
 
-    /// Begins to follow a table, or goes on.
+    /// Starts or resumes following a table.
     async fn begin(&mut self, info: &TableInfo) -> Result<()> {
         let table = info.table();
         if let Some(why) = &table.unsupported {
@@ -202,7 +203,7 @@ impl Follow<'_> {
         let defined = self.one(info).define().await?;
         let to = match self.one(info).state(&defined).await? {
             Some(State::Complete) => {
-                stela_terminal::tell(&format!("{}: it was moved before", defined.full_name()));
+                stela_terminal::tell(&format!("{}: it was already migrated", defined.full_name()));
                 self.left_out.insert(info.tid);
                 return Ok(());
             }
@@ -234,7 +235,7 @@ impl Follow<'_> {
         Ok(())
     }
 
-    /// Asks all leaders how long their logs are, and for those that they do not send yet.
+    /// Polls all leaders for the state of their logs, and registers the receiver where it is missing.
     async fn ask(&self, infos: &[TableInfo]) {
         for (_, target) in self.store.all() {
             for part in &target.parts {
@@ -243,19 +244,22 @@ impl Follow<'_> {
                 seen.report = None;
             }
         }
-        let mut led: BTreeMap<&str, Vec<PartitionId>> = BTreeMap::new();
+        let mut by_leader: BTreeMap<&str, Vec<PartitionId>> = BTreeMap::new();
         for info in infos.iter().filter(|info| !self.left_out.contains(&info.tid)) {
             for partition in &info.partitions {
                 if let Some(leader) = partition.leader() {
-                    led.entry(leader).or_default().push(PartitionId::new(info.tid, partition.pid));
+                    by_leader
+                        .entry(leader)
+                        .or_default()
+                        .push(PartitionId::new(info.tid, partition.pid));
                 }
             }
         }
-        let asked = led.iter().map(|(leader, places)| self.ask_one(leader, places));
-        stream::iter(asked).buffer_unordered(AT_ONCE).for_each(async |()| ()).await;
+        let polls = by_leader.iter().map(|(leader, partitions)| self.ask_one(leader, partitions));
+        stream::iter(polls).buffer_unordered(AT_ONCE).for_each(async |()| ()).await;
     }
 
-    async fn ask_one(&self, leader: &str, places: &[PartitionId]) {
+    async fn ask_one(&self, leader: &str, partitions: &[PartitionId]) {
         let tablet = self.from.tablet(leader);
         let with_part = |PartitionId { tid, pid }: PartitionId| {
             let target = self.store.target(tid)?;
@@ -263,19 +267,19 @@ impl Follow<'_> {
             let reach = target.parts[at].seen.lock().progress.reach();
             Some((target, at, reach))
         };
-        let parts: Vec<_> = places.iter().copied().map(with_part).collect();
-        // The offset is read last: if the tablet restarts in between, it is 0, and counts as unknown below.
-        let Ok(snapshots) = tablet.manifests(places).await else { return };
+        let parts: Vec<_> = partitions.iter().copied().map(with_part).collect();
+        // Read the offset last. If the tablet restarts in between, the offset is 0, which is treated as unknown below.
+        let Ok(snapshots) = tablet.manifests(partitions).await else { return };
         let Ok(statuses) = tablet.statuses().await else { return };
         let statuses: BTreeMap<_, _> = statuses
             .into_iter()
             .map(|status| (PartitionId::new(status.tid, status.pid), status))
             .collect();
-        let logs = tablet.logs(places).await.unwrap_or_default();
+        let logs = tablet.logs(partitions).await.unwrap_or_default();
         for (((&PartitionId { tid, pid }, log), snapshot), part) in
-            places.iter().zip(logs).zip(snapshots).zip(parts)
+            partitions.iter().zip(logs).zip(snapshots).zip(parts)
         {
-            // Another round finds the new leader.
+            // A later round will find the new leader.
             let (Some((target, at, reach)), Ok(log)) = (part, log) else { continue };
             let (part, status) = (&target.parts[at], statuses.get(&PartitionId { tid, pid }));
             let current = status.filter(|status| status.offset == log.offset);
@@ -296,15 +300,15 @@ impl Follow<'_> {
                 snapshot,
             };
             let is_added = report.acknowledged.is_some();
-            let again = {
+            let reregister = {
                 let mut seen = part.seen.lock();
                 seen.note(report, reach, Instant::now());
                 std::mem::take(&mut seen.again)
             };
-            if again && is_added {
+            if reregister && is_added {
                 let _ = tablet.del_replica(tid, pid, self.listen).await;
             }
-            if again || !is_added {
+            if reregister || !is_added {
                 match tablet.add_replica(tid, pid, self.listen).await {
                     Ok(()) | Err(Error::AlreadyAdded | Error::NotLeader | Error::NoTable) => {}
                     Err(error) => part.seen.lock().refusal = Some(error.to_string()),
@@ -313,40 +317,44 @@ impl Follow<'_> {
         }
     }
 
-    /// Creates a table whose logs come, and finds out why others cannot be followed.
+    /// Fails if a table can no longer be followed. Creates it in Stela once all of its logs are arriving.
     async fn check(&mut self, target: &Target) -> Result<()> {
-        let (mut silent, now) = (Vec::new(), Instant::now());
+        let (mut missing_logs, now) = (Vec::new(), Instant::now());
         for part in &target.parts {
             let seen = part.seen.lock();
             if seen.dropped {
-                bail!("the table was dropped in Stela: the same command begins again");
+                bail!("the table was dropped in Stela: run the same command to start over");
             }
             if let Some(why) = seen.divergence(now) {
                 bail!("partition {}: {why}: drop the table in Stela, and begin again", part.pid);
             }
             if seen.is_log_missing(self.seek_timeout, now) {
-                silent.push(format!("{} (from entry {} on)", part.pid, seen.progress.last + 1));
+                missing_logs.push(format!(
+                    "{} (from entry {} on)",
+                    part.pid,
+                    seen.progress.last + 1
+                ));
             }
         }
         self.check_truncation(target, now)?;
-        if !silent.is_empty() {
-            let cure = match target.to.get() {
+        if !missing_logs.is_empty() {
+            let remedy = match target.to.get() {
                 Some(_) => {
                     "wait longer with --seek-timeout, or drop the table in Stela, and begin again with --fetch, or with"
                 }
                 None => "use --fetch, or name",
             };
             bail!(
-                "the leaders do not send the logs of the partitions {}: they probably have only later entries: {cure} copies \
+                "the leaders do not send the logs of the partitions {}: they probably have only later entries: {remedy} copies \
                 of the tablets' data directories",
-                silent.join(", ")
+                missing_logs.join(", ")
             );
         }
-        let comes = |part: &Part| {
+        let is_arriving = |part: &Part| {
             let seen = part.seen.lock();
             seen.came || seen.end() == Some(0)
         };
-        if target.to.get().is_none() && target.parts.iter().all(comes) {
+        if target.to.get().is_none() && target.parts.iter().all(is_arriving) {
             let source = target.source.lock().clone();
             let (args, client, marks) = (self.args, self.client, self.marks);
             let one =
@@ -355,22 +363,22 @@ impl Follow<'_> {
             for part in &target.parts {
                 part.resume(self.marks, &to, source.table.tid).await?;
             }
-            target.to.set(to).map_err(|_| anyhow!("it is created twice"))?;
+            target.to.set(to).map_err(|_| anyhow!("the table was created twice"))?;
             stela_terminal::tell(&format!("{}: followed from its first entry on", target.name()));
         }
         Ok(())
     }
 
-    /// A line for each table.
+    /// Prints the replication lag of each table.
     pub(super) fn show(&self) {
         for (tid, target) in self.store.all() {
             if self.left_out.contains(&tid) {
                 continue;
             }
-            let (mut behind, mut put, mut why) = (0, u64::MAX, None);
+            let (mut behind, mut put, mut waiting_for) = (0, u64::MAX, None);
             for part in &target.parts {
                 let seen = part.seen.lock();
-                why = why.or_else(|| {
+                waiting_for = waiting_for.or_else(|| {
                     Some(format!("partition {}: {}", part.pid, seen.waits_for(Instant::now())?))
                 });
                 let missing = seen.end().unwrap_or(0).saturating_sub(seen.progress.last);
@@ -384,9 +392,10 @@ impl Follow<'_> {
                 0 => "all of its time".into(),
                 put => format!("{} s", wall_ms().saturating_sub(put) / 1000),
             };
-            let why = why.map(|why| format!(": {why}")).unwrap_or_default();
+            let waiting_for =
+                waiting_for.map(|waiting_for| format!(": {waiting_for}")).unwrap_or_default();
             stela_terminal::tell(&format!(
-                "{}: {behind} entries and {seconds} behind{why}",
+                "{}: {behind} entries and {seconds} behind{waiting_for}",
                 target.name()
             ));
         }

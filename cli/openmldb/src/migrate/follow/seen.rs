@@ -1,7 +1,9 @@
-//! Decides from a leader's reports whether a partition is up to date, is waiting, or cannot be followed. Pure.
+//! Decides from a leader's reports whether a partition is up to date, is waiting, or cannot be followed. This module
+//! does no I/O.
 //!
-//! Terms say little, because a restarted leader has a lower one and may have lost the end of its log. Instead, each leader
-//! that adds the receiver sends the last stored entry again, and no later entry is stored until that one has matched.
+//! Terms are unreliable, because a restarted leader has a lower term and may have lost the tail of its log. Instead,
+//! each leader that adds the receiver resends the last stored entry, and no later entry is stored until that one has
+//! matched.
 
 use std::time::{Duration, Instant};
 
@@ -12,66 +14,67 @@ use anyhow::{Result, bail};
 
 use super::progress::PartProgress;
 
-/// A leader reports that it serves a moment before it reports its offset, so a short log counts after this time.
+/// How long a leader's log may be shorter than the stored one. A leader reports that it is serving slightly before it
+/// reports its offset.
 const SHORT_LOG_TIMEOUT: Duration = Duration::from_secs(3);
 /// A leader that reports offset 0 and no state may be loading, so its log counts as empty only after this time.
 const EMPTY_LOG_TIMEOUT: Duration = Duration::from_secs(10);
-/// A leader finds its first entry without seeking.
+/// How long to wait for entry 1, which a leader finds without seeking.
 const FIRST_ENTRY_TIMEOUT: Duration = Duration::from_secs(15);
-/// After this time without entries, the progress line names what the leader is looking for.
+/// After this time without entries, the progress line names the entry that the leader is seeking.
 const SEEK_NOTICE: Duration = Duration::from_secs(3);
 
-/// What a leader has reported about a partition.
+/// A leader's report about one partition.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Report {
-    /// Its last log index.
+    /// The leader's last log index.
     pub(super) offset: u64,
-    /// Whether it is loading the partition. `None`: the tablet does not report its state.
+    /// Whether the leader is loading the partition, or `None` if the tablet does not report its state.
     pub(super) is_loading: Option<bool>,
-    /// The rows of the first index at that offset, including deleted ones that have not been collected.
+    /// The number of rows in the first index at that offset, including deleted rows that are not yet collected.
     pub(super) rows: Option<u64>,
-    /// The last entry that the receiver has acknowledged to this leader. `None`: the receiver is not added.
+    /// The last entry that the receiver has acknowledged to this leader, or `None` if the receiver is not registered.
     pub(super) acknowledged: Option<u64>,
     pub(super) snapshot: Option<Manifest>,
 }
 
-/// What is known about a partition without waiting.
+/// The in-memory status of a followed partition, which can be read without waiting for a write.
 #[derive(Default)]
 pub(super) struct Seen {
     pub(super) progress: PartProgress,
-    /// As the nameserver says.
+    /// The partition's terms, as reported by the nameserver.
     pub(super) terms: Vec<Term>,
     /// The newest term when the snapshot was fetched.
     pub(super) fetched_in: Option<u64>,
-    /// The report of the current round. `None`: the leader has not answered.
+    /// The report of the current round, or `None` if the leader has not responded.
     pub(super) report: Option<Report>,
-    /// The leader's last entry in the round before.
+    /// The leader's last log index in the previous round.
     pub(super) earlier_end: Option<u64>,
-    /// Since when the leader has had entries to send, and has sent none.
+    /// Since when the leader has had entries to send but has sent none.
     pub(super) silent: Option<Instant>,
-    /// Since when the leader's log has ended before the entries that are stored.
+    /// Since when the leader's log has been shorter than the stored log.
     short: Option<Instant>,
     /// Since when the leader has reported offset 0 and no state.
     unclear_since: Option<Instant>,
     may_be_loading: bool,
-    /// The leader has sent the last stored entry again since it added the receiver.
+    /// Whether the leader has resent the last stored entry since it added the receiver.
     is_verified: bool,
-    /// The leader has another entry at this stored log index.
+    /// A stored log index at which the leader has a different entry.
     pub(super) replaced: Option<u64>,
-    /// Entries have come.
+    /// Whether any entries have arrived.
     pub(super) came: bool,
-    /// Entries are being stored.
+    /// Whether entries are being stored right now.
     pub(super) storing: bool,
-    /// The receiver has to be taken out and added again.
+    /// Whether the receiver must be removed from the leader and added again.
     pub(super) again: bool,
-    /// The table in Stela is gone.
+    /// Whether the table was dropped in Stela.
     pub(super) dropped: bool,
-    /// Why the last entries were not taken.
+    /// The reason why the last entries were rejected.
     pub(super) refusal: Option<String>,
 }
 
 impl Seen {
-    /// The report of a leader that serves.
+    /// Returns the leader's report, unless the leader is still loading.
     fn serving(&self) -> Option<&Report> {
         self.report.as_ref().filter(|report| {
             let had_entries =
@@ -80,7 +83,7 @@ impl Seen {
         })
     }
 
-    /// The leader's last entry. `None`: it does not answer, or is loading.
+    /// Returns the leader's last log index, or `None` if it is unreachable or loading.
     pub(super) fn end(&self) -> Option<u64> {
         self.serving().map(|report| report.offset)
     }
@@ -89,10 +92,10 @@ impl Seen {
         !self.is_verified && self.progress.fingerprint.is_some()
     }
 
-    /// Records a report. `reach` is the last entry that may have been stored before the leader was asked.
+    /// Records a report. `reach` is the last entry that may have been stored before the leader was polled.
     pub(super) fn note(&mut self, report: Report, reach: u64, now: Instant) {
         self.is_verified &= report.acknowledged.is_some();
-        // A receiver that a killed command has added is past the entry that has to be verified.
+        // A receiver registered by a killed process is already past the entry that must be verified.
         self.again |= self.needs_verification() && report.acknowledged >= Some(self.progress.last);
         let is_unclear = report.offset == 0 && report.is_loading.is_none();
         self.unclear_since = is_unclear.then(|| self.unclear_since.unwrap_or(now));
@@ -105,13 +108,13 @@ impl Seen {
         self.silent = (has_more && !self.storing).then(|| self.silent.unwrap_or(now));
     }
 
-    /// A leader has added the receiver. Returns the log index after which it is to send.
+    /// Handles a leader adding the receiver. Returns the log index after which the leader must send.
     pub(super) fn attach(&mut self) -> u64 {
         self.is_verified = false;
         self.progress.last.saturating_sub(self.needs_verification().into())
     }
 
-    /// Compares an entry that was sent again with the last stored one.
+    /// Compares a resent entry with the last stored one.
     pub(super) fn verify(&mut self, entry: &Entry) -> Result<()> {
         if self.progress.fingerprint.is_some_and(|stored| stored != entry.fingerprint()) {
             self.replaced = Some(entry.log_index);
@@ -134,7 +137,7 @@ impl Seen {
         Ok(())
     }
 
-    /// A stored entry that the present leader does not have.
+    /// Returns a stored entry that the current leader does not have, if one is known.
     fn replaced_entry(&self) -> Option<u64> {
         let fetched_in = self.fetched_in.filter(|_| self.progress.fingerprint.is_none());
         let elections =
@@ -144,7 +147,7 @@ impl Seen {
             .find(|first| (1..=self.progress.last).contains(first)))
     }
 
-    /// Whether exactly the leader's log is stored.
+    /// Whether the stored log equals the leader's log.
     pub(super) fn is_up_to_date(&self) -> bool {
         let last = self.progress.last;
         let is_acknowledged = |report: &Report| {
@@ -157,12 +160,12 @@ impl Seen {
             && self.replaced_entry().is_none()
     }
 
-    /// The leader's count of rows, if exactly its log is stored.
+    /// Returns the leader's row count, if the stored log equals the leader's log.
     pub(super) fn source_rows(&self) -> Option<u64> {
         self.serving()?.rows.filter(|_| self.is_up_to_date())
     }
 
-    /// Why the stored entries are not the start of the leader's log.
+    /// Describes why the stored entries are not a prefix of the leader's log, if they are not.
     pub(super) fn divergence(&self, now: Instant) -> Option<String> {
         let reach = self.progress.reach();
         if let Some(end) =
@@ -179,8 +182,8 @@ impl Seen {
         ))
     }
 
-    /// The log index at which the leader had no rows, although rows from before it are stored. That is what `TRUNCATE`
-    /// leaves, and what the expiry of all rows does.
+    /// Returns the log index at which the leader had no rows, although earlier rows are stored. This results from
+    /// `TRUNCATE`, or from the expiry of all rows.
     pub(super) fn emptied_at(&self) -> Option<u64> {
         let snapshot = self.report.as_ref()?.snapshot.as_ref().filter(|it| it.count == Some(0))?;
         let PartProgress { last, rows, empty_at, .. } = self.progress;
@@ -188,8 +191,8 @@ impl Seen {
             .then_some(snapshot.offset)
     }
 
-    /// Whether the leader has probably deleted the next entry. It never deletes those after its snapshot, so they are waited
-    /// for without a timeout.
+    /// Whether the leader has probably deleted the next entry. It never deletes entries after its snapshot, so those
+    /// are awaited without a timeout.
     pub(super) fn is_log_missing(&self, seek_timeout: Duration, now: Instant) -> bool {
         let needed = self.progress.last + u64::from(!self.needs_verification());
         let snapshot = self.serving().and_then(|report| report.snapshot.as_ref());
@@ -200,7 +203,7 @@ impl Seen {
             && self.silent.is_some_and(|since| now - since > timeout)
     }
 
-    /// What the partition is waiting for, if anything unusual.
+    /// Describes what the partition is waiting for, if anything unusual.
     pub(super) fn waits_for(&self, now: Instant) -> Option<String> {
         match (&self.report, self.end(), self.silent) {
             (None, ..) => Some("its leader does not answer".into()),

@@ -1,5 +1,5 @@
-//! The addresses that may send entries and snapshots. OpenMLDB's replication has no authentication, so its nameserver's list
-//! of tablets takes that place.
+//! The addresses that may send entries and snapshots. OpenMLDB's replication has no authentication, so the nameserver's
+//! list of tablets serves as an allowlist.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -8,7 +8,7 @@ use crate::push::tables::TableInfo;
 use anyhow::{Result, ensure};
 use parking_lot::Mutex;
 
-/// The most rejected addresses that are reported.
+/// The maximum number of rejected addresses that are reported.
 const MAX_REPORTED: usize = 20;
 
 pub(super) struct Senders {
@@ -46,7 +46,7 @@ impl Senders {
             let found = tokio::net::lookup_host(endpoint).await.into_iter().flatten();
             tablets.extend(found.map(|address| address.ip().to_canonical()));
         }
-        // A tablet on any loopback address connects from the usual one.
+        // A tablet on any loopback address connects from the default loopback address.
         if tablets.iter().any(IpAddr::is_loopback) {
             tablets.extend([IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()]);
         }

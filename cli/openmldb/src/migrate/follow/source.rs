@@ -6,11 +6,11 @@ use crate::changes::Changes;
 use crate::push::tables::TableInfo;
 use crate::survey::Table;
 
-/// A table as OpenMLDB has it now.
+/// The current OpenMLDB definition of a table, and the decoder for its entries.
 pub(super) struct Source {
     pub(super) table: Arc<Table>,
     pub(super) changes: Changes,
-    /// The partition of a row does not follow from its key.
+    /// Whether the table has a separate partition key, so that a row's partition cannot be derived from its key.
     pub(super) own_partitions: bool,
 }
 

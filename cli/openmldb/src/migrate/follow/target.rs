@@ -1,4 +1,4 @@
-//! The tables that are followed, and where their entries go.
+//! The followed tables, and the sink that stores their entries.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -25,14 +25,14 @@ use super::seen::Seen;
 use super::senders::Senders;
 use super::source::Source;
 
-/// A table that is followed.
+/// The state of a followed table.
 pub(super) struct Target {
     pub(super) defined: schema::Table,
     pub(super) source: Mutex<Arc<Source>>,
-    /// The table in Stela. It is created when every leader has shown that it still has the whole log.
+    /// The table in Stela. It is created once every leader has shown that it still has the entire log.
     pub(super) to: OnceLock<Arc<TableHandle>>,
     pub(super) parts: Vec<Part>,
-    /// This command has compared all of its rows.
+    /// Whether this process has compared all rows of the table.
     pub(super) is_verified: AtomicBool,
     /// Since when OpenMLDB has counted fewer rows than are stored.
     pub(super) surplus_since: Mutex<Option<Instant>>,
@@ -43,7 +43,7 @@ impl Target {
         self.defined.full_name()
     }
 
-    /// Takes over what a nameserver says. Columns and indexes that are new are added.
+    /// Applies the nameserver's current definition of the table, including added columns and added or dropped indexes.
     pub(super) async fn learn(&self, marks: &Marks, info: &TableInfo) -> Result<()> {
         for partition in &info.partitions {
             if let Some(part) = self.parts.iter().find(|part| part.pid == partition.pid) {
@@ -74,15 +74,15 @@ impl Target {
         Ok(())
     }
 
-    /// Drops the indexes that OpenMLDB has dropped. They would never get a time to live.
+    /// Drops the indexes that OpenMLDB has dropped, because they would never get a TTL.
     async fn drop_indexes(
         &self,
         to: &TableHandle,
-        there: &Table,
+        source: &Table,
         imported: &[String],
     ) -> Result<()> {
         to.refresh().await?;
-        for name in outdated(to.schema(), there, imported) {
+        for name in outdated(to.schema(), source, imported) {
             match to.drop_index(name).await {
                 Err(refusal) if refusal.code == Code::IndexIsNeeded => {
                     bail!(
@@ -99,7 +99,7 @@ impl Target {
         Ok(())
     }
 
-    /// Adds the columns and indexes that are new. Some may have been added shortly before an interruption.
+    /// Adds the missing columns and indexes. Some may already have been added before an interruption.
     async fn complete(&self, to: &TableHandle, wanted: &schema::Table) -> Result<()> {
         to.refresh().await?;
         for column in &wanted.columns {
@@ -128,7 +128,7 @@ impl Target {
     }
 }
 
-/// What the cluster says.
+/// Returns the Stela error code in an error chain, if there is one.
 fn code(error: &anyhow::Error) -> Option<Code> {
     error.chain().find_map(|cause| match cause.downcast_ref() {
         Some(WriteError::Refused(refusal)) => Some(refusal.code),
@@ -137,38 +137,38 @@ fn code(error: &anyhow::Error) -> Option<Code> {
     })
 }
 
-/// Whether columns or indexes were added in OpenMLDB while nobody followed.
-fn lacks(here: &schema::Table, there: &Table) -> bool {
-    let has = |name: &String| here.live_indexes().any(|(_, index)| index.name == *name);
-    here.columns.len() < there.columns.len()
-        || there.indexes.iter().any(|index| !index.dropped && !has(&index.name))
+/// Whether columns or indexes were added in OpenMLDB while no `follow` was running.
+fn lacks(target: &schema::Table, source: &Table) -> bool {
+    let has = |name: &String| target.live_indexes().any(|(_, index)| index.name == *name);
+    target.columns.len() < source.columns.len()
+        || source.indexes.iter().any(|index| !index.dropped && !has(&index.name))
 }
 
-/// The names of indexes that were dropped in OpenMLDB, or have other columns there now. Its nameserver does not list
-/// dropped ones, so `imported` tells them from those that were added in Stela, which stay.
+/// Returns the names of the indexes that OpenMLDB has dropped or redefined. Its nameserver does not list dropped
+/// indexes, so `imported` distinguishes them from indexes added in Stela, which are kept.
 fn outdated<'a>(
-    here: &'a schema::Table,
-    there: &'a Table,
+    target: &'a schema::Table,
+    source: &'a Table,
     imported: &'a [String],
 ) -> impl Iterator<Item = &'a str> {
     let is_outdated = |index: &&schema::Index| {
-        let named = || there.indexes.iter().filter(|other| other.name == index.name);
+        let named = || source.indexes.iter().filter(|other| other.name == index.name);
         let is_same = |other: &Index| other.columns == index.columns && other.time == index.ts;
         (named().next().is_some() || imported.contains(&index.name))
             && !named().any(|other| !other.dropped && is_same(other))
     };
-    here.live_indexes().map(|(_, index)| index).filter(is_outdated).map(|index| &*index.name)
+    target.live_indexes().map(|(_, index)| index).filter(is_outdated).map(|index| &*index.name)
 }
 
-/// All tables that are followed, by their numbers in OpenMLDB.
+/// Stores the received entries of all followed tables, which are keyed by their OpenMLDB ids.
 pub(super) struct Store {
     pub(super) client: Client,
     pub(super) marks: Marks,
     pub(super) encoding: Other,
-    /// Snapshots that leaders send.
+    /// The snapshot transfers in progress.
     pub(super) fetch: Arc<Fetch>,
     pub(super) targets: RwLock<BTreeMap<u32, Arc<Target>>>,
-    /// Something has to be asked before entries can be stored.
+    /// Wakes the polling loop when entries cannot be stored until it has run.
     pub(super) wake: Notify,
     pub(super) senders: Senders,
 }
@@ -184,7 +184,7 @@ impl Store {
         Some(change(&mut part.seen.lock()))
     }
 
-    /// Marks how far everything is.
+    /// Writes a final checkpoint for every partition.
     pub(super) async fn end(&self) -> Result<()> {
         for (_, target) in self.all() {
             let Some(table) = target.to.get() else { continue };

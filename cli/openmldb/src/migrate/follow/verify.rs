@@ -1,4 +1,4 @@
-//! Compares the rows in Stela with the entries that were received, while programs write to OpenMLDB.
+//! Compares the rows in Stela with the received entries, while applications keep writing to OpenMLDB.
 
 use std::sync::atomic::Ordering;
 
@@ -12,7 +12,7 @@ use super::round::Follow;
 use super::target::Target;
 
 impl Follow<'_> {
-    /// Compares each table that has caught up for the first time. Then `--finish` only has to count.
+    /// Compares each table that has caught up for the first time, so that `--finish` only has to count.
     pub(super) async fn verify_new(&mut self) {
         let keeps_up = |part: &Part| {
             let seen = part.seen.lock();
@@ -32,11 +32,11 @@ impl Follow<'_> {
         }
     }
 
-    /// Compares all tables, as far as their entries are stored.
+    /// Compares all tables up to their stored entries.
     pub(super) async fn verify_all(&mut self) -> Answer {
         let mut answer = Answer { text: String::new(), status: self.status };
         if answer.status != 0 {
-            answer.text += "something was left out: see what the follow that runs has printed\n";
+            answer.text += "something was left out: see the output of the running follow\n";
         }
         for (tid, target) in self.store.all() {
             answer.text += &self.verify(tid, &target).await.unwrap_or_else(|error| {
@@ -47,7 +47,7 @@ impl Follow<'_> {
         answer
     }
 
-    /// Returns a line with the result. A table that differs is not followed any more.
+    /// Compares one table and returns a result line. A table that differs is no longer followed.
     async fn verify(&mut self, tid: u32, target: &Target) -> Result<String> {
         let _held = join_all(target.parts.iter().map(Part::hold)).await;
         let is_settled = |part: &Part| {
@@ -69,7 +69,7 @@ impl Follow<'_> {
         Ok(format!("{}: {} rows so far: counted and compared\n", target.name(), stored.rows))
     }
 
-    /// Whether these are the rows that were received. If not, the table is given up.
+    /// Whether the stored rows match the received ones. If not, the table is abandoned.
     pub(super) async fn is_as_received(
         &mut self,
         tid: u32,
@@ -78,17 +78,17 @@ impl Follow<'_> {
     ) -> bool {
         let expected = received(target);
         if stored != expected {
-            let why = format!(
+            let reason = format!(
                 "{} rows should be stored, and {} are, or they differ: drop the table in Stela, and begin again",
                 expected.rows, stored.rows
             );
-            self.give_up(tid, &target.name(), &why).await;
+            self.give_up(tid, &target.name(), &reason).await;
         }
         stored == expected
     }
 }
 
-/// The rows that should be stored.
+/// Returns the count and checksum of the rows that should be stored.
 pub(super) fn received(target: &Target) -> Tally {
     target.parts.iter().fold(Tally::default(), |all, part| {
         let progress = &part.seen.lock().progress;
