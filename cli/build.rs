@@ -1,6 +1,6 @@
-//! Tells the program from which commit it is built.
+//! Embeds the hash of the current commit in the binary.
 //!
-//! Only builds with optimization know it. A developer's build would otherwise compile this crate again after each commit.
+//! Only release builds get the hash. Otherwise every commit would recompile this crate in development builds.
 
 #![allow(clippy::disallowed_methods)] // a build script reads no data of servers
 
@@ -18,12 +18,12 @@ fn main() {
     }
 }
 
-/// The commit that is checked out, and the paths that change when another one is. `None`: there is no git, or the
-/// repository around this directory is not that of Stela.
+/// Returns the checked-out commit and the paths that change when `HEAD` moves. Returns `None` if git is unavailable or
+/// the enclosing repository is not Stela's.
 fn head() -> Option<(String, Vec<PathBuf>)> {
     let git = |args: &[&str]| {
         let mut git = Command::new("git");
-        // Set in the hooks of git, relative to another directory.
+        // Git hooks set these variables relative to another directory.
         let git = git.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").args(args);
         let output = git.output().ok().filter(|output| output.status.success())?;
         Some(String::from_utf8(output.stdout).ok()?.trim_end().to_owned())
@@ -34,7 +34,7 @@ fn head() -> Option<(String, Vec<PathBuf>)> {
     }
     let commit = git(&["rev-parse", "--short=12", "HEAD"])?;
     let path = |name| git(&["rev-parse", "--git-path", name]).map(PathBuf::from);
-    // Git writes a line there whenever HEAD moves, but not for a bare repository.
+    // Git appends to the reflog whenever HEAD moves, except in a bare repository.
     let log = path("logs/HEAD").filter(|log| log.exists());
     let changes = log.map_or_else(|| vec![path("HEAD"), path("refs/heads")], |log| vec![Some(log)]);
     Some((commit, changes.into_iter().flatten().collect()))

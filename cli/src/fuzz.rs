@@ -1,4 +1,4 @@
-//! Checks for fuzzing: what people type, save and import.
+//! Fuzz checks for user input: command lines, flag files and imported files.
 
 pub use crate::flags::fuzz::flags;
 pub use crate::ns::fuzz::Commands;
@@ -7,10 +7,10 @@ use crate::{print, sql};
 #[cfg(feature = "fuzz")]
 pub use stela_files::import::fuzz::{Importer, csv, time};
 
-/// Splits a line into words and reads each of them as the arguments are read.
+/// Splits a line into words and runs the argument parsers on each of them.
 ///
 /// # Panics
-/// A text is another one after it was printed and typed in quotes.
+/// Panics if a string changes when it is printed and then parsed as a quoted argument.
 pub fn line(text: &str) {
     let words = Words::new(text);
     let args = words.args();

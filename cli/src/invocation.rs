@@ -1,4 +1,4 @@
-//! Starts what the command line names: a command with its own arguments, or a role with flags.
+//! Dispatches the command line to a subcommand with its own arguments, or to a role with gflags-style flags.
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -18,19 +18,19 @@ use crate::{
 
 /// A command of `stela`.
 pub(crate) struct Command {
-    /// The word that starts it.
+    /// The name of the subcommand.
     pub(crate) name: &'static str,
-    /// What it does, for `stela --help` and for the help of the command.
+    /// The description for `stela --help` and for the command's own help.
     pub(crate) about: &'static str,
-    /// How it takes arguments.
+    /// How the command parses its arguments.
     pub(crate) start: Start,
 }
 
-/// How a command takes arguments.
+/// How a command parses its arguments.
 pub(crate) enum Start {
-    /// Flags, as all roles do.
+    /// A role, which takes gflags-style flags.
     Role(Role),
-    /// Arguments of its own: how clap knows them, and what runs with them.
+    /// A subcommand that clap parses: the function that defines its arguments, and the one that runs it.
     Own(fn(clap::Command) -> clap::Command, Run),
 }
 
@@ -49,7 +49,7 @@ const fn own(
     Command { name, about, start: Start::Own(args, run) }
 }
 
-/// The arguments of a command that consists of subcommands.
+/// Defines the arguments of a command that consists of subcommands.
 fn group<C: Subcommand>(line: clap::Command) -> clap::Command {
     C::augment_subcommands(line).subcommand_required(true)
 }
@@ -62,21 +62,21 @@ fn read<A: FromArgMatches>(matches: &mut ArgMatches) -> Result<A, clap::Error> {
 pub(crate) const COMMANDS: &[Command] = &[
     own(
         "demo",
-        "a whole cluster on this machine: it takes writes, loses a leader, loses nothing, heals",
+        "run a local cluster, kill a leader under load, and verify that no write is lost",
         demo::Args::augment_args,
         |m| Ok(demo::run(read(m)?)),
     ),
     own(
         "bench",
-        "load on a cluster: throughput, latency, and use of processors",
+        "benchmark a cluster: throughput, latency and CPU usage",
         bench::Args::augment_args,
         |m| Ok(bench::run(&read(m)?)),
     ),
-    own("import", "files, or standard input, into a table", import::Args::augment_args, |m| {
+    own("import", "import files or standard input into a table", import::Args::augment_args, |m| {
         let delimiter_given = m.value_source("delimiter") == Some(ValueSource::CommandLine);
         Ok(import::run(&read(m)?, delimiter_given))
     }),
-    own("export", "all rows of a table into a file", export::Args::augment_args, |m| {
+    own("export", "export all rows of a table to a file", export::Args::augment_args, |m| {
         Ok(export::run(&read(m)?))
     }),
     own(
@@ -98,13 +98,13 @@ pub(crate) const COMMANDS: &[Command] = &[
     ),
     own(
         "doctor",
-        "what is wrong with the cluster, what it means, and what cures it",
+        "diagnose problems of the cluster and suggest remedies",
         admin::doctor::Args::augment_args,
         |m| Ok(admin::doctor::run(read(m)?)),
     ),
     own(
         "access",
-        "whether users have to log in, and connections have to be encrypted",
+        "show or set whether authentication and TLS are required",
         group::<admin::access::Command>,
         |m| Ok(admin::access::run(read(m)?)),
     ),
@@ -116,7 +116,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     ),
     own(
         "cert",
-        "certificates for a cluster without an authority of its own",
+        "create a certificate authority, and issue or revoke certificates",
         group::<admin::cert::Command>,
         |m| Ok(admin::cert::run(read(m)?)),
     ),
@@ -140,25 +140,25 @@ pub(crate) const COMMANDS: &[Command] = &[
     ),
     own(
         "restore",
-        "tables from a backup, beside the living ones or in another cluster",
+        "restore tables from a backup, into this cluster or another one",
         admin::backup::Args::augment_args,
         |m| Ok(admin::backup::restore(read(m)?)),
     ),
     own(
         "lost",
-        "log tails that replicas set aside: list, show, insert again",
+        "log tails that replicas saved to lost+found: list, show, insert, remove",
         group::<admin::lost::Command>,
         |m| Ok(admin::lost::run(read(m)?)),
     ),
     own(
         "inspect",
-        "a tablet's directory: what it holds, and whether all of it can be read",
+        "list the contents of a tablet's directory and verify their checksums",
         admin::inspect::Args::augment_args,
         |m| Ok(admin::inspect::run(&read(m)?)),
     ),
 ];
 
-/// Runs the command in `args`, whose first one is the program's name. Returns the exit status.
+/// Runs the command in `args`, whose first item is the name of the binary. Returns the exit status.
 pub fn main_with(args: impl Iterator<Item = OsString>) -> ExitCode {
     let mut args: Vec<OsString> = args.skip(1).collect();
     credentials::hide();
@@ -176,14 +176,14 @@ pub fn main_with(args: impl Iterator<Item = OsString>) -> ExitCode {
         return fail(&format!("{error:#}"), USAGE);
     }
     let Some(first) = args.first() else { return ExitCode::from(USAGE) };
-    // The names of files may be any bytes.
+    // Clap subcommands get the raw arguments, because file names need not be UTF-8.
     if let Some(status) = first.to_str().and_then(|name| run_own(name, &args)) {
         return status;
     }
     let text = |arg: OsString| arg.into_string().map_err(|arg| arg.to_string_lossy().into_owned());
     let args: Vec<String> = match args.into_iter().map(text).collect() {
         Ok(args) => args,
-        // Another character in its place would change a key or a value.
+        // A lossy conversion would silently change a key or a value.
         Err(arg) => return fail(&format!("the argument '{arg}' is not UTF-8"), USAGE),
     };
     let first = &args[0];
@@ -208,7 +208,7 @@ fn with_flags(parsed: Parsed) -> ExitCode {
     let word = parsed.flags.text("role");
     let roles = || Role::ALL.map(Role::word).join(", ");
     match Role::parse(word) {
-        // Scripts know 1 as the clients' only status for wrong flags.
+        // Scripts expect the clients to exit with status 1 on invalid flags.
         Some(role) => with_role(role, parsed, if role.is_client() { 1 } else { USAGE }),
         None if parsed.flags.truth("version") => version(),
         None if parsed.flags.truth("help") && word.is_empty() => help(None),
@@ -273,7 +273,7 @@ fn version() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// What tells builds of one version apart.
+/// Returns the details that distinguish builds of the same version.
 fn details(commit: &str) -> String {
     let commit = if commit.is_empty() { String::new() } else { format!("commit {commit}, ") };
     format!("{commit}format level {}", Level::KNOWN)
@@ -294,7 +294,7 @@ fn help(about: Option<&str>) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// The command as clap knows it.
+/// Builds the clap parser of a command.
 fn line(command: &Command, args: fn(clap::Command) -> clap::Command) -> clap::Command {
     let name = format!("stela {}", command.name);
     let (first, rest) = command.about.split_at(1);
@@ -308,7 +308,7 @@ fn line(command: &Command, args: fn(clap::Command) -> clap::Command) -> clap::Co
     line.after_help(own + credentials::HELP)
 }
 
-/// Runs a command with arguments of its own. `args` begin with its name. `None`: there is no such command.
+/// Runs a clap subcommand. `args` starts with its name. Returns `None` if there is no such subcommand.
 fn run_own(name: &str, args: &[OsString]) -> Option<ExitCode> {
     let command = COMMANDS.iter().find(|c| c.name == name)?;
     let Start::Own(own, run) = command.start else { return None };
@@ -323,7 +323,7 @@ fn run_own(name: &str, args: &[OsString]) -> Option<ExitCode> {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            // The first paragraph has the cause, on several lines.
+            // The first paragraph of clap's message is the cause, which may span several lines.
             let text = error.render().to_string();
             let cause: Vec<&str> =
                 text.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
@@ -342,7 +342,7 @@ mod tests {
 
     use super::*;
 
-    /// Finds sentences that the source breaks into lines: the terminal does that, at its own width.
+    /// Finds sentences with hard line breaks. Help should be wrapped to the terminal's width instead.
     fn broken_sentences(command: &clap::Command, to: &mut Vec<String>) {
         let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
         let lines: Vec<&str> = help.lines().collect();
@@ -372,7 +372,7 @@ mod tests {
         assert_eq!(broken, [""; 0]);
     }
 
-    /// What a script may say of a command, a fact on a line.
+    /// Lists the interface of a command that scripts may rely on, one fact per line.
     fn facts(path: &str, command: &clap::Command, to: &mut Vec<String>) {
         to.push(format!("{path}\n"));
         for arg in command.get_arguments() {
@@ -458,7 +458,7 @@ mod tests {
         }
     }
 
-    /// Each command of a release takes what it took, with the same defaults, and needs nothing more.
+    /// Every released command must accept the same arguments with the same defaults, and require no new ones.
     #[test]
     fn every_command_of_a_release_is_taken() {
         let mut present = Vec::new();

@@ -1,5 +1,4 @@
-//! The command line of Stela: one binary with the nameserver, the tablet, the clients for operators, the demo and the
-//! import.
+//! The `stela` binary: the nameserver, the tablet, the operator clients, the demo and the import tool.
 //!
 //! ```text
 //! invocation --> flags --> server (nameserver, tablet)
@@ -9,9 +8,9 @@
 //! ```
 //!
 //! Invariants:
-//! * Servers and the subcommands of Stela report an error in one line on standard error, `stela: cause; cure`, and exit
-//!   with status 2 for wrong usage, or 1. The clients keep OpenMLDB's texts and its status, which is 0 whatever a
-//!   command answers, unless `--strict-exit` is given.
+//! * Servers and Stela's own subcommands report an error as one line on standard error, `stela: cause; remedy`, and
+//!   exit with status 2 for a usage error, or 1 otherwise. The clients keep OpenMLDB's messages and its exit status,
+//!   which is 0 even if a command fails, unless `--strict-exit` is given.
 //! * A command returns an answer as a value. Only `print` turns it into text.
 
 mod admin;
@@ -41,10 +40,10 @@ pub use server::set_log_segment_bytes;
 /// The version, as `--version` prints it.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The commit from which the program was built; empty: it is not known.
+/// The commit from which the binary was built, or empty if unknown.
 const COMMIT: &str = env!("STELA_COMMIT");
 
-/// The exit status for wrong usage.
+/// The exit status for a usage error.
 const USAGE: u8 = 2;
 
 /// Reports an error in one line and returns the exit status.

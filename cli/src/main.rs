@@ -1,4 +1,4 @@
-//! The one binary of Stela.
+//! The entry point of the `stela` binary.
 
 use std::process::ExitCode;
 

@@ -4,7 +4,7 @@ use stela_types::options::{OptionChanges, OptionError, Options, TableOption};
 
 use crate::print::{Cell, Table};
 
-/// The description of each option in the help of `stela table set`.
+/// Returns the description of the options for the help of `stela table set`.
 pub(crate) fn help() -> String {
     let mut help = String::new();
     for option in TableOption::ALL {
@@ -16,7 +16,7 @@ pub(crate) fn help() -> String {
     help + "\nExample: stela table set db1.orders sync=interval:100 min_insync=2 --nameservers 10.0.0.1:6527"
 }
 
-/// Whether the word is an option.
+/// Returns whether the argument has the form `OPTION=VALUE` with a known option.
 pub(crate) fn is(word: &str) -> bool {
     word.split_once('=').is_some_and(|(name, _)| TableOption::named(name).is_some())
 }
@@ -26,12 +26,12 @@ pub(crate) fn read_new(words: &[impl AsRef<str>]) -> Result<Options, OptionError
     Options::parse(words)
 }
 
-/// Parses changes of options.
+/// Parses changes to the options of an existing table.
 pub(crate) fn read(words: &[impl AsRef<str>]) -> Result<OptionChanges, OptionError> {
     OptionChanges::parse(words)
 }
 
-/// The name and the value of each option, as they are parsed.
+/// Returns the name and value of each option to display, in the syntax that the parser accepts.
 pub(crate) fn words(options: &Options) -> Vec<(&'static str, String)> {
     let is_displayed = |option: &&TableOption| {
         option.is_displayed_at_default || option.value(options) != option.value(&Options::default())
@@ -43,7 +43,7 @@ pub(crate) fn words(options: &Options) -> Vec<(&'static str, String)> {
         .collect()
 }
 
-/// The table that `stela table show` prints.
+/// Returns the table that `stela table show` prints.
 pub(crate) fn shown(options: &Options) -> Table {
     let mut table = Table::new(&["option", "value"]);
     for (name, value) in words(options) {

@@ -4,7 +4,7 @@ use stela_types::schema::{Index, Table as Definition, TtlKind};
 
 use crate::print::{Answer, Cell, Part, Table};
 
-/// The two tables. Deleted indexes are left out.
+/// Formats the columns and the indexes as two tables. Deleted indexes are omitted.
 pub(crate) fn shown(table: &Definition) -> Answer {
     let mut columns = Table::new(&["#", "Field", "Type", "Null", "Default"]);
     for (at, column) in (1u64..).zip(&table.columns) {
@@ -31,7 +31,7 @@ pub(crate) fn shown(table: &Definition) -> Answer {
     Answer { parts: lines.into(), ..Answer::default() }
 }
 
-/// The same as `DESC` of OpenMLDB's SQL shell prints it.
+/// Formats the schema as `DESC` in OpenMLDB's SQL shell does.
 pub(crate) fn described(table: &Definition) -> Answer {
     let mut answer = shown(table);
     answer.parts.retain(|part| matches!(part, Part::Ruled(_)));

@@ -1,4 +1,4 @@
-//! `stela access`: whether users have to log in, and connections have to be encrypted.
+//! `stela access`: shows and sets whether authentication and TLS are required.
 
 use std::process::ExitCode;
 
@@ -11,22 +11,22 @@ use crate::print::{Answer, Cell, Table};
 /// The subcommands.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub(crate) enum Command {
-    /// Show it
+    /// Show whether authentication and TLS are required
     Show {
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Everybody has to log in; all servers must know each other, and there must be an admin
+    /// Require authentication; all servers must authenticate each other, and an admin user must exist
     On {
-        /// Refuse connections without TLS, too
+        /// Also reject connections without TLS
         #[arg(long)]
         tls: bool,
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Everybody may do everything
+    /// Disable authentication and allow all requests
     Off {
-        /// Take connections without TLS, and leave the users as they are
+        /// Only stop requiring TLS; leave authentication unchanged
         #[arg(long)]
         tls: bool,
         #[command(flatten)]
@@ -37,7 +37,7 @@ pub(crate) enum Command {
 /// Runs the subcommand.
 ///
 /// # Errors
-/// The cause and the cure.
+/// Returns an error that states the cause and the remedy.
 pub(crate) fn run(command: Command) -> Result<ExitCode> {
     let (cluster, change) = match command {
         Command::Show { cluster } => (cluster, None),
@@ -55,7 +55,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
             Err(e) if e.code == Code::NotAllowed && change.is_some() => {
                 return cluster.answer(&Answer::done(format!("it is changed; now {}", e.text)));
             }
-            now => now.map_err(refused("it cannot be shown"))?,
+            now => now.map_err(refused("cannot show the access settings"))?,
         };
         let mut table = Table::new(&["login", "tls", "users"]);
         let word = |on| Cell::text(if on { "required" } else { "not required" });

@@ -1,7 +1,7 @@
 //! `stela backup create|list|show|verify|delete` and `stela restore`.
 //!
-//! Invariant: a place is a directory that every server sees, or a bucket. Its credentials come from the environment, and
-//! are never printed.
+//! Invariant: a backup location is a bucket, or a directory that every server can access. Credentials come from the
+//! environment and are never printed.
 
 use std::path::{Component, PathBuf};
 use std::process::ExitCode;
@@ -24,16 +24,16 @@ use super::{Cluster, agree, block_on, refused};
 use crate::print::{Answer, Cell, Style, Table, write};
 use stela_files::import::time::zones::{Wall, local_wall};
 
-/// The interval at which progress is shown.
+/// The minimum interval between progress messages.
 const SHOW: Duration = Duration::from_secs(2);
 
 /// The subcommands.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub(crate) enum Command {
-    /// Back up the running cluster, or what has changed since the last backup
+    /// Back up the running cluster, incrementally if an earlier backup exists
     #[command(after_help = "\
-The tablets write to the place themselves: a directory must be mounted at every server. Credentials of a bucket are \
-taken from the environment, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. An interrupted backup goes on when \
+The tablets write to the location directly, so a directory must be mounted on every server. Bucket credentials are \
+taken from the environment, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. An interrupted backup resumes when \
 the command is repeated.
 
 Examples:
@@ -49,19 +49,19 @@ Examples:
         /// Only this table, as NAME or DATABASE/NAME
         #[arg(long, value_name = "NAME")]
         table: Option<String>,
-        /// All rows again, not only what has changed
+        /// Make a full backup instead of an incremental one
         #[arg(long)]
         full: bool,
-        /// Keep the log, so that any moment since the last backup can be restored
+        /// Include the log, for point-in-time restores to any time since the last backup
         #[arg(long)]
         log: bool,
-        /// The most MiB per second that each tablet reads; 0: no limit
+        /// Read rate limit per tablet in MiB/s; 0 means unlimited
         #[arg(long, value_name = "N", default_value_t = 0)]
         mb_s: u64,
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// List the backups in a place
+    /// List the backups in a location
     #[command(after_help = "Example: stela backup list --from /mnt/backups")]
     List {
         #[command(flatten)]
@@ -70,28 +70,28 @@ Examples:
     /// Show the tables of one backup
     #[command(after_help = "Example: stela backup show --from /mnt/backups")]
     Show {
-        /// Its name, as list shows it; without it, the newest one
+        /// The backup name, as shown by list (default: the newest backup)
         #[arg(default_value = "")]
         name: String,
         #[command(flatten)]
         place: PlaceArgs,
     },
-    /// Read a whole backup and verify every checksum, or restore it for a test
+    /// Verify every checksum of a backup, or run a test restore
     #[command(after_help = "\
-With --restore, the cluster restores one partition after the other into a copy that nobody sees, reads all rows back, and \
+With --restore, the cluster restores one partition at a time into a hidden table, reads all rows back, and \
 removes it. That needs memory and disk space for the largest partition.
 
 Examples:
   stela backup verify --from /mnt/backups
   stela backup verify --from /mnt/backups --restore --nameservers 10.0.0.1:6527")]
     Verify {
-        /// Its name, as list shows it; without it, the newest one
+        /// The backup name, as shown by list (default: the newest backup)
         #[arg(default_value = "")]
         name: String,
-        /// Restore it for a test
+        /// Run a test restore
         #[arg(long, requires = "nameservers")]
         restore: bool,
-        /// The cluster that restores it
+        /// The cluster that runs the test restore
         #[arg(
             long,
             alias = "zk_cluster",
@@ -103,10 +103,10 @@ Examples:
         #[command(flatten)]
         place: PlaceArgs,
     },
-    /// Let the leading nameserver make backups, or show the schedule
+    /// Set or show the schedule on which the leading nameserver makes backups
     #[command(after_help = "\
 Credentials of a bucket must be in the environment of every nameserver. showopstatus of ns_client shows the backup \
-that runs, and those that have ended.
+in progress and the finished ones.
 
 Examples:
   stela backup schedule --to /mnt/backups --every 1h --keep 48 --log --nameservers 10.0.0.1:6527
@@ -115,33 +115,33 @@ Examples:
         /// A directory, or a URL of s3://, gs:// or az://
         #[arg(long, value_name = "PLACE", requires = "every")]
         to: Option<String>,
-        /// The time from one backup to the next, as 30m, 1h or 1d
+        /// The interval between backups, such as 30m, 1h or 1d
         #[arg(long, value_name = "TIME", requires = "to", value_parser = period)]
         every: Option<u64>,
-        /// How many of these backups are kept; 0: all. Those that were made by hand stay
+        /// The number of scheduled backups to keep; 0 keeps all. Manual backups are never deleted
         #[arg(long, value_name = "N", default_value_t = 0)]
         keep: usize,
-        /// The time from one test to the next, as 7d: the newest backup is restored as by verify --restore
+        /// The interval between test restores of the newest backup (see verify --restore), such as 7d
         #[arg(long, alias = "rehearse", value_name = "TIME", requires = "to", value_parser = period)]
         test_restore: Option<u64>,
-        /// Keep the log, so that any moment can be restored
+        /// Include the log, for point-in-time restores
         #[arg(long)]
         log: bool,
-        /// End the schedule
+        /// Disable the schedule
         #[arg(long, conflicts_with = "to")]
         off: bool,
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Delete backups; what others need stays
+    /// Delete backups; files that other backups need are kept
     #[command(after_help = "\
 Examples:
   stela backup delete 20261220T060000Z-1f2e --from /mnt/backups
   stela backup delete --keep 7 --from /mnt/backups")]
     Delete {
-        /// Their names, as list shows them
+        /// The backup names, as shown by list
         names: Vec<String>,
-        /// All but the newest N of each cluster and of the same tables
+        /// Keep only the newest N backups of each cluster and set of tables
         #[arg(long, value_name = "N", conflicts_with = "names", required_unless_present = "names",
               value_parser = clap::value_parser!(u32).range(1..))]
         keep: Option<u32>,
@@ -153,13 +153,13 @@ Examples:
     },
 }
 
-/// The arguments for an existing place and the output format.
+/// The arguments that select an existing backup location and the output format.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct PlaceArgs {
     /// A directory, or a URL of s3://, gs:// or az://
     #[arg(long, alias = "to", value_name = "PLACE")]
     from: String,
-    /// Tables as JSON, for scripts
+    /// Output format; json is meant for scripts
     #[arg(long, value_name = "FORMAT", default_value = "text", value_parser = ["text", "json"])]
     output: String,
 }
@@ -179,20 +179,20 @@ impl PlaceArgs {
 #[derive(clap::Args, Clone, Debug)]
 #[command(after_help = "\
 Without --db and --table it restores all tables, the settings and, into a cluster without users, the users. Tables appear \
-when all of them have their rows; if the command fails or is interrupted, nothing is there. If no backup has everything \
-of that moment, it restores what there is, names the rest, and ends with status 1.
+when all of them have their rows; if the command fails or is interrupted, no table is created. If no backup fully covers \
+the requested time, it restores what is available, lists what is missing, and exits with status 1.
 
 Examples:
   stela restore --from /mnt/backups --nameservers 10.0.0.1:6527
   stela restore --from /mnt/backups --table flow --as flow_yesterday --at '2026-12-19 18:30' --nameservers 10.0.0.1:6527")]
 pub(crate) struct Args {
-    /// The backup, as stela backup list shows it; without it, the newest one, or the one that has the moment
+    /// The backup name, as shown by stela backup list (default: the newest backup, or the one that covers --at)
     #[arg(default_value = "")]
     name: String,
     /// A directory, or a URL of s3://, gs:// or az://
     #[arg(long, value_name = "PLACE")]
     from: String,
-    /// The moment, in local time or with a zone (2026-12-19T18:30:00Z), or in ms since 1970
+    /// The point in time, in local time, with a zone (2026-12-19T18:30:00Z), or in ms since 1970
     #[arg(long, value_name = "TIME")]
     at: Option<String>,
     /// Only this database
@@ -204,41 +204,41 @@ pub(crate) struct Args {
     /// The new name of the table, as NAME or DATABASE/NAME, or of the database
     #[arg(long = "as", value_name = "NAME")]
     new_name: Option<String>,
-    /// The number of replicas (default: as many as there were)
+    /// The number of replicas (default: as in the backup)
     #[arg(long, value_name = "N")]
     replicas: Option<u32>,
-    /// Keep rows that are older than the time to live: the restored tables have none
+    /// Keep expired rows; the restored tables have no TTL
     #[arg(long)]
     keep_expired: bool,
-    /// Also go on with the schedule of backups, in the same place
+    /// Also resume the backup schedule, with the same location
     #[arg(long, conflicts_with_all = ["db", "table"])]
     schedule: bool,
     #[command(flatten)]
     cluster: Cluster,
 }
 
-/// Opens a place. Servers have other working directories, so a path is made absolute.
-fn open(place: &str) -> Result<Place> {
-    let place = match place.contains("://") {
-        true => place.to_owned(),
-        false => absolute(place)?.to_str().context("the path is not UTF-8")?.to_owned(),
+/// Opens a backup location. A path is made absolute, because the servers have different working directories.
+fn open(location: &str) -> Result<Place> {
+    let location = match location.contains("://") {
+        true => location.to_owned(),
+        false => absolute(location)?.to_str().context("the path is not UTF-8")?.to_owned(),
     };
     let tell = |why: &str| crate::tell(&format!("{why}: trying again"));
-    Ok(Place::open(&place, Settings::from_environment(&place))?.telling(tell))
+    Ok(Place::open(&location, Settings::from_environment(&location))?.telling(tell))
 }
 
-/// The path of a directory as the servers know it. A link is followed only if `..` leads through it: it may be another one
-/// there.
-fn absolute(place: &str) -> Result<PathBuf> {
-    let path = std::path::absolute(place).with_context(|| format!("'{place}'"))?;
+/// Returns the absolute path of a directory. Symbolic links are resolved only if the path contains `..`, because they
+/// may have different targets on the servers.
+fn absolute(location: &str) -> Result<PathBuf> {
+    let path = std::path::absolute(location).with_context(|| format!("'{location}'"))?;
     if path.components().all(|part| part != Component::ParentDir) {
         return Ok(path);
     }
     stela_common::fs::canonicalize(&path)
-        .with_context(|| format!("{place} is not a directory here: check its name"))
+        .with_context(|| format!("{location} is not a directory here: check its name"))
 }
 
-/// Database and table, from `--db` and `--table`.
+/// Returns the database and the table that `--db` and `--table` select.
 fn scope(db: Option<String>, table: Option<String>) -> Result<(Option<String>, Option<String>)> {
     let Some(table) = table else { return Ok((db, None)) };
     Ok(match (db, table.split_once('/')) {
@@ -251,7 +251,7 @@ fn scope(db: Option<String>, table: Option<String>) -> Result<(Option<String>, O
 /// Runs the subcommand.
 ///
 /// # Errors
-/// The cause and the cure.
+/// Returns an error that states the cause and the remedy.
 pub(crate) fn run(command: Command) -> Result<ExitCode> {
     block_on(async {
         match command {
@@ -260,15 +260,15 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                 let bytes_s = mb_s << 20;
                 let wanted = create::Wanted { db, table, full, log, bytes_s, ..Default::default() };
                 let (place, client) = (open(&to)?, cluster.connect().await?);
-                let shown = Shown::new("backed up");
+                let reporter = Shown::new("backed up");
                 let backup =
-                    create::create(&client, &place, &wanted, &|p| shown.progress(p)).await?;
+                    create::create(&client, &place, &wanted, &|p| reporter.progress(p)).await?;
                 cluster.answer(&Answer::table(listed(&[BackupFolder::Complete(Box::new(backup))])))
             }
             Command::Schedule { to, every, keep, log, test_restore, off, cluster } => {
                 let new = match (to, every) {
                     (Some(to), Some(every_s)) => {
-                        // What is wrong with the place is said now, and not by the first backup.
+                        // Open the location now, so that an error is reported here and not by the first backup.
                         let to = open(&to)?.url().to_owned();
                         let (rehearse_s, by_admin) = (test_restore, None);
                         let new = Schedule { to, every_s, keep, log, rehearse_s, by_admin };
@@ -296,20 +296,20 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
     })
 }
 
-/// A period in seconds.
+/// Parses a period such as `30m` into seconds.
 fn period(text: &str) -> Result<u64> {
-    let wrong = || anyhow::anyhow!("'{text}' is not a valid period: write it as 30m, 1h or 1d");
+    let invalid = || anyhow::anyhow!("'{text}' is not a valid period: write it as 30m, 1h or 1d");
     let unit = match text.chars().last() {
         Some('m') => 60,
         Some('h') => 3600,
         Some('d') => 86_400,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
-    let number: u64 = text[..text.len() - 1].parse().map_err(|_| wrong())?;
-    number.checked_mul(unit).filter(|period| *period > 0).ok_or_else(wrong)
+    let number: u64 = text[..text.len() - 1].parse().map_err(|_| invalid())?;
+    number.checked_mul(unit).filter(|period| *period > 0).ok_or_else(invalid)
 }
 
-/// A setting of the cluster, if it has a value.
+/// Returns the value of a cluster setting, or `None` if it is not set.
 async fn setting(admin: &Admin, key: &str) -> Result<Option<String>> {
     match admin.conf_get(key).await {
         Ok(reply) => Ok(reply.rows.into_iter().next().map(|row| row.value)),
@@ -326,7 +326,7 @@ async fn setting(admin: &Admin, key: &str) -> Result<Option<String>> {
     }
 }
 
-/// Sets the schedule, if there is a new one, and shows it.
+/// Sets the schedule if `new` is given, then prints the current schedule.
 async fn schedule(new: Option<String>, cluster: &Cluster) -> Result<ExitCode> {
     let client = cluster.connect().await?;
     let admin = client.admin();
@@ -334,7 +334,7 @@ async fn schedule(new: Option<String>, cluster: &Cluster) -> Result<ExitCode> {
         admin
             .conf_set("backup_schedule", &new)
             .await
-            .map_err(refused("the schedule is not set"))?;
+            .map_err(refused("cannot set the schedule"))?;
     }
     let schedule = setting(&admin, "backup_schedule").await?;
     let Some(now) = schedule.and_then(|text| serde_json::from_str::<Schedule>(&text).ok()) else {
@@ -361,7 +361,7 @@ async fn schedule(new: Option<String>, cluster: &Cluster) -> Result<ExitCode> {
     cluster.answer(&Answer::table(table))
 }
 
-/// Restores a backup for a test.
+/// Runs a test restore of a backup.
 async fn rehearse(name: &str, from: &PlaceArgs, nameservers: Vec<String>) -> Result<ExitCode> {
     let client = Cluster::at(nameservers).connect().await?;
     let place = from.open()?;
@@ -369,8 +369,8 @@ async fn rehearse(name: &str, from: &PlaceArgs, nameservers: Vec<String>) -> Res
         "" => keep::newest(&client, &place).await?,
         name => keep::find(&place, name).await?,
     };
-    let shown = Shown::new("restored for a test");
-    let found = rehearse::rehearse(&client, &place, &backup, &|p| shown.progress(p)).await?;
+    let reporter = Shown::new("restored for a test");
+    let found = rehearse::rehearse(&client, &place, &backup, &|p| reporter.progress(p)).await?;
     from.answer(&Answer::done(format!(
         "{} can be restored: {} partitions, {} rows, state of {}",
         backup.name,
@@ -383,24 +383,24 @@ async fn rehearse(name: &str, from: &PlaceArgs, nameservers: Vec<String>) -> Res
 async fn verify(name: &str, from: &PlaceArgs) -> Result<ExitCode> {
     let place = from.open()?;
     let backup = keep::find(&place, name).await?;
-    let (shown, all) = (Shown::new("verified"), backup.pieces().count());
+    let (reporter, all) = (Shown::new("verified"), backup.pieces().count());
     let done = Mutex::new(BackupProgress { partitions: all, ..BackupProgress::default() });
     let read = |bytes| {
         let mut done = done.lock();
         done.done += 1;
         done.bytes += bytes;
-        shown.progress(*done);
+        reporter.progress(*done);
     };
-    let wrong = keep::verify(&place, &backup, &read).await?;
-    wrong.iter().for_each(|what| crate::complain(what));
-    if wrong.is_empty() {
+    let problems = keep::verify(&place, &backup, &read).await?;
+    problems.iter().for_each(|what| crate::complain(what));
+    if problems.is_empty() {
         let bytes = Cell::bytes(backup.bytes()).text;
         return from
             .answer(&Answer::done(format!("{} is whole: {all} files, {bytes}", backup.name)));
     }
     let text = format!(
         "{} of {all} files of {} are damaged: make a new backup with --full",
-        wrong.len(),
+        problems.len(),
         backup.name
     );
     bail!(text)
@@ -439,7 +439,7 @@ async fn delete(
 /// Runs `stela restore`.
 ///
 /// # Errors
-/// The cause and the cure.
+/// Returns an error that states the cause and the remedy.
 pub(crate) fn restore(args: Args) -> Result<ExitCode> {
     let Args { name, from, at, db, table, new_name, replicas, keep_expired, schedule, cluster } =
         args;
@@ -469,8 +469,9 @@ pub(crate) fn restore(args: Args) -> Result<ExitCode> {
     };
     block_on(async {
         let (place, client) = (open(&from)?, cluster.connect().await?);
-        let shown = Shown::new("restored");
-        let restored = restore::restore(&client, &place, &wanted, &|p| shown.progress(p)).await?;
+        let reporter = Shown::new("restored");
+        let restored =
+            restore::restore(&client, &place, &wanted, &|p| reporter.progress(p)).await?;
         restored.lacks.iter().chain(&restored.notes).for_each(|note| crate::complain(note));
         let mut table = Table::new(&["database", "name", "state_of", "backup"]);
         for restore::TableName { db, name } in restored.tables {
@@ -482,7 +483,7 @@ pub(crate) fn restore(args: Args) -> Result<ExitCode> {
     })
 }
 
-/// A moment in ms since 1970.
+/// Parses a point in time into milliseconds since the Unix epoch.
 fn moment(text: &str) -> Result<u64> {
     if text.len() > 11 && text.bytes().all(|b| b.is_ascii_digit()) {
         return Ok(text.parse()?);
@@ -499,14 +500,14 @@ fn moment(text: &str) -> Result<u64> {
             let [first, second] =
                 [one, other].map(|time| stela_query::zones::local_time(time).unwrap_or_default());
             bail!(
-                "'{text}' was there twice, as the clocks were changed: write {} or {}",
+                "'{text}' is ambiguous because the clocks were changed: write {} or {}",
                 first.to_rfc3339(),
                 second.to_rfc3339()
             )
         }
         Some(Wall::Never) => {
             bail!(
-                "'{text}' was never there, as the clocks were changed: add a zone, as in 2026-12-19T18:30:00Z"
+                "'{text}' does not exist because the clocks were changed: add a zone, as in 2026-12-19T18:30:00Z"
             )
         }
     };
@@ -518,14 +519,14 @@ fn moment(text: &str) -> Result<u64> {
     })
 }
 
-/// A time in UTC with milliseconds, as `--at` takes it.
+/// Formats a timestamp in UTC with milliseconds, in a form that `--at` accepts.
 pub(super) fn time(ms: u64) -> Cell {
     let time = i64::try_from(ms).ok().and_then(DateTime::from_timestamp_millis);
     let text = time.map_or_else(String::new, |t| t.format("%Y-%m-%dT%H:%M:%S%.3fZ").to_string());
     Cell { text, json: ms.into() }
 }
 
-/// Since when any moment can be restored.
+/// Formats the earliest time to which a point-in-time restore is possible.
 fn since(first: Option<u64>, backup: &Backup) -> Cell {
     match first.filter(|first| *first < backup.time) {
         Some(0) => Cell { text: "the beginning".into(), json: 0.into() },
@@ -534,7 +535,7 @@ fn since(first: Option<u64>, backup: &Backup) -> Cell {
     }
 }
 
-/// The name of a cluster. If backups of others have it, too, its identity is added.
+/// Returns the name of the backup's cluster, followed by its id if another cluster in the list has the same name.
 fn cluster(backup: &Backup, all: &[BackupFolder]) -> String {
     let is_other = |found: &BackupFolder| match found {
         BackupFolder::Complete(other) => other.cluster == backup.cluster && other.id != backup.id,
@@ -596,7 +597,7 @@ fn tables(backup: &Backup) -> Table {
     table
 }
 
-/// Shows progress on standard error, now and then.
+/// Prints progress to standard error, at a limited rate.
 struct Shown {
     what: &'static str,
     last: Mutex<Instant>,

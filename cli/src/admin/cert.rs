@@ -1,4 +1,4 @@
-//! `stela cert`: a private authority, the certificates of servers and users that it signs, and those that it revokes.
+//! `stela cert`: creates a private certificate authority (CA), and issues and revokes server and user certificates.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,7 +22,7 @@ const CLUSTER: &str = "openmldb";
 const CA: &str = "ca.pem";
 const CA_KEY: &str = "ca-key.pem";
 const CRL: &str = "crl.pem";
-/// How long an authority is valid, in days.
+/// The validity period of the CA certificate and the revocation list.
 const TEN_YEARS: i64 = 3650;
 
 /// The subcommands.
@@ -34,32 +34,32 @@ pub(crate) enum Command {
         #[command(flatten)]
         place: Place,
     },
-    /// Make the certificate of a server: NAME.pem and NAME-key.pem
+    /// Issue a server certificate: NAME.pem and NAME-key.pem
     Server {
-        /// The name of the files
+        /// The base name of the files
         name: String,
-        /// The names and addresses at which others reach it
+        /// The host names and addresses at which the server is reached
         #[arg(long, required = true, value_delimiter = ',', value_name = "HOST,...")]
         host: Vec<String>,
         #[command(flatten)]
         place: Place,
-        /// Days until it ends
+        /// Validity in days
         #[arg(long, default_value_t = 365)]
         days: u16,
     },
-    /// Make the certificate of a user, who needs no password then: NAME.pem and NAME-key.pem
+    /// Issue a user certificate, which replaces the password: NAME.pem and NAME-key.pem
     User {
         /// The name of the user
         name: String,
         #[command(flatten)]
         place: Place,
-        /// Days until it ends
+        /// Validity in days
         #[arg(long, default_value_t = 365)]
         days: u16,
     },
-    /// Revoke certificates: crl.pem gets them, for --tls_crl of all servers
+    /// Revoke certificates by adding them to crl.pem, the file for --tls_crl on all servers
     Revoke {
-        /// The names of their files, without .pem
+        /// The names of the certificate files, without .pem
         #[arg(required = true)]
         name: Vec<String>,
         #[command(flatten)]
@@ -67,7 +67,7 @@ pub(crate) enum Command {
     },
 }
 
-/// Where the files are, and for which cluster.
+/// The directory of the certificate files and the cluster they belong to.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct Place {
     /// The directory of the files
@@ -81,7 +81,7 @@ pub(crate) struct Place {
 /// Runs the subcommand.
 ///
 /// # Errors
-/// The cause and the cure.
+/// Returns an error that states the cause and the remedy.
 pub(crate) fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Ca { place } => {
@@ -117,7 +117,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Handshakes with such a key cost servers less than with the longer ones, and every client knows it.
+/// Generates an ECDSA P-256 key. Its handshakes are cheaper than those of longer keys, and every client supports it.
 fn new_key() -> Result<KeyPair> {
     Ok(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?)
 }
@@ -131,7 +131,7 @@ fn authority(cluster: &str) -> CertificateParams {
     params
 }
 
-/// The year, month and day.
+/// Returns the year, month and day.
 fn day(time: DateTime<Utc>) -> (i32, u8, u8) {
     let day = time.date_naive();
     let part = |number| u8::try_from(number).unwrap_or(1);
@@ -143,7 +143,7 @@ fn valid(params: &mut CertificateParams, days: i64) {
         let (year, month, day) = day(Utc::now() + TimeDelta::days(after));
         rcgen::date_time_ymd(year, month, day)
     };
-    // A clock that is behind by a day accepts a new certificate.
+    // Backdate the certificate, so that hosts whose clock is up to a day slow accept it.
     params.not_before = date(-1);
     params.not_after = date(days + 1);
 }
@@ -168,7 +168,7 @@ impl Place {
         Ok(())
     }
 
-    /// The authority, whose name its certificate has.
+    /// Loads the CA. Its name is taken from its certificate, if that file exists.
     fn issuer(&self) -> Result<Issuer<'static, KeyPair>> {
         let read = |file: &str| {
             let path = self.dir.join(file);
@@ -185,7 +185,7 @@ impl Place {
             .with_context(|| format!("{} cannot be used", self.dir.join(CA).display()))
     }
 
-    /// Adds certificates to the list of those that are revoked.
+    /// Adds certificates to the revocation list.
     fn revoke(&self, names: &[String]) -> Result<()> {
         let issuer = self.issuer()?;
         let path = self.dir.join(CRL);
@@ -193,19 +193,19 @@ impl Place {
         if fs::exists(&path) {
             let file =
                 fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
-            let wrong = || format!("{} is not a list of revoked certificates", path.display());
-            let (_, pem) = parse_x509_pem(&file).with_context(wrong)?;
+            let invalid = || format!("{} is not a list of revoked certificates", path.display());
+            let (_, pem) = parse_x509_pem(&file).with_context(invalid)?;
             let (_, list) =
-                CertificateRevocationList::from_der(&pem.contents).with_context(wrong)?;
+                CertificateRevocationList::from_der(&pem.contents).with_context(invalid)?;
             numbers.extend(list.iter_revoked_certificates().map(|one| one.raw_serial().to_vec()));
         }
         for name in names {
             let file = self.dir.join(format!("{}.pem", name.trim_end_matches(".pem")));
             let bytes =
                 fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
-            let wrong = || format!("{} is not a certificate", file.display());
-            let (_, pem) = parse_x509_pem(&bytes).with_context(wrong)?;
-            let certificate = pem.parse_x509().with_context(wrong)?;
+            let invalid = || format!("{} is not a certificate", file.display());
+            let (_, pem) = parse_x509_pem(&bytes).with_context(invalid)?;
+            let certificate = pem.parse_x509().with_context(invalid)?;
             numbers.insert(certificate.raw_serial().to_vec());
         }
         let now = Utc::now();
@@ -239,7 +239,7 @@ impl Place {
     }
 
     fn write(&self, file: &str, key_file: &str, certificate: &str, key: &KeyPair) -> Result<()> {
-        // Only the owner reads a key.
+        // Private keys must be readable by their owner only.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
         for file in [file, key_file] {
             if fs::exists(self.dir.join(file)) {

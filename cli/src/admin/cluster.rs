@@ -1,8 +1,8 @@
-//! `stela cluster`: its nameservers and tablets, and the format level. `level` shows the level in force and what the
-//! next one waits for, and holds it back.
+//! `stela cluster`: manages nameservers, tablets and the format level. `level` shows the active level and what blocks
+//! the next one, and can hold it back.
 //!
-//! Invariant: the answer is also right while nameservers of the first release run, which do not know levels. As long as
-//! one of them leads, level 1 is in force.
+//! Invariant: the output is also correct with nameservers of the first release, which predate format levels. While one
+//! of them is the leader, level 1 is active.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -19,38 +19,38 @@ use crate::print::{Answer, Cell, Part, Table};
 /// The subcommands.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub(crate) enum Command {
-    /// The format level: what all processes of the cluster understand
+    /// Show or control the format level that all servers of the cluster support
     #[command(after_help = "\
 During an upgrade old and new versions work side by side, and nothing is written that an old one does not understand. \
-When every process knows the next level it is raised by itself, after some seconds. From then on the old version \
+When every process supports the next level, it is raised automatically after a few seconds. From then on the old version \
 cannot be started again: hold the level back for as long as you may want to go back to it.
 
 Examples:
-  stela cluster level --nameservers 10.0.0.1:6527            what is in force, and what it waits for
-  stela cluster level --hold --nameservers 10.0.0.1:6527     before an upgrade that may be taken back
-  stela cluster level --release --nameservers 10.0.0.1:6527  when it stays")]
+  stela cluster level --nameservers 10.0.0.1:6527            show the active level and what blocks the next
+  stela cluster level --hold --nameservers 10.0.0.1:6527     before an upgrade that may be rolled back
+  stela cluster level --release --nameservers 10.0.0.1:6527  once the upgrade is final")]
     Level {
-        /// Do not raise it until it is released
+        /// Do not raise the level until --release
         #[arg(long, group = "act")]
         hold: bool,
-        /// Let it rise again
+        /// Allow the level to be raised again
         #[arg(long, group = "act")]
         release: bool,
-        /// Raise it now, without the tablets that are offline: they come back with a version that knows the level
+        /// Raise the level now, ignoring offline tablets; they must restart with a version that supports it
         #[arg(long, group = "act")]
         raise: bool,
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// The nameservers: which of them vote, lead, answer and are up to date
+    /// List the nameservers with their role, reachability and lag
     Members {
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Add a nameserver: waits until it follows the group and is up to date, and gives it a vote
+    /// Add a nameserver: wait until it has joined and caught up, then promote it to voter
     #[command(after_help = "\
 Start the new nameserver with an empty directory, with --nameservers naming all nameservers and itself, and without \
---bootstrap. A nameserver that lost its disk needs no command: it is started again and takes its old place.
+--bootstrap. A nameserver that lost its disk needs no command: restart it, and it rejoins the group.
 
 Example: stela cluster add 10.0.0.4:6527 --nameservers 10.0.0.1:6527")]
     Add {
@@ -60,7 +60,7 @@ Example: stela cluster add 10.0.0.4:6527 --nameservers 10.0.0.1:6527")]
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Give a vote to a nameserver that follows the group, without waiting
+    /// Promote a learner to voter, without waiting
     Promote {
         /// The nameserver
         #[arg(value_name = "HOST:PORT")]
@@ -68,7 +68,7 @@ Example: stela cluster add 10.0.0.4:6527 --nameservers 10.0.0.1:6527")]
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Remove a nameserver from the group; its process ends
+    /// Remove a nameserver from the Raft group; its process exits
     Remove {
         /// The nameserver
         #[arg(value_name = "HOST:PORT")]
@@ -76,20 +76,20 @@ Example: stela cluster add 10.0.0.4:6527 --nameservers 10.0.0.1:6527")]
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Let a new nameserver take the place of another one, in one step
+    /// Replace a nameserver with a new one in a single step
     #[command(after_help = "\
 Example: stela cluster replace 10.0.0.3:6527 10.0.0.4:6527 --nameservers 10.0.0.1:6527")]
     Replace {
-        /// The nameserver that leaves
+        /// The nameserver to remove
         #[arg(value_name = "OLD")]
         old: String,
-        /// The nameserver that comes
+        /// The nameserver to add
         #[arg(value_name = "NEW")]
         new: String,
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Let another nameserver lead, for example before the leading one is stopped
+    /// Transfer leadership to another nameserver, for example before stopping the leader
     TransferLeader {
         /// The next leader (default: any)
         #[arg(value_name = "HOST:PORT", default_value = "")]
@@ -97,9 +97,9 @@ Example: stela cluster replace 10.0.0.3:6527 10.0.0.4:6527 --nameservers 10.0.0.
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Let one nameserver go on alone, after a majority of them was lost for good
+    /// Recover from permanent loss of quorum by restarting from one surviving nameserver
     #[command(after_help = "\
-Only if the disks of more than half of the nameservers are lost. Otherwise start the nameservers: they recover by \
+Use this only if the disks of more than half of the nameservers are lost. Otherwise start the nameservers: they recover by \
 themselves. Run this on the machine of a nameserver that is left, while it is stopped. If several are left, take the \
 one with the highest last entry. The command first shows what it has, and changes nothing without --accept-loss.
 
@@ -108,14 +108,14 @@ Example: stela cluster recover /var/lib/stela/nameserver")]
         /// The directory of the nameserver
         #[arg(value_name = "DIR")]
         dir: PathBuf,
-        /// Give up what only the lost nameservers had
+        /// Accept the loss of changes that only the lost nameservers had
         #[arg(long)]
         accept_loss: bool,
-        /// Do not ask once more
+        /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
     },
-    /// Save the metadata to a file, from which new nameservers can begin if all are lost
+    /// Save the metadata to a file, from which it can be restored if all nameservers are lost
     #[command(after_help = "\
 Every backup of the whole cluster (stela backup create) has such a file, too: `metadata`.
 
@@ -127,7 +127,7 @@ Example: stela cluster backup --to /mnt/backups/metadata --nameservers 10.0.0.1:
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Make the directory of a new nameserver from such a file, after the disks of all nameservers were lost
+    /// Create a nameserver directory from a metadata backup, after the disks of all nameservers were lost
     #[command(after_help = "\
 Example: stela cluster restore /mnt/backups/metadata --to /var/lib/stela/nameserver --endpoint 10.0.0.1:6527")]
     Restore {
@@ -140,19 +140,19 @@ Example: stela cluster restore /mnt/backups/metadata --to /var/lib/stela/nameser
         #[arg(long, value_name = "HOST:PORT")]
         endpoint: String,
     },
-    /// Find all copies of partitions on the tablets, after the nameservers were lost. Partitions are served then
+    /// Rediscover the replicas on the tablets after the nameservers were lost, and resume serving their partitions
     #[command(after_help = "Example: stela cluster adopt --nameservers 10.0.0.1:6527")]
     Adopt {
-        /// A tablet that is lost, too, and is not asked. Can be repeated
+        /// A tablet that is also lost and is skipped. Can be repeated
         #[arg(long, value_name = "HOST:PORT")]
         without: Vec<String>,
-        /// Do not ask whether these are all tablets
+        /// Do not ask whether the list of tablets is complete
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Forget a tablet that is gone for good and has no replicas any more
+    /// Forget a tablet that is permanently gone and has no replicas left
     Forget {
         /// The tablet
         #[arg(value_name = "HOST:PORT")]
@@ -165,7 +165,7 @@ Example: stela cluster restore /mnt/backups/metadata --to /var/lib/stela/nameser
 /// Runs the subcommand.
 ///
 /// # Errors
-/// The cause and the cure.
+/// Returns an error that states the cause and the remedy.
 pub(crate) fn run(command: Command) -> Result<ExitCode> {
     let (hold, release, raise, cluster) = match command {
         Command::Level { hold, release, raise, cluster } => (hold, release, raise, cluster),
@@ -207,37 +207,41 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
     })
 }
 
-/// Tells every nameserver to hold the level back, or to let it rise. They tell those that are away. Versions that do not
-/// do that must all be reached to release it.
+/// Asks every nameserver to hold or release the format level. Nameservers forward the change to unreachable peers
+/// later. Older versions do not, so with them a release must reach every nameserver.
 async fn keep(admin: &Admin, hold: bool) -> Result<()> {
     let answers = admin.hold_level(hold).await;
-    let (done, not): (Vec<_>, Vec<_>) = answers.into_iter().partition(|(_, a)| a.is_ok());
-    let why = |(endpoint, answer): &(String, Result<WriteReply, Refusal>)| match answer {
+    let (done, failed): (Vec<_>, Vec<_>) = answers.into_iter().partition(|(_, a)| a.is_ok());
+    let describe_failure = |(endpoint, answer): &(String, Result<WriteReply, Refusal>)| match answer
+    {
         Err(refusal) if refusal.code == Code::Malformed => {
             format!("{endpoint} runs a version that knows level 1 only")
         }
         Err(refusal) => refusal.text.clone(),
         Ok(_) => endpoint.clone(),
     };
-    let not_told = || not.iter().map(why).collect::<Vec<_>>().join("; ");
+    let failures = || failed.iter().map(describe_failure).collect::<Vec<_>>().join("; ");
     if hold && done.is_empty() {
         bail!(
             "no nameserver holds the level back: {}; an old version does so by itself, so repeat this once a nameserver is upgraded",
-            not_told()
+            failures()
         );
     }
-    let silent = |answer: &Result<WriteReply, Refusal>| {
+    let is_unreachable = |answer: &Result<WriteReply, Refusal>| {
         answer.as_ref().is_err_and(|refusal| refusal.code != Code::Malformed)
     };
     let spreads = done.iter().any(|(_, answer)| answer.as_ref().is_ok_and(|reply| reply.spreads));
-    if !hold && !spreads && not.iter().any(|(_, answer)| silent(answer)) {
+    if !hold && !spreads && failed.iter().any(|(_, answer)| is_unreachable(answer)) {
         bail!(
             "not every nameserver was reached, and one is enough to hold the level back: {}; try again",
-            not_told()
+            failures()
         );
     }
-    if !hold && !not.is_empty() {
-        let text = format!("not reached: {}; the others tell it when it is back", not_told());
+    if !hold && !failed.is_empty() {
+        let text = format!(
+            "not reached: {}; the others will forward the release when it is reachable again",
+            failures()
+        );
         crate::tell(&text);
     }
     Ok(())

@@ -1,7 +1,8 @@
-//! `stela ops elect --unclean`: an operator makes a replica outside the in-sync set the leader (R16).
+//! `stela ops elect --unclean`: makes a replica outside the in-sync set the leader, which only an operator may do
+//! (R16).
 //!
-//! Invariant: before it asks, it shows what is known of every replica and what the choice would lose. The decision is
-//! valid only for the state that was shown.
+//! Invariant: before asking for confirmation, the command shows the state of every replica and what the election would
+//! lose. The election succeeds only if that state has not changed since.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -13,14 +14,14 @@ use stela_proto::nameserver::{CandidateRow, CandidatesReply};
 use super::{Cluster, agree, block_on, refused};
 use crate::print::{Answer, Cell, Part, Table};
 
-/// How long an elected replica may take to serve.
+/// How long to wait for the elected replica to start serving.
 const SERVES: Duration = Duration::from_secs(10);
 const LOOK: Duration = Duration::from_millis(50);
 
 /// Runs the command.
 ///
 /// # Errors
-/// The cause and the cure.
+/// Returns an error that states the cause and the remedy.
 pub(crate) fn run(
     table: &str,
     pid: u32,
@@ -32,26 +33,27 @@ pub(crate) fn run(
         let client = cluster.connect().await?;
         let admin = client.admin();
         let (db, name) = super::table(&client, table).await?;
-        let known = admin.candidates(db, name, pid).await.map_err(refused(table))?;
-        let chosen = known.rows.iter().find(|r| r.endpoint == endpoint).with_context(|| {
-            format!("{endpoint} has no replica of {table} {pid}; showtable lists the replicas")
-        })?;
-        let mut parts = vec![Part::Plain(shown(&known))];
-        if !known.waits.is_empty() {
-            parts.push(Part::Line(format!("Nobody leads {table} {pid}: {}.", known.waits)));
+        let candidates = admin.candidates(db, name, pid).await.map_err(refused(table))?;
+        let chosen =
+            candidates.rows.iter().find(|r| r.endpoint == endpoint).with_context(|| {
+                format!("{endpoint} has no replica of {table} {pid}; showtable lists the replicas")
+            })?;
+        let mut parts = vec![Part::Plain(shown(&candidates))];
+        if !candidates.waits.is_empty() {
+            parts.push(Part::Line(format!("Nobody leads {table} {pid}: {}.", candidates.waits)));
         }
-        parts.extend(set_aside(&known).map(Part::Line));
-        parts.push(Part::Line(losses(&known, chosen)));
+        parts.extend(set_aside(&candidates).map(Part::Line));
+        parts.push(Part::Line(losses(&candidates, chosen)));
         let answer = Answer { parts, ..Answer::default() };
         cluster.answer(&answer)?;
         if !agree(&format!("{endpoint} is to lead {table} {pid}."), yes)? {
             bail!("nothing was changed");
         }
         admin
-            .elect(db, name, pid, endpoint, known.version)
+            .elect(db, name, pid, endpoint, candidates.version)
             .await
             .map_err(refused("the leader was not changed"))?;
-        serves(&client, (db, name, pid), endpoint, known.epoch).await?;
+        serves(&client, (db, name, pid), endpoint, candidates.epoch).await?;
         cluster.answer(&Answer::done(format!("{endpoint} leads {table} {pid}")))
     })
 }
@@ -61,37 +63,38 @@ async fn serves(
     client: &Client,
     (db, name, pid): (&str, &str, u32),
     endpoint: &str,
-    before: u64,
+    previous_epoch: u64,
 ) -> Result<()> {
     let deadline = Instant::now() + SERVES;
     loop {
         let shown = client.admin().show_table(db, name, false).await;
-        let shown = shown.map_err(refused("it was elected; whether it serves is not known"))?;
+        let shown = shown
+            .map_err(refused("the replica was elected, but its state could not be checked"))?;
         let partitions = shown.tables.into_iter().flat_map(|table| table.partitions);
         let Some(partition) = partitions.into_iter().find(|p| p.pid == pid) else {
             bail!("{endpoint} was elected, and the table was dropped since");
         };
-        if partition.serving && partition.epoch > before {
+        if partition.serving && partition.epoch > previous_epoch {
             return Ok(());
         }
         if Instant::now() >= deadline {
-            let why = match partition.waits.as_str() {
-                "" => "look at its log",
+            let reason = match partition.waits.as_str() {
+                "" => "check its log",
                 waits => waits,
             };
-            bail!("{endpoint} was elected, and does not serve yet: {why}");
+            bail!("{endpoint} was elected, and does not serve yet: {reason}");
         }
         tokio::time::sleep(LOOK).await;
     }
 }
 
-/// Names the copies that were set aside.
+/// Describes the diverged replicas, if there are any.
 fn set_aside(known: &CandidatesReply) -> Option<String> {
     let aside = known.rows.iter().filter(|row| row.set_aside);
     let aside: Vec<&str> = aside.map(|row| row.endpoint.as_str()).collect();
     (!aside.is_empty()).then(|| {
         format!(
-            "Set aside: {}. The leader, {}, lacks entries that they know as committed. They are kept as they are until another one leads.",
+            "Diverged replicas: {}. The leader, {}, lacks entries that they know to be committed. They are kept unchanged until another leader is elected.",
             aside.join(", "),
             known.leader
         )
@@ -127,20 +130,21 @@ fn shown(known: &CandidatesReply) -> Table {
     table
 }
 
-/// Describes what the choice would lose.
+/// Describes what electing `chosen` would lose.
 fn losses(known: &CandidatesReply, chosen: &CandidateRow) -> String {
     if !chosen.known {
-        return format!("What {} has is not known: everything may be lost.", chosen.endpoint);
+        return format!("The state of {} is unknown: everything may be lost.", chosen.endpoint);
     }
-    let place = |r: &&CandidateRow| (r.last_epoch, r.offset);
-    // What the present leader has instead of the entries that it lacks says nothing about the other copies.
+    let position = |r: &&CandidateRow| (r.last_epoch, r.offset);
+    // If the chosen replica has diverged, compare it only with other diverged replicas: the current leader's log is a
+    // different history.
     let compared = |r: &&CandidateRow| r.known && (r.set_aside || !chosen.set_aside);
-    let best = known.rows.iter().filter(compared).max_by_key(place);
+    let best = known.rows.iter().filter(compared).max_by_key(position);
     let mut text = match best {
-        Some(best) if place(&best) > place(&chosen) => {
+        Some(best) if position(&best) > position(&chosen) => {
             let from = chosen.offset.min(best.offset);
             format!(
-                "{} has entries up to offset {} of epoch {}: of those above offset {from} none, or others, are at {}. They will be lost.",
+                "{} has entries up to offset {} of epoch {}: those above offset {from} are missing or different at {}. They will be lost.",
                 best.endpoint, best.offset, best.last_epoch, chosen.endpoint
             )
         }
@@ -162,7 +166,7 @@ fn losses(known: &CandidatesReply, chosen: &CandidateRow) -> String {
         known.rows.iter().filter(|r| !r.known).map(|r| r.endpoint.as_str()).collect();
     if !unknown.is_empty() {
         text.push_str(&format!(
-            " What {} has is not known, and will be lost where it is more.",
+            " The state of {} is unknown, and any additional entries there will be lost.",
             unknown.join(", ")
         ));
     }
@@ -191,7 +195,9 @@ mod tests {
         let text = losses(&all, &all.rows[1]);
         assert!(text.starts_with("a has entries up to offset 90 of epoch 5"), "{text}");
         assert!(text.contains("above offset 90"), "{text}");
-        assert!(text.ends_with("What c has is not known, and will be lost where it is more."));
+        assert!(text.ends_with(
+            "The state of c is unknown, and any additional entries there will be lost."
+        ));
         assert!(losses(&all, &all.rows[2]).contains("everything may be lost"));
         let doubt = "it is on another disk".to_owned();
         let empty = CandidateRow { untrusted: true, doubt, ..row("a", 1, 0) };
@@ -210,7 +216,9 @@ mod tests {
         );
         assert!(text.contains("What only a has will be kept in lost+found"), "{text}");
         assert!(losses(&old, &old.rows[1]).starts_with("c has entries up to offset 61"));
-        assert!(set_aside(&old).unwrap().starts_with("Set aside: b, c. The leader, a, lacks"));
+        assert!(
+            set_aside(&old).unwrap().starts_with("Diverged replicas: b, c. The leader, a, lacks")
+        );
         let two = known(&[row("a", 5, 90), row("b", 4, 90)]);
         assert_eq!(set_aside(&two), None);
         assert_eq!(losses(&two, &two.rows[0]), "No replica is known to have more than a.");

@@ -1,8 +1,9 @@
-//! `stela ops elect --unclean --all`: the longest copy of each partition leads of which no copy is known to be whole, for
-//! example after all tablets were restored from older images of their disks (R16).
+//! `stela ops elect --unclean --all`: elects the replica with the longest log in every partition that has no replica
+//! known to be complete. This happens, for example, after all tablets were restored from disk snapshots, and only an
+//! operator may resolve it (R16).
 //!
-//! Invariant: a partition is left alone while one of its replicas is away or may be whole. Each decision is valid only for
-//! the state that was shown.
+//! Invariant: a partition is skipped while one of its replicas is unreachable or may be complete. Each election
+//! succeeds only if the displayed state has not changed since.
 
 use std::process::ExitCode;
 
@@ -12,7 +13,7 @@ use stela_proto::nameserver::{CandidateRow, CandidatesReply};
 use super::{Cluster, agree, block_on, refused};
 use crate::print::{Answer, Cell, Part, Table};
 
-/// A partition, and the replica that is to lead it.
+/// A partition and its proposed leader.
 struct Choice {
     db: String,
     table: String,
@@ -24,7 +25,7 @@ struct Choice {
 /// Runs the command.
 ///
 /// # Errors
-/// The cause and the cure.
+/// Returns an error that states the cause and the remedy.
 pub(crate) fn run(yes: bool, cluster: &Cluster) -> Result<ExitCode> {
     block_on(async {
         let client = cluster.connect().await?;
@@ -84,11 +85,12 @@ pub(crate) fn run(yes: bool, cluster: &Cluster) -> Result<ExitCode> {
     })
 }
 
-/// The replica with the longest log. `None`: one is away or cannot be read, or may lead without any loss.
+/// Returns the replica with the longest log. Returns `None` if any replica is unreachable, unreadable, or able to lead
+/// without data loss.
 fn longest(known: &CandidatesReply) -> Option<&CandidateRow> {
-    let whole = |r: &CandidateRow| r.in_sync && !r.untrusted;
+    let is_complete = |r: &CandidateRow| r.in_sync && !r.untrusted;
     let known = &known.rows;
-    if known.iter().any(|r| !r.healthy || !r.known || r.quarantined || whole(r)) {
+    if known.iter().any(|r| !r.healthy || !r.known || r.quarantined || is_complete(r)) {
         return None;
     }
     known.iter().max_by_key(|r| (r.last_epoch, r.offset))

@@ -1,4 +1,4 @@
-//! `stela inspect DIR`: shows what a tablet's directory holds, and whether all of it can be read.
+//! `stela inspect DIR`: lists the contents of a tablet's directory and verifies their checksums.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -7,9 +7,9 @@ use anyhow::Result;
 
 use crate::print::{Answer, Cell, Part, Style, Table, write};
 
-/// Something is damaged.
+/// The exit status if corruption was found.
 const DAMAGED: u8 = 1;
-/// The directory could not be read.
+/// The exit status if the directory cannot be read.
 const UNREAD: u8 = 2;
 
 /// The arguments.
@@ -18,13 +18,13 @@ const UNREAD: u8 = 2;
 Every byte that carries a checksum is read: identity, fences, tables, the log, snapshots, and tails that were set \
 aside. Nothing is changed. The tablet must not run.
 
-Exit status: 0 all is whole, 1 something is damaged, 2 the directory cannot be looked at.
+Exit status: 0 if everything is intact, 1 if something is corrupt, 2 if the directory cannot be read.
 
 Example: stela inspect /var/lib/stela/tablet1")]
 pub(crate) struct Args {
     /// The tablet's --db_root_path
     dir: PathBuf,
-    /// Tables as JSON, for scripts
+    /// Output format; json is meant for scripts
     #[arg(long, value_name = "FORMAT", default_value = "text", value_parser = ["text", "json"])]
     output: String,
 }
@@ -32,7 +32,7 @@ pub(crate) struct Args {
 /// Runs the command.
 ///
 /// # Errors
-/// Standard output cannot be written.
+/// Fails if standard output cannot be written.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let items = match stela_tablet::inspect::inspect(&args.dir) {
         Ok(items) => items,
@@ -65,7 +65,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         0 => ExitCode::SUCCESS,
         count => {
             crate::complain(&format!(
-                "{count} of these are damaged: a replica that is whole elsewhere rebuilds this one when the tablet is started"
+                "{count} of these are damaged: when the tablet starts, it rebuilds them from intact replicas on other tablets"
             ));
             ExitCode::from(DAMAGED)
         }

@@ -1,7 +1,7 @@
 //! `stela ops recoverdata|scaleout|scalein|pre-upgrade|post-upgrade`: starts jobs over many partitions, which the
 //! leading nameserver runs. `list`, `show` and `cancel` manage them.
 //!
-//! Invariant: this program only sends requests. If it ends, the job continues, and `show --wait` can wait for it again.
+//! Invariant: the CLI only sends requests. If it exits, the job continues, and `show --wait` can resume waiting for it.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use stela_proto::nameserver::JobRow;
 use super::{Cluster, block_on, refused};
 use crate::print::{Answer, Cell, Table};
 
-/// The time between two requests for the progress.
+/// The interval between progress requests.
 const LOOK: Duration = Duration::from_millis(500);
 
 /// The arguments of commands that start a job.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct Start {
-    /// Show the progress until the job has ended; the exit status tells the result
+    /// Show progress until the job finishes; the exit status reflects its result
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
@@ -47,7 +47,7 @@ pub(crate) fn start(
     })
 }
 
-/// Shows one job or all. With `wait`, shows the progress of one until it ends.
+/// Shows the job `id`, or all jobs if `id` is 0. With `until_ended`, shows the job's progress until it finishes.
 pub(crate) fn show(id: u64, until_ended: bool, cluster: &Cluster) -> Result<ExitCode> {
     block_on(async {
         let client = cluster.connect().await?;
@@ -73,7 +73,7 @@ pub(crate) fn cancel(id: u64, cluster: &Cluster) -> Result<ExitCode> {
 }
 
 async fn wait(admin: &Admin, id: u64, cluster: &Cluster) -> Result<ExitCode> {
-    let mut said = String::new();
+    let mut last_progress = String::new();
     loop {
         let jobs = admin.show_jobs(id).await.map_err(refused(&format!("job {id}")))?.jobs;
         let Some(job) = jobs.first() else {
@@ -91,9 +91,9 @@ async fn wait(admin: &Admin, id: u64, cluster: &Cluster) -> Result<ExitCode> {
             return cluster.answer(&answer);
         }
         let now = format!("{}: {} done, {} failed; {}", job.kind, job.done, job.failed, job.why);
-        if now != said {
+        if now != last_progress {
             crate::tell(&now);
-            said = now;
+            last_progress = now;
         }
         tokio::time::sleep(LOOK).await;
     }

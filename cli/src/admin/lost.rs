@@ -1,5 +1,5 @@
-//! `stela lost list|show|insert|remove`: the log tails that replicas set aside when they joined a leader without these
-//! entries.
+//! `stela lost list|show|insert|remove`: manages the log tails that replicas saved to lost+found when they joined a
+//! leader that lacked these entries.
 //!
 //! Invariant: only `remove` deletes a file. Rows are inserted through the normal write path, as new writes. A row that exists
 //! with that key, time and value is not written again.
@@ -22,13 +22,13 @@ use tonic::transport::Endpoint;
 use super::{Cluster, agree, block_on, refused};
 use crate::print::{Answer, Cell, Table};
 
-/// The longest message: more than any page.
+/// The gRPC message size limit, which exceeds the size of any page.
 const MESSAGE: usize = 64 << 20;
 
 /// The subcommands.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub(crate) enum Command {
-    /// List the files of every tablet that answers
+    /// List the files of every reachable tablet
     #[command(after_help = "Example: stela lost list --nameservers 10.0.0.1:6527")]
     List {
         #[command(flatten)]
@@ -39,23 +39,23 @@ pub(crate) enum Command {
         after_help = "Example: stela lost show 10.0.0.2:9527 3_1_7_101-120 --nameservers 10.0.0.1:6527"
     )]
     Show {
-        /// The tablet that has it
+        /// The tablet that has the file
         endpoint: String,
-        /// Its name, as list shows it
+        /// The file name, as shown by list
         name: String,
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Write the rows of one file into their table again
+    /// Reinsert the rows of one file into their table
     #[command(after_help = "\
-A row that is in the table already, with that key, time and value, is left out; the deletes in the file are told and \
-not done. The file stays until `stela lost remove` deletes it.
+A row that is in the table already, with that key, time and value, is skipped. Deletes in the file are reported but \
+not applied. The file stays until `stela lost remove` deletes it.
 
 Example: stela lost insert 10.0.0.2:9527 3_1_7_101-120 --nameservers 10.0.0.1:6527")]
     Insert {
-        /// The tablet that has it
+        /// The tablet that has the file
         endpoint: String,
-        /// Its name, as list shows it
+        /// The file name, as shown by list
         name: String,
         /// Do not ask for confirmation
         #[arg(long)]
@@ -63,14 +63,14 @@ Example: stela lost insert 10.0.0.2:9527 3_1_7_101-120 --nameservers 10.0.0.1:65
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Delete one file, when nobody needs its rows any more
+    /// Delete a file whose rows are no longer needed
     #[command(
         after_help = "Example: stela lost remove 10.0.0.2:9527 3_1_7_101-120 --nameservers 10.0.0.1:6527"
     )]
     Remove {
-        /// The tablet that has it
+        /// The tablet that has the file
         endpoint: String,
-        /// Its name, as list shows it
+        /// The file name, as shown by list
         name: String,
         /// Do not ask for confirmation
         #[arg(long)]
@@ -83,7 +83,7 @@ Example: stela lost insert 10.0.0.2:9527 3_1_7_101-120 --nameservers 10.0.0.1:65
 /// Runs the subcommand.
 ///
 /// # Errors
-/// The cause and the cure.
+/// Returns an error that states the cause and the remedy.
 pub(crate) fn run(command: Command) -> Result<ExitCode> {
     block_on(async {
         match command {
@@ -114,7 +114,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                 cluster.answer(&answer)
             }
             Command::Remove { endpoint, name, yes, cluster } => {
-                // It verifies that the address is one of this cluster.
+                // Verify that the address belongs to this cluster.
                 let client = cluster.connect().await?;
                 let tablets = client.admin().show_tablet().await.map_err(refused("no tablets"))?;
                 if tablets.tablets.iter().all(|tablet| tablet.endpoint != endpoint) {
@@ -139,7 +139,7 @@ fn connect(endpoint: &str) -> Result<TabletClient<Channel>> {
     Ok(TabletClient::new(secure::connect_lazy(&address)).max_decoding_message_size(MESSAGE))
 }
 
-/// Returns the tables by number.
+/// Returns the table definitions by id.
 async fn tables(client: &Client) -> Result<BTreeMap<u32, Definition>> {
     let shown = client.admin().show_table("", "", true).await.map_err(refused("no tables"))?;
     let tables = shown.tables.iter().filter_map(|row| row.table.as_ref());
@@ -161,7 +161,7 @@ async fn list(cluster: &Cluster) -> Result<ExitCode> {
                 files.into_iter().for_each(|f| shown.push(row(&tablet.endpoint, &tables, f)));
             }
             Err(why) => {
-                let text = format!("{} is not looked at: {why:#}", tablet.endpoint);
+                let text = format!("{} could not be queried: {why:#}", tablet.endpoint);
                 answer = answer.because(text);
                 answer.failed = true;
             }
@@ -219,11 +219,11 @@ fn row(endpoint: &str, tables: &BTreeMap<u32, Definition>, file: LostFile) -> Ve
     ]
 }
 
-/// A tail and its table.
+/// A saved log tail and its table.
 struct Tail {
     table: std::sync::Arc<TableHandle>,
     entries: Vec<LostEntry>,
-    /// Why the entries after these cannot be read; empty if there are none.
+    /// The reason why the rest of the file is unreadable, or empty if the file is intact.
     damage: String,
 }
 
@@ -282,15 +282,15 @@ impl Tail {
         }
     }
 
-    /// Adds what was not done, or cannot be, to the answer.
+    /// Appends notes about skipped deletes and unreadable entries to the answer.
     fn told(&self, mut answer: Answer) -> Answer {
         let deletes: usize = self.entries.iter().map(|e| e.deletes.len()).sum();
         if deletes > 0 {
-            let text = format!("{deletes} keys were to be deleted in it; that is not done again");
+            let text = format!("{deletes} deletes in the file are not applied");
             answer.parts.push(crate::print::Part::Line(text));
         }
         if !self.damage.is_empty() {
-            let text = format!("what is behind that cannot be read: {}", self.damage);
+            let text = format!("the rest of the file is unreadable: {}", self.damage);
             answer.parts.push(crate::print::Part::Line(text));
             answer.failed = true;
         }
@@ -298,10 +298,10 @@ impl Tail {
     }
 
     async fn insert(&self, client: &Client) -> Result<Answer> {
-        let (mut written, mut there) = (0, 0);
+        let (mut written, mut existing) = (0, 0);
         let table = &self.table;
-        // Where rows take the place of earlier ones, the one that is there now is the later one. The entries of a row in
-        // other indexes follow the first one.
+        // If the table replaces rows, an existing row is newer than the saved one and must be kept. Only the first
+        // index is checked, because the other indexes follow it.
         let replaces = !table.schema().options.replace.is_nothing();
         for (offset, row) in self.rows() {
             let mut dimensions = row.dimensions.iter();
@@ -315,16 +315,17 @@ impl Tail {
                 .await
                 .map_err(refused("the table cannot be read"))?;
             if found.is_some_and(|(ts, value)| ts == first.ts && (replaces || value == row.value)) {
-                there += 1;
+                existing += 1;
                 continue;
             }
             let dimensions = row.dimensions.iter().map(|d| (d.index, d.key.clone())).collect();
             let again = Row { time: first.ts, dimensions, value: row.value.clone() };
             client.put(table, vec![again]).await.with_context(|| {
-                format!("{written} rows are written; the one of offset {offset} is not")
+                format!("{written} rows are written; the row at offset {offset} failed")
             })?;
             written += 1;
         }
-        Ok(self.told(Answer::done(format!("{written} rows written, {there} were there already"))))
+        Ok(self
+            .told(Answer::done(format!("{written} rows written, {existing} were there already"))))
     }
 }

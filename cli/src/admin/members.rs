@@ -1,4 +1,5 @@
-//! `stela cluster members|add|promote|remove|replace|transfer-leader|forget`: nameservers and tablets that come and go.
+//! `stela cluster members|add|promote|remove|replace|transfer-leader|forget`: membership changes of nameservers and
+//! tablets.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use stela_types::code::{Code, Refusal};
 use super::{Cluster, block_on, refused};
 use crate::print::{Answer, Cell, Table};
 
-/// The pause between two attempts while a nameserver is catching up.
+/// The delay between attempts while a nameserver is catching up.
 const AGAIN: Duration = Duration::from_millis(500);
 
 /// Shows the nameservers.
@@ -39,7 +40,7 @@ pub(crate) fn show(cluster: &Cluster) -> Result<ExitCode> {
     })
 }
 
-/// Changes the nameservers. With `wait`, one that is not there yet, or is catching up, is waited for.
+/// Changes the Raft membership. With `wait`, retries until the new nameserver has joined and caught up.
 pub(crate) fn change(
     change: Change,
     endpoint: &str,
@@ -56,15 +57,15 @@ pub(crate) fn change(
         let client = cluster.connect().await?;
         let admin = client.admin();
         let deadline = Instant::now() + Duration::from_secs(cluster.timeout);
-        let mut told = String::new();
+        let mut last_error = String::new();
         while let Err(refusal) = admin.change_members(request.clone()).await {
-            let may_come = wait && refusal.code == Code::InvalidParameter;
-            if !may_come || Instant::now() >= deadline {
+            let is_retryable = wait && refusal.code == Code::InvalidParameter;
+            if !is_retryable || Instant::now() >= deadline {
                 bail!("the nameservers are not changed: {}", refusal.text);
             }
-            if told != refusal.text {
+            if last_error != refusal.text {
                 crate::tell(&format!("waits: {}", refusal.text));
-                told = refusal.text;
+                last_error = refusal.text;
             }
             tokio::time::sleep(AGAIN).await;
         }
@@ -72,7 +73,7 @@ pub(crate) fn change(
     })
 }
 
-/// What is so after a change.
+/// Describes the membership after a change.
 async fn describe(admin: &Admin, change: Change, endpoint: &str) -> String {
     let voters = |reply: stela_proto::nameserver::MembersReply| {
         reply.members.into_iter().filter(|m| m.voter).map(|m| m.endpoint).collect::<Vec<_>>()
@@ -94,7 +95,7 @@ async fn describe(admin: &Admin, change: Change, endpoint: &str) -> String {
     format!("{what}; use --nameservers={list} from now on{more}")
 }
 
-/// Forgets a tablet that is gone for good.
+/// Forgets a tablet that is permanently gone.
 pub(crate) fn forget(endpoint: &str, cluster: &Cluster) -> Result<ExitCode> {
     block_on(async {
         let client = cluster.connect().await?;

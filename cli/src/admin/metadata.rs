@@ -1,5 +1,5 @@
-//! `stela cluster backup`, `restore` and `adopt`: the metadata alone, for the case that the disks of all nameservers are
-//! lost while the tablets have theirs.
+//! `stela cluster backup`, `restore` and `adopt`: metadata-only backup and recovery, for when all nameserver disks are
+//! lost but the tablets still have their data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -22,7 +22,7 @@ use tonic::transport::Endpoint;
 use super::{Cluster, agree, block_on, refused};
 use crate::print::{Answer, Cell, Table};
 
-/// How long a tablet that runs may take to find new nameservers.
+/// How long to wait for a running tablet to register with the new nameservers.
 const REGISTERED: Duration = Duration::from_secs(30);
 
 /// Saves the metadata to a file.
@@ -31,18 +31,18 @@ pub(super) fn backup(to: &Path, cluster: &Cluster) -> Result<ExitCode> {
         let client = cluster.connect().await?;
         let saved = client.admin().metadata().await.map_err(refused("no nameserver answers"))?;
         let failed = || format!("{} cannot be written", to.display());
-        // It has the hashes of passwords: only the owner reads it.
+        // The file contains password hashes, so only its owner may read it.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
         fs::replace(&fs::Disk::real(), to, &saved.data).with_context(failed)?;
         if saved.without_passwords {
-            crate::complain("it has no passwords and no tokens: only an admin can save them");
+            crate::complain("the file has no passwords and no tokens: only an admin can save them");
         }
         let size = Cell::bytes(saved.data.len() as u64).text;
         cluster.answer(&Answer::done(format!("saved the metadata to {} ({size})", to.display())))
     })
 }
 
-/// Makes the directory of a nameserver from such a file.
+/// Creates a nameserver directory from a metadata backup.
 pub(super) fn restore(file: &Path, dir: &Path, endpoint: &str) -> Result<ExitCode> {
     block_on(async {
         let restored = recovery::begin_again(file, dir, endpoint).await?;
@@ -63,22 +63,22 @@ pub(super) fn restore(file: &Path, dir: &Path, endpoint: &str) -> Result<ExitCod
     })
 }
 
-/// A table of which tablets have copies that the metadata does not name.
+/// The replicas of one table that exist on tablets but are missing from the metadata.
 struct StrayCopies {
     table: Definition,
-    /// Whether the metadata has the table.
+    /// Whether the table itself is in the metadata.
     known: bool,
-    /// The highest epoch of each partition, and the tablets that have it.
+    /// For each partition, its highest epoch and the tablets that host a replica.
     partitions: BTreeMap<u32, (u64, Vec<String>)>,
 }
 
-/// Adds the copies that tablets have and the metadata does not name. Partitions that wait for this are served then.
+/// Adds orphaned replicas to the metadata. Partitions that were waiting for this step resume serving.
 pub(super) fn adopt(without: &[String], yes: bool, cluster: &Cluster) -> Result<ExitCode> {
     block_on(async {
         let client = cluster.connect().await?;
         let tablets = tablets(&client, without).await?;
         let question = format!(
-            "A copy on a tablet that is not asked is lost. The tablets are {}. Are these all?",
+            "Replicas on tablets that are not listed will be lost. The tablets are {}. Are these all?",
             tablets.join(", ")
         );
         if !agree(&question, yes)? {
@@ -124,20 +124,20 @@ pub(super) fn adopt(without: &[String], yes: bool, cluster: &Cluster) -> Result<
     })
 }
 
-/// The tablets, except those that are lost, once all of them have registered.
+/// Waits until all tablets except those in `without` have registered, and returns their addresses.
 async fn tablets(client: &Client, without: &[String]) -> Result<Vec<String>> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let shown = client.admin().show_tablet().await.map_err(refused("no tablets"))?.tablets;
         if let Some(unknown) = without.iter().find(|e| shown.iter().all(|t| t.endpoint != **e)) {
             bail!("there is no tablet {unknown}: showtablet lists them");
         }
         let asked: Vec<_> = shown.iter().filter(|t| !without.contains(&t.endpoint)).collect();
-        let Some(away) = asked.iter().find(|tablet| !tablet.healthy) else {
+        let Some(offline) = asked.iter().find(|tablet| !tablet.healthy) else {
             return Ok(asked.iter().map(|tablet| tablet.endpoint.clone()).collect());
         };
-        if begun.elapsed() > REGISTERED {
-            let endpoint = &away.endpoint;
+        if started.elapsed() > REGISTERED {
+            let endpoint = &offline.endpoint;
             bail!(
                 "tablet {endpoint} is offline: start it, or add --without {endpoint} if it is lost"
             );
@@ -146,13 +146,13 @@ async fn tablets(client: &Client, without: &[String]) -> Result<Vec<String>> {
     }
 }
 
-/// The tables with copies that the metadata does not name, and those that wait for [`adopt`].
+/// Finds the tables that have orphaned replicas or are waiting for [`adopt`].
 async fn find(client: &Client, tablets: &[String]) -> Result<BTreeMap<u32, StrayCopies>> {
     let admin = client.admin();
     let mut known = admin.show_table("", "", true).await.map_err(refused("no tables"))?.tables;
     known.extend(admin.show_dropped().await.map_err(refused("no tables"))?.tables);
     let mut found: BTreeMap<u32, StrayCopies> = BTreeMap::new();
-    // The replicas that the metadata names.
+    // The replicas that are listed in the metadata.
     let mut named: BTreeSet<(u32, u32, String)> = BTreeSet::new();
     for row in &known {
         let Some(table) = &row.table else { continue };
@@ -185,7 +185,7 @@ async fn find(client: &Client, tablets: &[String]) -> Result<BTreeMap<u32, Stray
             let new = StrayCopies { table, known: false, partitions: BTreeMap::new() };
             let table = found.entry(row.tid).or_insert(new);
             if table.table.created_index != created {
-                // It is of another table that had this number.
+                // This replica belongs to another table that had the same id.
                 continue;
             }
             let (epoch, endpoints) = table.partitions.entry(row.pid).or_default();

@@ -1,9 +1,8 @@
 //! `stela cluster`, `stela table`, `stela ops`, `stela backup`, `stela restore`, `stela lost` and `stela inspect`: the
 //! commands that OpenMLDB does not have.
 //!
-//! Invariants: before a command does anything that may lose data, it shows what would be lost and asks, unless `--yes`
-//! is given. Results are printed to standard output. An error is one line on standard error, with a status other than
-//! 0.
+//! Invariants: a command that may lose data first shows what would be lost and asks for confirmation, unless `--yes` is
+//! given. Results go to standard output. An error is one line on standard error, with a non-zero exit status.
 
 pub(crate) mod access;
 pub(crate) mod backup;
@@ -33,10 +32,10 @@ use stela_types::code::{Code, Refusal};
 
 use crate::print::{Answer, Style, write};
 
-/// The arguments for the cluster and the output format.
+/// The common arguments that select the cluster and the output format.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct Cluster {
-    /// The cluster's nameservers; one that answers is enough
+    /// The cluster's nameservers; one reachable address is enough
     #[arg(
         long,
         alias = "zk_cluster",
@@ -46,19 +45,19 @@ pub(crate) struct Cluster {
         global = false
     )]
     nameservers: Vec<String>,
-    /// The name of the cluster (default: the one that answers)
+    /// The expected cluster name (default: any)
     #[arg(long, alias = "zk_root_path", value_name = "NAME")]
     cluster: Option<String>,
-    /// Seconds after which a request fails
+    /// Request timeout in seconds
     #[arg(long, value_name = "S", default_value_t = 30)]
     timeout: u64,
-    /// Tables as JSON, for scripts
+    /// Output format; json is meant for scripts
     #[arg(long, value_name = "FORMAT", default_value = "text", value_parser = ["text", "json"])]
     output: String,
 }
 
 impl Cluster {
-    /// The cluster of these nameservers.
+    /// Returns the default arguments for these nameservers.
     fn at(nameservers: Vec<String>) -> Self {
         Self { nameservers, cluster: None, timeout: 30, output: "text".into() }
     }
@@ -78,19 +77,19 @@ impl Cluster {
     }
 }
 
-/// Runs a command to its end.
+/// Runs a command to completion on a single-threaded runtime.
 fn block_on(run: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("cannot start")?;
-    // One type for all commands, so that the runtime is compiled once.
+    // Boxing gives all commands the same type, so that the runtime is instantiated only once.
     let run: Pin<Box<dyn Future<Output = Result<ExitCode>> + '_>> = Box::pin(run);
     runtime.block_on(run)
 }
 
-/// The database and the name of the table that `db.table` or `db/table` stands for. Without a separator the database is
-/// empty. Names may contain dots, so the cluster decides where the name of the table begins.
+/// Resolves `db.table` or `db/table` to a database and a table name. Without a separator, the database is empty. Names
+/// may contain dots, so each possible split is looked up in the cluster.
 async fn table<'a>(client: &Client, name: &'a str) -> Result<(&'a str, &'a str)> {
     if let Some(parts) = name.split_once('/') {
         return Ok(parts);
@@ -101,7 +100,7 @@ async fn table<'a>(client: &Client, name: &'a str) -> Result<(&'a str, &'a str)>
         match client.table(db, table).await {
             Ok(_) => found.push((db, table)),
             Err(e) if matches!(e.code, Code::TableNotFound | Code::DatabaseNotFound) => {}
-            // A denial hides only a less likely reading than the table that was found.
+            // Once a table has been found, access denied to a less likely split is ignored.
             Err(e) if e.code == Code::NotAllowed && !found.is_empty() => {}
             Err(e) => bail!("{name}: {}", e.text),
         }
@@ -121,7 +120,7 @@ fn refused(what: &str) -> impl FnOnce(Refusal) -> anyhow::Error {
     move |refusal| anyhow!("{what}: {}", refusal.text)
 }
 
-/// Asks for confirmation, unless `yes` was given on the command line. Without a terminal, this fails.
+/// Asks for confirmation, unless `--yes` was given. Fails if standard input is not a terminal.
 fn agree(question: &str, yes: bool) -> Result<bool> {
     if yes {
         return Ok(true);
@@ -130,7 +129,7 @@ fn agree(question: &str, yes: bool) -> Result<bool> {
         bail!("cannot ask for confirmation without a terminal; give --yes to confirm");
     }
     let mut out = std::io::stderr();
-    write!(out, "{question} Type yes to go on: ")?;
+    write!(out, "{question} Type yes to continue: ")?;
     out.flush()?;
     let mut line = String::new();
     std::io::stdin().lock().read_line(&mut line)?;

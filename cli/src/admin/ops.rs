@@ -10,7 +10,7 @@ use super::{Cluster, elect, elect_all};
 /// The subcommands.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub(crate) enum Command {
-    /// Bring back every replica and every leader, even if auto_failover is off
+    /// Recover all replicas and leaders, even if auto_failover is off
     #[command(after_help = "\
 The one-click recovery of the operators' document. The auto_failover switch stays as it is.
 
@@ -20,7 +20,7 @@ Example: stela ops recoverdata --wait --nameservers 10.0.0.1:6527")]
     #[command(after_help = "\
 Example: stela ops scaleout --wait --nameservers 10.0.0.1:6527")]
     Scaleout(Start),
-    /// Empty tablets, so that they can be switched off
+    /// Drain tablets, so that they can be shut down
     #[command(after_help = "\
 Example: stela ops scalein --endpoints 10.0.0.4:9527 --wait --nameservers 10.0.0.1:6527")]
     Scalein {
@@ -30,21 +30,21 @@ Example: stela ops scalein --endpoints 10.0.0.4:9527 --wait --nameservers 10.0.0
         #[command(flatten)]
         start: Start,
     },
-    /// Hand the partitions that a tablet leads over to others, before it is stopped
+    /// Move leadership away from a tablet before it is stopped
     #[command(after_help = "\
 Example: stela ops pre-upgrade --endpoints 10.0.0.4:9527 --wait --nameservers 10.0.0.1:6527")]
     PreUpgrade {
         /// The tablet
         #[arg(long, value_name = "HOST:PORT", required = true)]
         endpoints: String,
-        /// Leave partitions with a single replica where they are: they are unavailable while the tablet is down.
-        /// Without this they get a second replica for that time
+        /// Accept that single-replica partitions are unavailable while the tablet is down. By default they get a
+        /// temporary second replica
         #[arg(long, alias = "allow_single_replica")]
         allow_single_replica: bool,
         #[command(flatten)]
         start: Start,
     },
-    /// Give a tablet back the partitions that it led before its pre-upgrade
+    /// Return leadership to a tablet after its pre-upgrade
     #[command(after_help = "\
 Example: stela ops post-upgrade --endpoints 10.0.0.4:9527 --wait --nameservers 10.0.0.1:6527")]
     PostUpgrade {
@@ -61,17 +61,17 @@ Example: stela ops post-upgrade --endpoints 10.0.0.4:9527 --wait --nameservers 1
     },
     /// Show a job
     Show {
-        /// The number of the job
+        /// The job id
         job: u64,
-        /// Show the progress until the job has ended; the exit status tells the result
+        /// Show progress until the job finishes; the exit status reflects its result
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Cancel a job; steps that are done stay done
+    /// Cancel a job; completed steps are not undone
     Cancel {
-        /// The number of the job
+        /// The job id
         job: u64,
         #[command(flatten)]
         cluster: Cluster,
@@ -81,8 +81,8 @@ Example: stela ops post-upgrade --endpoints 10.0.0.4:9527 --wait --nameservers 1
 Only for a partition without a leader whose in-sync replicas are all lost for good. The command first shows what each \
 replica has and what would be lost. A replica that comes back later keeps its tail in lost+found: see stela lost.
 
-If all tablets were restored from older images of their disks, --all decides for every partition at once: the longest \
-copy leads. It leaves partitions alone of which a replica is away.
+If all tablets were restored from older disk snapshots, --all elects a leader for every partition: the replica with the \
+longest log. Partitions with an unreachable replica are skipped.
 
 Examples:
   stela ops elect --unclean db1.orders 3 10.0.0.2:9527 --nameservers 10.0.0.1:6527
@@ -91,7 +91,7 @@ Examples:
         /// Confirm that acknowledged writes may be lost
         #[arg(long, required = true)]
         unclean: bool,
-        /// The longest copy of every partition of which no copy is known to be whole
+        /// Elect the longest log in every partition that has no replica known to be complete
         #[arg(long, conflicts_with = "table")]
         all: bool,
         /// db.table
@@ -112,7 +112,7 @@ Examples:
 /// Runs the subcommand.
 ///
 /// # Errors
-/// The cause and the cure.
+/// Returns an error that states the cause and the remedy.
 pub(crate) fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Recoverdata(start) => jobs::start("recoverdata", &[], false, &start),

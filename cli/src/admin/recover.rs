@@ -1,7 +1,7 @@
-//! `stela cluster recover`: one nameserver goes on alone.
+//! `stela cluster recover`: restarts the Raft group from one surviving nameserver after a loss of quorum.
 //!
-//! Invariant: nothing changes before it was shown, and accepted twice: with `--accept-loss`, and by an answer or
-//! `--yes`.
+//! Invariant: nothing changes until the consequences have been shown and accepted twice: with `--accept-loss`, and at
+//! the prompt or with `--yes`.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -13,8 +13,8 @@ use super::{agree, block_on};
 
 pub(super) fn run(dir: &Path, accept_loss: bool, yes: bool) -> Result<ExitCode> {
     block_on(async {
-        let left = recovery::look(dir).await?;
-        crate::say(&describe(&left));
+        let survivor = recovery::look(dir).await?;
+        crate::say(&describe(&survivor));
         if !accept_loss {
             crate::say(
                 "Nothing was changed. If the others are lost for good, repeat the command with --accept-loss.\n",
@@ -26,7 +26,7 @@ pub(super) fn run(dir: &Path, accept_loss: bool, yes: bool) -> Result<ExitCode> 
             return Ok(ExitCode::FAILURE);
         }
         recovery::recover(dir).await?;
-        let endpoint = left.endpoint;
+        let endpoint = survivor.endpoint;
         crate::say(&format!(
             "{endpoint} is the only nameserver now. Start it with --nameservers={endpoint}, and all tablets with the same list. Then run stela cluster adopt, start new nameservers with empty directories, and add them with stela cluster add.\n"
         ));
@@ -34,12 +34,12 @@ pub(super) fn run(dir: &Path, accept_loss: bool, yes: bool) -> Result<ExitCode> 
     })
 }
 
-fn describe(left: &Left) -> String {
-    let Left { endpoint, others, cluster, last, tables, tablets, .. } = left;
+fn describe(survivor: &Left) -> String {
+    let Left { endpoint, others, cluster, last, tables, tablets, .. } = survivor;
     let others = match others.as_slice() {
         [] => "It is the only nameserver, and needs no recovery.".to_owned(),
         others => format!(
-            "Of what the others ({}) decided last, this one may not know everything: tables created, changed or dropped, and leaders elected. Rows are on the tablets, and stay there.",
+            "This nameserver may lack the latest changes of the others ({}): tables created, changed or dropped, and leaders elected. Rows are on the tablets, and stay there.",
             others.join(", ")
         ),
     };

@@ -36,7 +36,7 @@ pub(crate) enum Command {
 /// Runs the subcommand.
 ///
 /// # Errors
-/// The cause and the cure.
+/// Returns an error that states the cause and the remedy.
 pub(crate) fn run(command: Command) -> Result<ExitCode> {
     block_on(async {
         match command {
@@ -48,7 +48,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
                     .admin()
                     .change_options(db, name, &changes)
                     .await
-                    .map_err(refused(&format!("the options of {table} stay as they are")))?;
+                    .map_err(refused(&format!("cannot change the options of {table}")))?;
                 cluster.answer(&Answer::table(options::shown(&look(&client, &table).await?)))
             }
             Command::Show { table, cluster } => {

@@ -1,6 +1,7 @@
 //! `stela user`: the users of a cluster.
 //!
-//! Invariant: a new password is never an argument. It is typed twice, or it is the first line of standard input.
+//! Invariant: a new password is never passed as an argument. It is typed twice at the terminal, or read from the first
+//! line of standard input.
 
 use std::collections::HashMap;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
@@ -30,7 +31,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Add a user; it asks for the password
+    /// Add a user; prompts for the password
     #[command(after_help = ROLES)]
     Add {
         /// The name
@@ -49,7 +50,7 @@ pub(crate) enum Command {
     Set {
         /// The name
         name: String,
-        /// A role for all databases, or for one; DATABASE= takes one away
+        /// A role for all databases, or for one; DATABASE= removes a role
         #[arg(long, value_name = "ROLE|DATABASE=ROLE")]
         role: Vec<String>,
         /// Ask for a new password
@@ -58,20 +59,20 @@ pub(crate) enum Command {
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Remove a user: it is locked out within 2 s
+    /// Remove a user; access is revoked within 2 s
     Remove {
         /// The name
         name: String,
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Make a token for a program, and print it: it is not shown again
+    /// Create a token for an application and print it; it cannot be shown again
     Token {
         /// The name of the user
         name: String,
-        /// The name of the token; an older one with that name ends
+        /// The name of the token; an existing token with this name is revoked
         token: String,
-        /// Days until it ends (default: it does not)
+        /// Validity in days (default: never expires)
         #[arg(long)]
         days: Option<u32>,
         /// Revoke the token instead of creating it
@@ -85,7 +86,7 @@ pub(crate) enum Command {
 /// Runs the subcommand.
 ///
 /// # Errors
-/// The cause and the cure.
+/// Returns an error that states the cause and the remedy.
 pub(crate) fn run(command: Command) -> Result<ExitCode> {
     let (cluster, request) = match command {
         Command::List { cluster } => return list(&cluster),
@@ -140,7 +141,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
     })
 }
 
-/// Roles by database, as `ROLE` or `DATABASE=ROLE`.
+/// Parses `ROLE` and `DATABASE=ROLE` arguments into roles by database.
 fn roles(given: &[String]) -> Result<HashMap<String, String>> {
     let mut roles = HashMap::new();
     for role in given {
@@ -173,7 +174,7 @@ fn list(cluster: &Cluster) -> Result<ExitCode> {
     })
 }
 
-/// A new password with fewer characters gets a warning.
+/// A shorter password causes a warning.
 const SHORT: usize = 12;
 
 /// Reads a new password.
@@ -181,7 +182,7 @@ fn new_password(name: &str) -> Result<String> {
     let password = ask_password(name)?;
     if password.chars().count() < SHORT {
         crate::tell(&format!(
-            "the password of {name} has fewer than {SHORT} characters: programs guess such ones"
+            "the password of {name} has fewer than {SHORT} characters: it may be easy to guess"
         ));
     }
     Ok(password)
@@ -211,10 +212,10 @@ fn line() -> Result<String> {
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-/// Asks for a line that the terminal does not show.
-fn hidden(question: &str) -> Result<String> {
+/// Prompts for a line with terminal echo disabled.
+fn hidden(prompt: &str) -> Result<String> {
     let mut out = std::io::stderr();
-    write!(out, "{question}").and_then(|()| out.flush())?;
+    write!(out, "{prompt}").and_then(|()| out.flush())?;
     let terminal = std::io::stdin();
     let before = tcgetattr(&terminal)?;
     let mut silent = before.clone();

@@ -1,4 +1,4 @@
-//! The processor time of servers and clients.
+//! Measures the CPU time of servers and clients.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use stela_common::clock::{process_time, thread_time};
 /// The standard name of the metric.
 const NAME: &str = "process_cpu_seconds_total ";
 
-/// The processor time that these servers have used in total. `None`: one of them does not say so.
+/// Returns the total CPU time of these servers, or `None` if any of them does not report it.
 async fn of_servers(endpoints: &[String]) -> Option<Duration> {
     let mut total = Duration::ZERO;
     for endpoint in endpoints {
@@ -24,19 +24,19 @@ fn read(metrics: &str) -> Option<Duration> {
     Duration::try_from_secs_f64(seconds.trim().parse().ok()?).ok()
 }
 
-/// The processor time of a client's thread.
+/// Returns the CPU time of a client's thread.
 async fn of_client(client: &Client) -> Duration {
     let read = client.runtime().spawn(async { thread_time() });
     read.await.unwrap_or_default()
 }
 
-/// Processor time.
+/// The CPU time used by the processes of a benchmark.
 pub(super) struct Used {
-    /// Of all tablets; `None`: not known.
+    /// The total of all tablets, or `None` if unknown.
     pub(super) tablets: Option<Duration>,
-    /// Of this process.
+    /// The CPU time of this process.
     pub(super) here: Duration,
-    /// Of the thread of each client.
+    /// The CPU time of each client's thread.
     pub(super) clients: Vec<Duration>,
 }
 

@@ -1,4 +1,4 @@
-//! The callers.
+//! The load generator: concurrent callers that send the requests of a workload.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,23 +23,23 @@ use super::target::Target;
 use super::workload::Workload;
 use crate::local::whole::{self, Goal};
 
-/// The share of its time that a client's thread may use. Above it, the client may have been what limited the load.
+/// The maximum CPU utilization of a client's thread. Above it, the client may have been the bottleneck.
 const SPARE: f64 = 0.95;
-/// How long the replicas may take to be in sync.
+/// How long to wait for the new table to be fully replicated.
 const WHOLE: Duration = Duration::from_secs(60);
-/// The most rows in one put while rows are stored before reads are measured.
+/// The maximum number of rows per put while preloading.
 const CHUNK: u64 = 100;
 
-/// How often each key is chosen.
+/// The distribution from which keys are drawn.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub(super) enum Distribution {
-    /// All alike
+    /// All keys are equally likely
     Uniform,
-    /// The n-th key 1/n as often as the first
+    /// The n-th key is chosen 1/n as often as the first
     Zipf,
 }
 
-/// The keys, and how they are chosen.
+/// Draws random keys from a distribution.
 struct Keys {
     count: u32,
     weights: Option<WeightedIndex<f64>>,
@@ -68,7 +68,7 @@ fn key(number: u32) -> Bytes {
     format!("key{number:09}").into()
 }
 
-/// What all callers of a workload have in common.
+/// The parameters that all callers of a workload share.
 struct Job {
     workload: Workload,
     keys: Keys,
@@ -76,22 +76,22 @@ struct Job {
     batch: u32,
     scan: u32,
     puts: u32,
-    /// How many callers there are.
+    /// The number of concurrent callers.
     callers: u32,
-    /// The time between two requests of one caller.
+    /// The interval between two requests of one caller, if the rate is fixed.
     interval: Option<Duration>,
     begin: Instant,
     end: Instant,
 }
 
 impl Job {
-    /// Rows of one key with the present time.
+    /// Returns a batch of rows for one random key, with the current time.
     fn rows(&self, table: &TableHandle) -> Vec<Row> {
         let (key, now) = (key(self.keys.choose()), wall_ms());
         (0..self.batch).map(|_| table.plain(key.clone(), self.value.clone(), now)).collect()
     }
 
-    /// Sends one request: the caller's `sent`-th.
+    /// Sends one request. `sent` is the number of requests that this caller has sent before.
     async fn ask(
         &self,
         client: &Client,
@@ -127,7 +127,7 @@ impl Job {
         }
     }
 
-    /// Sends requests until the end. With a rate, the callers begin one after the other.
+    /// Sends requests until the measurement ends. With a fixed rate, the callers' start times are staggered.
     async fn call(
         &self,
         client: Client,
@@ -135,8 +135,8 @@ impl Job {
         caller: u32,
         measured: &Mutex<Measured>,
     ) {
-        let turn = f64::from(caller) / f64::from(self.callers);
-        let first = Instant::now() + self.interval.unwrap_or_default().mul_f64(turn);
+        let phase = f64::from(caller) / f64::from(self.callers);
+        let first = Instant::now() + self.interval.unwrap_or_default().mul_f64(phase);
         for sent in 0.. {
             let mut start = Instant::now();
             if let Some(interval) = self.interval {
@@ -145,13 +145,13 @@ impl Job {
                     tokio::time::sleep_until(planned.into()).await;
                     start = Instant::now();
                 } else {
-                    // It is late because the previous answer was: the wait counts.
+                    // The previous response was late, so the delay counts towards this request's latency.
                     start = planned;
                 }
             }
             if start >= self.end {
                 if self.workload == Workload::Metadata && sent % 2 == 1 {
-                    // The last request created a database.
+                    // The last request created a database, which must be dropped again.
                     if let Err(error) = write_metadata(&client, table.name(), caller, sent).await {
                         measured.lock().failed(format!("{error:#}"));
                     }
@@ -166,7 +166,7 @@ impl Job {
     }
 }
 
-/// Creates the caller's database, or drops it: each in turn.
+/// Alternately creates and drops the caller's database.
 async fn write_metadata(client: &Client, table: &str, caller: u32, sent: u32) -> Result<()> {
     let (admin, name) = (client.admin(), format!("{table}_{caller}"));
     let done = if sent.is_multiple_of(2) {
@@ -177,7 +177,7 @@ async fn write_metadata(client: &Client, table: &str, caller: u32, sent: u32) ->
     done.map(drop).map_err(Error::msg)
 }
 
-/// Creates the table for all workloads, and stores the rows that they read.
+/// Creates the table that all workloads share, and preloads the rows that they read.
 pub(super) async fn prepare(
     args: &Args,
     options: Options,
@@ -220,12 +220,12 @@ pub(super) async fn measure(
     let moved = before.iter().zip(&after).filter(|(a, b)| a.epoch != b.epoch).count();
     ensure!(
         moved == 0,
-        "{moved} partitions changed their leaders meanwhile: look at the logs of the tablets"
+        "{moved} partitions changed their leaders during the run: check the logs of the tablets"
     );
     Ok(report)
 }
 
-/// The partitions of the table, if all replicas are in sync.
+/// Returns the table's partitions, or an error unless all replicas are in sync.
 async fn healthy(client: &Client, name: &str) -> Result<Vec<PartitionRow>> {
     let partitions = whole::partitions(client, "", name).await?;
     if let Some(missing) = partitions.iter().find_map(|p| whole::missing(p, Goal::InSync)) {
@@ -234,7 +234,7 @@ async fn healthy(client: &Client, name: &str) -> Result<Vec<PartitionRow>> {
     Ok(partitions)
 }
 
-/// Stores rows for reads: the same number for each key.
+/// Preloads `rows` rows for each key.
 async fn fill(
     client: &Client,
     table: &Arc<TableHandle>,
@@ -246,7 +246,7 @@ async fn fill(
     let (all, now) = (u64::from(keys) * u64::from(rows), wall_ms());
     let mut chunks = futures::stream::iter((0..all).step_by(CHUNK as usize))
         .map(|from| {
-            // The rows of a key are apart from each other, as those of series that grow at the same time.
+            // Interleave the keys, as in time series that grow concurrently.
             let rows = (from..all.min(from + CHUNK)).map(|n| {
                 let (row, number) = (n / u64::from(keys), (n % u64::from(keys)) as u32);
                 table.plain(key(number), value.clone(), now - u64::from(rows) + row)
@@ -330,7 +330,7 @@ async fn run(
     if let Some(first) = &all.first_error {
         bail!("{} requests failed; the first: {first}", all.failures);
     }
-    ensure!(!all.total.is_empty(), "no request was answered in time: give a longer --duration");
+    ensure!(!all.total.is_empty(), "no request was answered in time: increase --duration");
     let busiest = used.clients.iter().max().copied().unwrap_or_default();
     if busiest.as_secs_f64() > time.as_secs_f64() * SPARE {
         bail!(

@@ -1,21 +1,21 @@
-//! What the callers of one client measure.
+//! Latency histograms for the callers of one client.
 
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 
-/// The longest latency that is told from longer ones, in microseconds.
+/// The upper bound of the histograms. Longer latencies are recorded as this value.
 const LONGEST: u64 = 100_000_000;
-/// The parts into which the time of the measurement is divided for the picture.
+/// The number of time slices into which a measurement is divided for the chart.
 pub(super) const PARTS: usize = 100;
 
 /// Latencies in microseconds, in total and over time.
 pub(super) struct Measured {
     begin: Instant,
     part: Duration,
-    /// Latencies of all requests that began during the measurement.
+    /// The latencies of all requests that started during the measurement.
     pub(super) total: Histogram<u64>,
-    /// The same for each part of the time.
+    /// The same latencies, by time slice.
     pub(super) parts: Vec<Histogram<u64>>,
     /// The number of failed requests.
     pub(super) failures: u64,
@@ -28,14 +28,14 @@ fn histogram(digits: u8) -> Histogram<u64> {
 }
 
 impl Measured {
-    /// Measures from `begin` on for `time`.
+    /// Creates a recorder for a measurement that starts at `begin` and lasts `time`.
     pub(super) fn new(begin: Instant, time: Duration) -> Self {
         let part = time / u32::try_from(PARTS).unwrap_or(1);
         let parts = (0..PARTS).map(|_| histogram(2)).collect();
         Self { begin, part, total: histogram(3), parts, failures: 0, first_error: None }
     }
 
-    /// A request that began at `start` was answered now.
+    /// Records the completion of a request that was sent at `start`.
     pub(super) fn answered(&mut self, start: Instant) {
         let Some(at) = start.checked_duration_since(self.begin) else { return };
         let at = (at.as_nanos() / self.part.as_nanos().max(1)) as usize;
@@ -45,13 +45,13 @@ impl Measured {
         self.total.saturating_record(latency);
     }
 
-    /// A request failed.
+    /// Records a failed request.
     pub(super) fn failed(&mut self, error: String) {
         self.failures += 1;
         self.first_error.get_or_insert(error);
     }
 
-    /// Adds what another client measured at the same time.
+    /// Merges the measurements that another client took over the same period.
     pub(super) fn add(&mut self, other: &Self) {
         let added = self.total.add(&other.total);
         debug_assert!(added.is_ok(), "the bounds are the same");
@@ -63,8 +63,8 @@ impl Measured {
         self.first_error = self.first_error.take().or_else(|| other.first_error.clone());
     }
 
-    /// Adds the latencies of the requests that callers would have sent while they waited for a late answer (coordinated
-    /// omission): one for each median latency.
+    /// Corrects for coordinated omission: adds the requests that callers would have sent while they waited for a slow
+    /// response, one per median latency.
     pub(super) fn correct(&mut self) {
         let interval = self.total.value_at_quantile(0.5);
         self.total = self.total.clone_correct(interval);

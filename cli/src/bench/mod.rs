@@ -1,13 +1,13 @@
-//! `stela bench`: load on a cluster, its throughput, latency and use of processors.
+//! `stela bench`: generates load on a cluster and measures throughput, latency and CPU usage.
 //!
 //! ```text
 //! run -> target (a running cluster, or one of its own) -> load (callers -> client -> measure) -> report, picture
 //! ```
 //!
 //! Invariants:
-//! * There is no figure unless it says something about the cluster: every request succeeded, every replica was in sync
-//!   before and after, no leader changed, and the client had time to spare.
-//! * Whatever the benchmark creates is removed: its tables, and its own cluster.
+//! * A result is reported only if it is valid: every request succeeded, every replica was in sync before and after, no
+//!   leader changed, and the client was not the bottleneck.
+//! * The benchmark removes everything it creates: its tables and its local cluster.
 
 mod cpu;
 mod load;
@@ -31,37 +31,37 @@ use self::workload::Workload;
 use crate::local::screen::Screen;
 use stela_terminal::signals::Signals;
 
-/// The most requests under way, of all callers.
+/// The maximum number of in-flight requests across all callers.
 const MOST_UNDER_WAY: u64 = 100_000;
 
 /// The arguments of `stela bench`.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct Args {
-    /// What the callers do, one after the other
+    /// The workloads to run, in order
     #[arg(value_name = "WORKLOAD", default_value = "put", value_enum)]
     workloads: Vec<Workload>,
-    /// A running cluster, which gets a table for the time of the benchmark (default: starts a cluster on this machine)
+    /// A running cluster, in which a temporary table is created (default: start a local cluster)
     #[arg(long, alias = "zk_cluster", value_name = "HOST:PORT,...", value_delimiter = ',')]
     nameservers: Vec<String>,
-    /// The directory of the cluster that it starts: empty or new, on the disk to be measured (default: a temporary one)
+    /// The directory of the local cluster: empty or new, on the disk to be measured (default: a temporary one)
     #[arg(long, value_name = "DIR", conflicts_with = "nameservers")]
     dir: Option<PathBuf>,
-    /// The cluster that it starts keeps leaders together: confset leaders_together true
+    /// Co-locate leaders in the local cluster (confset leaders_together true)
     #[arg(long, conflicts_with = "nameservers")]
     leaders_together: bool,
-    /// Callers, each of which waits for its answer
+    /// Concurrent callers, each of which waits for its responses
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     callers: u32,
-    /// Requests that each caller has under way at a time
+    /// In-flight requests per caller
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pipeline: u32,
-    /// Clients, each with a thread and connections of its own, among which the callers are divided
+    /// Clients among which the callers are divided, each with its own thread and connections
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     clients: u32,
-    /// Requests per second in total, at equal intervals (default: as many as are answered)
+    /// Total requests per second, evenly spaced (default: as fast as possible)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// Rows in each put, all of one key
+    /// Rows per put, all with the same key
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     batch: u32,
     /// Rows that each scan returns
@@ -73,13 +73,13 @@ pub(crate) struct Args {
     /// Bytes in each value
     #[arg(long, value_name = "BYTES", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
     value_size: u32,
-    /// Different keys
+    /// Number of distinct keys
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
     keys: u32,
-    /// How often each key is chosen: all alike, or the n-th one 1/n as often as the first
+    /// Key distribution: uniform, or Zipf (the n-th key is chosen 1/n as often as the first)
     #[arg(long, value_name = "NAME", default_value = "uniform", value_enum)]
     distribution: load::Distribution,
-    /// Rows that each key has before the measurement; more if the workloads read more
+    /// Rows to preload per key; raised if the workloads read more
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     rows: u32,
     /// Partitions of the table
@@ -100,7 +100,7 @@ pub(crate) struct Args {
     /// json: one object for each workload, with times in microseconds
     #[arg(long, value_name = "FORMAT", default_value = "text", value_parser = ["text", "json"])]
     output: String,
-    /// Draw the latency over time into this file
+    /// Write a chart of latency over time to this file
     #[arg(long, alias = "picture", value_name = "FILE.svg")]
     chart: Option<PathBuf>,
 }
@@ -118,22 +118,23 @@ impl Args {
 /// Runs the benchmark.
 ///
 /// # Errors
-/// There is no cluster, or no figure, and why.
+/// Fails if the cluster is unavailable or the measurement is invalid.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     ensure!(args.clients <= args.callers, "--clients must be at most --callers");
-    let under_way = u64::from(args.callers) * u64::from(args.pipeline);
+    let in_flight = u64::from(args.callers) * u64::from(args.pipeline);
     ensure!(
-        under_way <= MOST_UNDER_WAY,
-        "--callers times --pipeline must be at most {MOST_UNDER_WAY}, and is {under_way}"
+        in_flight <= MOST_UNDER_WAY,
+        "--callers times --pipeline must be at most {MOST_UNDER_WAY}, and is {in_flight}"
     );
     let options = crate::options::read_new(&args.options)?;
-    // A single thread is the parent of the servers: the kernel kills them when the thread that started them ends.
+    // One thread must be the parent of all servers, because the kernel kills them when the thread that started them
+    // exits.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("cannot start")?;
     if let Some(path) = &args.chart {
-        // A path that cannot be written is noticed before the measurement.
+        // Detect an unwritable path before the measurement.
         draw(path, &[])?;
     }
     runtime.block_on(Box::pin(async {

@@ -1,4 +1,4 @@
-//! Draws latency and throughput over time, one chart below the other.
+//! Draws latency over time as SVG, with one chart per workload.
 
 use std::fmt::Write as _;
 
@@ -6,7 +6,7 @@ use super::report::Report;
 
 const WIDTH: f64 = 900.0;
 const HEIGHT: f64 = 300.0;
-/// The space around a chart, for its title and labels.
+/// The margins around a chart, for its title and labels.
 const LEFT: f64 = 70.0;
 const RIGHT: f64 = 90.0;
 const TOP: f64 = 40.0;
@@ -16,7 +16,7 @@ const BOTTOM: f64 = 30.0;
 const LINES: [(&str, &str, f64); 3] =
     [("worst", "#c0392b", 1.0), ("p99", "#e67e22", 0.99), ("p50", "#2471a3", 0.5)];
 
-/// An SVG file with a chart for each report.
+/// Returns an SVG document with a chart for each report.
 pub(super) fn draw(reports: &[Report]) -> String {
     let height = HEIGHT * reports.len().max(1) as f64;
     let mut svg = format!(
@@ -29,7 +29,7 @@ pub(super) fn draw(reports: &[Report]) -> String {
     svg + "</svg>\n"
 }
 
-/// Latencies have a logarithmic scale from the power of ten below the lowest to the one above the highest.
+/// Appends one chart. The latency axis is logarithmic, and its ends are rounded outwards to powers of ten.
 fn chart(svg: &mut String, top: f64, report: &Report) {
     let filled = || report.parts.iter().filter(|part| !part.is_empty());
     let low = filled().map(|p| p.value_at_quantile(0.5)).min().unwrap_or(1).max(1).ilog10();

@@ -18,17 +18,17 @@ const QUANTILES: [(&str, f64); 5] =
 
 /// The result of one workload.
 pub(super) struct Report {
-    /// What was done, in a few words.
+    /// A short description of the workload and its parameters.
     pub(super) title: String,
     workload: Workload,
     requests: u64,
     rows: u64,
     time: Duration,
-    /// In microseconds, corrected for coordinated omission.
+    /// The latencies in microseconds, corrected for coordinated omission.
     latency: Histogram<u64>,
-    /// The latencies in each part of the time, as measured.
+    /// The uncorrected latencies of each time slice.
     pub(super) parts: Vec<Histogram<u64>>,
-    /// Processor time for one request: of all tablets, and of the client.
+    /// The CPU time per request in microseconds, summed over all tablets.
     tablets: Option<f64>,
     client: f64,
 }
@@ -42,21 +42,21 @@ impl Report {
         time: Duration,
     ) -> Self {
         let requests = measured.total.len();
-        // With a fixed rate, late requests count from when they were due.
+        // With a fixed rate, latencies already count from the scheduled send time.
         if args.rate.is_none() {
             measured.correct();
         }
-        let each = |time: Duration| time.as_secs_f64() * 1e6 / requests as f64;
+        let per_request = |time: Duration| time.as_secs_f64() * 1e6 / requests as f64;
         let rows = match workload {
             Workload::Put => args.batch,
             Workload::Scan => args.scan,
             Workload::Get | Workload::Mixed | Workload::Metadata => 1,
         };
-        let under_way = match args.pipeline {
+        let in_flight = match args.pipeline {
             1 => String::new(),
             many => format!(" x {many} requests"),
         };
-        let mut title = format!("{}: {} callers{under_way}", workload.word(), args.callers);
+        let mut title = format!("{}: {} callers{in_flight}", workload.word(), args.callers);
         if workload != Workload::Metadata {
             title += &format!(
                 ", {rows} row{} each, values of {} bytes; {} partitions x {} replicas{}",
@@ -75,13 +75,13 @@ impl Report {
             time: args.duration(),
             latency: measured.total,
             parts: measured.parts,
-            tablets: used.tablets.map(each),
-            client: each(used.here),
+            tablets: used.tablets.map(per_request),
+            client: per_request(used.here),
         }
         .over(time)
     }
 
-    /// The processor time was taken over a time that is a little longer than that of the requests.
+    /// Scales the CPU times to the measurement period, because they were sampled over the slightly longer `time`.
     fn over(mut self, time: Duration) -> Self {
         let share = self.time.as_secs_f64() / time.as_secs_f64().max(self.time.as_secs_f64());
         self.tablets = self.tablets.map(|used| used * share);
@@ -89,7 +89,7 @@ impl Report {
         self
     }
 
-    /// How long was measured.
+    /// Returns the duration of the measurement in seconds.
     pub(super) fn seconds(&self) -> f64 {
         self.time.as_secs_f64()
     }
@@ -98,7 +98,7 @@ impl Report {
         of as f64 / self.time.as_secs_f64()
     }
 
-    /// For people.
+    /// Formats the report as text.
     pub(super) fn text(&self) -> String {
         let mut text = format!("{}\n", self.title);
         let mut line = |name: &str, value: String| {
@@ -116,7 +116,7 @@ impl Report {
         let worst = milliseconds(self.latency.max());
         line("latency", format!("{}  worst {worst} ms", quantiles.join("  ")));
         let tablets = match self.tablets {
-            // Only the nameservers have work to do.
+            // This workload involves only the nameservers.
             _ if self.workload == Workload::Metadata => String::new(),
             Some(us) => format!("{us:.1} us in the tablets, "),
             None => "not known for the tablets, ".into(),
@@ -128,7 +128,7 @@ impl Report {
         text
     }
 
-    /// For programs, in one line. Times are in microseconds.
+    /// Returns the report as JSON. Latencies and CPU times are in microseconds.
     pub(super) fn json(&self) -> serde_json::Value {
         let mut latency: serde_json::Map<String, serde_json::Value> = QUANTILES
             .iter()

@@ -1,4 +1,4 @@
-//! The cluster that is measured: a running one, or one of this process's own.
+//! The cluster under test: an existing one, or a local one that the benchmark starts.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::local::cluster::Cluster;
 use crate::local::home::Home;
 use crate::local::server::Role;
 
-/// The time after which a request fails: longer than any failover.
+/// The request timeout, which is longer than any failover.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The cluster, and the table that was created in it.
@@ -34,18 +34,19 @@ impl Target {
         Ok(Self { nameservers, own: Some(cluster), table: None })
     }
 
-    /// Starts the cluster, if it is this process's own.
+    /// Starts the cluster if it is a local one.
     pub(super) async fn start(&mut self, leaders_together: bool) -> Result<()> {
         let Some(cluster) = &mut self.own else { return Ok(()) };
         cluster.launch_all(Role::Nameserver).await?;
         cluster.launch_all(Role::Tablet).await?;
         let client = self.client().await?;
         let admin = client.admin();
-        // Tablets connect to each other in another way when the format level rises, as it does at once in a new cluster.
+        // Wait for the format level, which a new cluster raises immediately, because the tablets reconnect to each
+        // other when it rises.
         tokio::time::timeout(REQUEST_TIMEOUT, async {
-            let is_raised = |told: Vec<(String, Result<_, _>)>| {
+            let is_raised = |replies: Vec<(String, Result<_, _>)>| {
                 let known = |reply: ShowLevelReply| reply.level == Level::KNOWN.0;
-                told.into_iter().any(|(_, answer)| answer.is_ok_and(known))
+                replies.into_iter().any(|(_, answer)| answer.is_ok_and(known))
             };
             while !is_raised(admin.show_level().await) {
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -59,14 +60,14 @@ impl Target {
         Ok(())
     }
 
-    /// A new client, with a thread and connections of its own.
+    /// Connects a new client, which has its own thread and connections.
     pub(super) async fn client(&self) -> Result<Client> {
         let options =
             Options { timeout: REQUEST_TIMEOUT, ..Options::new(self.nameservers.clone()) };
         Ok(Client::connect(options).await?)
     }
 
-    /// Drops the table, and databases that were left by callers who could not finish.
+    /// Drops the table and any databases that interrupted callers left behind.
     pub(super) async fn clean(&mut self, client: &Client) -> Result<()> {
         let Some(table) = self.table.clone() else { return Ok(()) };
         let admin = client.admin();
@@ -83,7 +84,7 @@ impl Target {
         Ok(())
     }
 
-    /// Removes what was created, also after a failure.
+    /// Removes everything that the benchmark created, even after a failure.
     pub(super) async fn close(&mut self) -> Result<()> {
         if let Some(mut cluster) = self.own.take() {
             cluster.stop().await;

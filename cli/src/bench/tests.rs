@@ -6,7 +6,7 @@ use super::measure::{Measured, PARTS};
 fn a_stall_counts_for_the_requests_that_were_not_sent_meanwhile() {
     let begin = Instant::now().checked_sub(Duration::from_secs(60)).unwrap();
     let mut measured = Measured::new(begin, Duration::from_secs(100));
-    // One caller: 999 answers after about a microsecond, and one after more than a second.
+    // One caller gets 999 responses after a millisecond each, and one after a second.
     (0..999).for_each(|_| measured.total.record(1000).unwrap());
     measured.total.record(1_000_000).unwrap();
     assert_eq!(measured.total.value_at_quantile(0.99), 1000);

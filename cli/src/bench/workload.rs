@@ -1,6 +1,6 @@
 //! The workloads that the benchmark can run.
 
-/// What the callers do.
+/// The kind of requests that the callers send.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub(super) enum Workload {
     /// Store rows

@@ -9,15 +9,15 @@ use stela_types::row::Value;
 
 use super::ledger::{DataPoint, Ledger, Series};
 
-/// The number of series that are read at the same time.
+/// The number of series that are read concurrently.
 const AT_ONCE: usize = 16;
 
-/// Where rows are read from.
+/// The replicas from which rows are read.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Place<'a> {
-    /// The leader of each partition: linearizable.
+    /// The leader of each partition. These reads are linearizable.
     Leaders,
-    /// One replica, which may be behind.
+    /// The replica on one tablet, which may lag.
     Replica(&'a str),
 }
 
@@ -28,7 +28,7 @@ pub(super) struct Finding {
     pub(super) rows: u64,
     /// Acknowledged rows that are missing or have another value.
     pub(super) lost: Vec<String>,
-    /// Rows that exist twice, or that nobody wrote.
+    /// Rows that are duplicated or were never written.
     pub(super) foreign: Vec<String>,
 }
 
@@ -45,14 +45,14 @@ pub(super) async fn read_back(
     client: &Client,
     table: &TableHandle,
     ledger: &Ledger,
-    place: Place<'_>,
+    source: Place<'_>,
 ) -> Result<Finding> {
     let fold = |mut all: Finding, one| async move {
         all.add(one);
         Ok(all)
     };
     stream::iter(&ledger.series)
-        .map(|(metric, series)| read_series(client, table, metric, series, place))
+        .map(|(metric, series)| read_series(client, table, metric, series, source))
         .buffer_unordered(AT_ONCE)
         .try_fold(Finding::default(), fold)
         .await
@@ -63,39 +63,39 @@ async fn read_series(
     table: &TableHandle,
     metric: &str,
     series: &Series,
-    place: Place<'_>,
+    source: Place<'_>,
 ) -> Result<Finding> {
-    let found = scan(client, table, metric, place).await.with_context(|| match place {
+    let found = scan(client, table, metric, source).await.with_context(|| match source {
         Place::Leaders => format!("{metric} cannot be read from its leader"),
         Place::Replica(endpoint) => format!("{metric} cannot be read from {endpoint}"),
     })?;
-    Ok(judge(metric, series, &found, place))
+    Ok(judge(metric, series, &found, source))
 }
 
-fn judge(metric: &str, series: &Series, found: &[DataPoint], place: Place<'_>) -> Finding {
-    let place = match place {
+fn judge(metric: &str, series: &Series, found: &[DataPoint], source: Place<'_>) -> Finding {
+    let source = match source {
         Place::Leaders => "the leader",
         Place::Replica(endpoint) => endpoint,
     };
     let mut finding = Finding { rows: series.acked.len() as u64, ..Finding::default() };
-    let mut there: BTreeMap<u64, f64> = BTreeMap::new();
+    let mut stored: BTreeMap<u64, f64> = BTreeMap::new();
     for &DataPoint { time, value } in found.iter().filter(|point| point.time <= series.until) {
-        if there.insert(time, value).is_some() {
-            finding.foreign.push(format!("{metric} at {time}: there twice at {place}"));
+        if stored.insert(time, value).is_some() {
+            finding.foreign.push(format!("{metric} at {time}: there twice at {source}"));
         }
     }
     for DataPoint { time, value } in &series.acked {
-        match there.remove(time) {
-            None => finding.lost.push(format!("{metric} at {time}: not at {place}")),
+        match stored.remove(time) {
+            None => finding.lost.push(format!("{metric} at {time}: not at {source}")),
             Some(other) if other.to_bits() != value.to_bits() => {
                 finding
                     .lost
-                    .push(format!("{metric} at {time}: {other} at {place} and not {value}"));
+                    .push(format!("{metric} at {time}: {other} at {source} and not {value}"));
             }
             Some(_) => {}
         }
     }
-    for (time, value) in there {
+    for (time, value) in stored {
         let open = series
             .open
             .iter()
@@ -103,23 +103,23 @@ fn judge(metric: &str, series: &Series, found: &[DataPoint], place: Place<'_>) -
         if !open {
             finding
                 .foreign
-                .push(format!("{metric} at {time}: {value} at {place} was never written"));
+                .push(format!("{metric} at {time}: {value} at {source} was never written"));
         }
     }
     finding
 }
 
-/// All rows of a metric, newest first.
+/// Returns all rows of a metric, newest first.
 async fn scan(
     client: &Client,
     table: &TableHandle,
     metric: &str,
-    place: Place<'_>,
+    source: Place<'_>,
 ) -> Result<Vec<DataPoint>> {
     let mut rows = Vec::new();
     let mut range = Range::default();
     loop {
-        let scanned = match place {
+        let scanned = match source {
             Place::Leaders => {
                 client.scan(table, 0, metric.as_bytes(), range, ReadFrom::Leader).await?
             }
@@ -131,14 +131,14 @@ async fn scan(
             rows.push(DataPoint { time, value: value(table, metric, time, &bytes)? });
         }
         match rows.last() {
-            // Each time has only one row, so the next page begins before the last one.
+            // Timestamps are unique, so the next page starts just before the last row's.
             Some(DataPoint { time, .. }) if !scanned.finished && *time > 1 => range.st = time - 1,
             _ => return Ok(rows),
         }
     }
 }
 
-/// The newest row of a metric, from its leader.
+/// Returns the newest row of a metric, read from its leader.
 pub(super) async fn newest(
     client: &Client,
     table: &TableHandle,
@@ -152,7 +152,7 @@ pub(super) async fn newest(
     }
 }
 
-/// The value of a stored row. Its other columns must match the key and the time under which it was found.
+/// Decodes the value of a stored row. Its other columns must match the key and the time under which it was found.
 fn value(table: &TableHandle, metric: &str, time: u64, bytes: &[u8]) -> Result<f64> {
     match table.decode(bytes)?.as_slice() {
         [Value::Varchar(name), Value::Timestamp(ts), Value::Double(value)]
@@ -205,13 +205,13 @@ mod tests {
     fn what_is_there_twice_or_was_never_written_is_told() {
         let finding = judged(&[(5, 5.0), (5, 5.0), (4, 4.5), (2, 2.0), (1, 1.0), (0, 0.5)]);
         assert!(finding.lost.is_empty());
-        let told = finding.foreign.join("\n");
-        assert_eq!(finding.foreign.len(), 3, "{told}");
+        let report = finding.foreign.join("\n");
+        assert_eq!(finding.foreign.len(), 3, "{report}");
         assert!(
-            told.contains("at 5: there twice")
-                && told.contains("at 4: 4.5")
-                && told.contains("at 0: 0.5"),
-            "{told}"
+            report.contains("at 5: there twice")
+                && report.contains("at 4: 4.5")
+                && report.contains("at 0: 0.5"),
+            "{report}"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Commands for operators: some run on the demo's screen, others are printed for trying them by hand.
+//! Operator commands that the demo runs, and others that it prints for the user to try.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::local::server::Role;
 /// The time limit for a command of `ns_client`.
 const ANSWER: Duration = Duration::from_secs(15);
 
-/// Runs a command of `ns_client` against the cluster, with this program, and shows the command and its answer.
+/// Runs an `ns_client` command against the cluster, using this binary, and prints the command and its output.
 pub(super) async fn ns_client(screen: &mut Screen, cluster: &Cluster, words: &str) -> Result<()> {
     let mut command = tokio::process::Command::new(cluster.program());
     command
@@ -33,10 +33,10 @@ pub(super) async fn ns_client(screen: &mut Screen, cluster: &Cluster, words: &st
         .filter(|line| !line.starts_with("ns leader: "))
         .map(|line| format!("{line}\n"))
         .collect();
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(
         output.status.success() && !answer.is_empty(),
-        "ns_client {words} failed: {answer}{said}"
+        "ns_client {words} failed: {answer}{stderr}"
     );
     screen.block(&format!("  ns_client > {words}\n{answer}"))?;
     Ok(())

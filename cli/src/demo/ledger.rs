@@ -29,7 +29,7 @@ pub(super) struct Series {
     pub(super) until: u64,
 }
 
-/// The whole ledger.
+/// The outcomes of all writes.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Ledger {
     /// The rows by metric.

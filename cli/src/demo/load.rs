@@ -1,7 +1,7 @@
 //! The writers: each writes the newest samples of the machine's metrics to the table, row by row.
 //!
-//! Each partition has two writers of its own, so that a partition without a leader blocks no others. A writer that
-//! falls behind skips samples: it always writes the newest one.
+//! Each partition has two dedicated writers, so that a partition without a leader does not block the others. A writer
+//! that falls behind skips samples and always writes the newest one.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

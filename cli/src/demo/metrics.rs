@@ -18,17 +18,17 @@ use crate::local::cluster::{Processes, RunningProcess};
 pub(super) type Metric = (String, f64);
 type Parser = fn(&str, &mut Vec<Metric>);
 
-/// The time between two samples.
+/// The sampling rate.
 pub(super) const PER_SECOND: u64 = 50;
 /// The unit of CPU times in `/proc`: 10 ms on every supported architecture (`USER_HZ`).
 const TICK: f64 = 0.01;
 /// The sector size in `/proc/diskstats`, which does not depend on the disk.
 const SECTOR: f64 = 512.0;
 
-/// All metrics at one time.
+/// The values of all metrics at one point in time.
 #[derive(Debug)]
 pub(super) struct Sample {
-    /// The time in ms since 1970. It grows with each sample.
+    /// The time in ms since 1970, strictly increasing from sample to sample.
     pub(super) at: u64,
     pub(super) values: Vec<Metric>,
 }
@@ -43,7 +43,7 @@ pub(super) fn sample(
     let (sender, receiver) = watch::channel(Arc::new(first));
     let run = move || {
         while !sender.is_closed() {
-            let began = Instant::now();
+            let started = Instant::now();
             let at = wall_ms();
             // A clock that was set back, or two samples in one millisecond, would give two rows the same time.
             if at > last {
@@ -52,7 +52,7 @@ pub(super) fn sample(
                 sender.send_replace(Arc::new(Sample { at, values: read(&running) }));
             }
             std::thread::sleep(
-                Duration::from_millis(1000 / PER_SECOND).saturating_sub(began.elapsed()),
+                Duration::from_millis(1000 / PER_SECOND).saturating_sub(started.elapsed()),
             );
         }
     };
@@ -135,7 +135,7 @@ fn disk(text: &str, out: &mut Vec<Metric>) {
         let mut words = line.split_ascii_whitespace().skip(2);
         let Some(device) = words.next() else { continue };
         let n: Vec<f64> = numbers(words).collect();
-        // A device that was never used is left out.
+        // Skip devices that were never used.
         if n.len() < 11 || n.iter().all(|v| *v == 0.0) {
             continue;
         }
@@ -178,10 +178,10 @@ fn vm(text: &str, out: &mut Vec<Metric>) {
     }
 }
 
-/// `/proc/PID/stat` and `/proc/PID/status` of one of the demo's servers.
+/// Parses `/proc/PID/stat` and `/proc/PID/status` of one of the demo's servers.
 fn process(name: &str, stat: &str, status: &str, out: &mut Vec<Metric>) {
     let mut metric = |what: &str, value: f64| out.push((format!("server.{name}.{what}"), value));
-    // The program's name is in parentheses and may contain anything.
+    // The process name is in parentheses and may contain any character.
     if let Some((_, rest)) = stat.rsplit_once(')') {
         let n: Vec<f64> = rest.split_ascii_whitespace().map(|w| w.parse().unwrap_or(0.0)).collect();
         if n.len() > 17 {
@@ -197,7 +197,7 @@ fn process(name: &str, stat: &str, status: &str, out: &mut Vec<Metric>) {
     }
 }
 
-/// The numbers before the first other word.
+/// Parses words as numbers, up to the first one that is not a number.
 fn numbers<'a>(words: impl Iterator<Item = &'a str>) -> impl Iterator<Item = f64> {
     words.map_while(|word| word.parse().ok())
 }

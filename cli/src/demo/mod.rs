@@ -46,13 +46,13 @@ const LIMIT: Duration = Duration::from_secs(54);
 /// The arguments of `stela demo`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
-    /// Where the servers keep their data: an empty or new directory (default: a temporary one)
+    /// The data directory of the servers; must be empty or new (default: a temporary one)
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// Keep the cluster running, and print how to connect to it and how to stop it
     #[arg(long)]
     keep: bool,
-    /// How the demo starts its servers; not for users
+    /// Internal: run as a server that exits with this parent process
     #[arg(long, hide = true, value_name = "PID", requires = "server")]
     bound_to: Option<i32>,
     /// The arguments of the server that is bound to the demo
@@ -63,12 +63,13 @@ pub struct Args {
 /// Runs the demo. The status is 0 only if no row was lost and all replicas recovered.
 ///
 /// # Errors
-/// The demo could not begin, because the directory or the address is not usable.
+/// Fails if the demo cannot start because the directory or the address is unusable.
 pub fn run(args: Args) -> Result<ExitCode> {
     if let Some(parent) = args.bound_to {
         return Err(bound::become_server(parent, &args.server));
     }
-    // A single thread is the parent of the servers: the kernel kills them when the thread that started them ends.
+    // One thread must be the parent of all servers, because the kernel kills them when the thread that started them
+    // exits.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -88,8 +89,8 @@ async fn perform(args: &Args) -> Result<ExitCode> {
     let mut cluster = Cluster::plan(home, args.keep)?;
     let mut screen = Screen::new();
     let ended = tokio::select! {
-        told = tokio::time::timeout(LIMIT, Box::pin(story::tell(&mut screen, &mut cluster))) => {
-            told.map_or(Ended::Late, Ended::Told)
+        result = tokio::time::timeout(LIMIT, Box::pin(story::tell(&mut screen, &mut cluster))) => {
+            result.map_or(Ended::Late, Ended::Told)
         }
         caught = signals.next() => Ended::Interrupted(caught),
     };
@@ -135,10 +136,10 @@ async fn perform(args: &Args) -> Result<ExitCode> {
     }
 }
 
-/// Prints the cause, and where to look.
-async fn failed(cluster: &mut Cluster, why: &str) -> ExitCode {
-    let obituaries = cluster.obituaries();
+/// Stops the cluster, and prints the cause of the failure and the paths of the logs.
+async fn failed(cluster: &mut Cluster, cause: &str) -> ExitCode {
+    let exits = cluster.obituaries();
     cluster.stop().await;
-    eprint!("stela: demo: {why}\n{obituaries}{}", cluster.where_the_logs_are());
+    eprint!("stela: demo: {cause}\n{exits}{}", cluster.where_the_logs_are());
     ExitCode::FAILURE
 }

@@ -1,4 +1,4 @@
-//! What a run of the demo came to, and its last lines.
+//! The result of a demo run, and its summary.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::check::Finding;
 use crate::local::screen::{Screen, count, seconds, things};
 
-/// What a run came to.
+/// The result of a demo run.
 pub(super) struct Outcome {
     /// Acknowledged rows.
     pub(super) acked: u64,
@@ -19,16 +19,16 @@ pub(super) struct Outcome {
     pub(super) gap: Duration,
     /// The number of partitions that the killed tablet led.
     pub(super) led: usize,
-    /// The time from its restart until all replicas had recovered.
+    /// The time from the tablet's restart until all replicas had recovered.
     pub(super) whole: Duration,
-    /// The result of reading back, from all places.
+    /// The combined result of reading back from the leaders and from each replica.
     pub(super) finding: Finding,
     /// The log lines in which a server reports a panic.
     pub(super) panics: Vec<String>,
 }
 
 impl Outcome {
-    /// Whether all promises were kept.
+    /// Returns whether rows were written, none was lost or unexpected, and no server panicked.
     pub(super) fn good(&self) -> bool {
         self.acked > 0
             && self.finding.lost.is_empty()

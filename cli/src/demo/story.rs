@@ -25,10 +25,10 @@ const REPLICAS: u32 = 3;
 /// How long the load runs before the kill, and how long after it until the rows are read back.
 const BEFORE: Duration = Duration::from_secs(4);
 const AFTER: Duration = Duration::from_secs(2);
-/// The time limits for writes to continue, and for all replicas to recover.
+/// The time limits for writes to resume, and for all replicas to recover.
 const TAKE_OVER: Duration = Duration::from_secs(20);
 const HEAL: Duration = Duration::from_secs(25);
-/// The metrics to show, if the machine has them, and the most per family.
+/// The metrics to display, if the machine has them.
 const SHOWN: [&str; 8] = [
     "cpu.all.user_seconds",
     "memory.MemAvailable_bytes",
@@ -49,16 +49,16 @@ pub(super) async fn tell(screen: &mut Screen, cluster: &mut Cluster) -> Result<O
     let (victim, led) = victim(&client, &load).await?;
     let at = cluster
         .find(&victim)
-        .with_context(|| format!("{victim} leads, and is none of the demo's tablets"))?;
+        .with_context(|| format!("{victim} leads, but is not one of the demo's tablets"))?;
     let gap = kill(screen, cluster, &client, &load, at, &led).await?;
     check_leaders(screen, &client, &table, &load).await?;
-    let (whole, load_time) = come_back(screen, cluster, &client, &mut load, at).await?;
+    let (recovery_time, load_time) = come_back(screen, cluster, &client, &mut load, at).await?;
     let ledger = load.ledger.lock().clone();
     let mut finding = Finding::default();
     let tablets = cluster.endpoints(Role::Tablet);
-    for place in std::iter::once(Place::Leaders).chain(tablets.iter().map(|e| Place::Replica(e))) {
+    for source in std::iter::once(Place::Leaders).chain(tablets.iter().map(|e| Place::Replica(e))) {
         screen.live("reading every row back, from the leaders and from each replica")?;
-        finding.add(check::read_back(&client, &table, &ledger, place).await?);
+        finding.add(check::read_back(&client, &table, &ledger, source).await?);
     }
     screen.step(&format!(
         "read back {} from the leaders and from each of {} replicas: {} lost",
@@ -67,7 +67,16 @@ pub(super) async fn tell(screen: &mut Screen, cluster: &mut Cluster) -> Result<O
         finding.lost.len()
     ))?;
     let (acked, open, panics) = (ledger.acked, ledger.open, cluster.panics());
-    Ok(Outcome { acked, open, load_time, gap, led: led.len(), whole, finding, panics })
+    Ok(Outcome {
+        acked,
+        open,
+        load_time,
+        gap,
+        led: led.len(),
+        whole: recovery_time,
+        finding,
+        panics,
+    })
 }
 
 /// Starts six processes and creates a table.
@@ -154,7 +163,7 @@ async fn fill(
     ns_client(screen, cluster, "showtable").await
 }
 
-/// The tablet that leads the most partitions. Of several, the one whose partitions receive the most rows.
+/// Picks the tablet that leads the most partitions. Ties go to the tablet whose partitions received the most rows.
 async fn victim(client: &Client, load: &Load) -> Result<(String, BTreeSet<u32>)> {
     let led = whole::leaders(&whole::partitions(client, DB, TABLE).await?);
     let ledger = load.ledger.lock();
@@ -188,13 +197,13 @@ async fn kill(
         "killed {name} at {endpoint} (process {pid}): it led {} of {PARTITIONS} partitions",
         led.len()
     ))?;
-    let over = |load: &Load| {
+    let has_failed_over = |load: &Load| {
         let ledger = load.ledger.lock();
         ledger.partitions.iter().zip(0u32..).all(|(acks, pid)| {
             if led.contains(&pid) { acks.turn_since(killed).is_some() } else { acks.since(killed) }
         })
     };
-    while !over(load) {
+    while !has_failed_over(load) {
         ensure!(
             killed.elapsed() < TAKE_OVER,
             "no writes in some partitions {} s after the kill: {:?}",
@@ -205,7 +214,8 @@ async fn kill(
             .live(&format!("waiting for new leaders, {:.1} s", killed.elapsed().as_secs_f64()))?;
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    // Partitions that it only followed also pause, until the meta group has removed it from their in-sync sets.
+    // Partitions in which the tablet was a follower also pause, until the nameservers remove it from their in-sync
+    // sets.
     load.run_for(AFTER, screen).await?;
     let leaders: BTreeMap<u32, String> =
         whole::leaders(&whole::partitions(client, DB, TABLE).await?)
@@ -214,13 +224,13 @@ async fn kill(
             .collect();
     let (mut gap, mut rows) = (Duration::ZERO, Vec::new());
     for (acks, pid) in load.ledger.lock().partitions.iter().zip(0u32..) {
-        let turn = acks.turn_since(killed);
-        let pause = turn.map_or(acks.longest_pause(), |turn| turn.gap());
+        let change = acks.turn_since(killed);
+        let pause = change.map_or(acks.longest_pause(), |change| change.gap());
         if led.contains(&pid) {
             gap = gap.max(pause);
         }
-        let epoch =
-            turn.map_or(acks.epoch.to_string(), |turn| format!("{} -> {}", turn.from, turn.to));
+        let epoch = change
+            .map_or(acks.epoch.to_string(), |change| format!("{} -> {}", change.from, change.to));
         let before = if led.contains(&pid) { "the killed one" } else { "another" };
         let now = leaders.get(&pid).cloned().unwrap_or_else(|| "-".into());
         rows.push(vec![pid.to_string(), before.into(), now, epoch, seconds(pause)]);
@@ -249,9 +259,10 @@ async fn check_leaders(
     let ledger = load.ledger.lock().clone();
     let finding = check::read_back(client, table, &ledger, Place::Leaders).await?;
     let lost = finding.lost.len();
-    let told =
+    let detail =
         "each read back by key, time and value, from the leaders, with the tablet still down";
-    screen.step(&format!("{} acknowledged rows, {lost} rows lost: {told}", count(finding.rows)))?;
+    screen
+        .step(&format!("{} acknowledged rows, {lost} rows lost: {detail}", count(finding.rows)))?;
     ensure!(
         lost == 0,
         "lost {lost} rows, such as: {}",
@@ -260,7 +271,7 @@ async fn check_leaders(
     Ok(())
 }
 
-/// Starts the tablet again. Returns the time until all replicas had recovered, and how long the writers have run.
+/// Restarts the tablet. Returns the time until all replicas had recovered, and how long the writers ran.
 async fn come_back(
     screen: &mut Screen,
     cluster: &mut Cluster,
@@ -287,7 +298,7 @@ async fn come_back(
     let load_time = load.began.elapsed();
     whole::wait(client, (DB, TABLE), Goal::Whole, HEAL, |missing| Ok(screen.live(missing)?))
         .await?;
-    let whole = restarted.elapsed();
+    let recovery_time = restarted.elapsed();
     screen.step("whole: every replica alive, in sync, and at its leader's commit offset; nobody gave a command")?;
-    Ok((whole, load_time))
+    Ok((recovery_time, load_time))
 }

@@ -1,7 +1,7 @@
-//! The acknowledgements of one partition, and its changes of leadership.
+//! Tracks the acknowledgements of one partition and its leader changes.
 //!
-//! The *gap* of a change is the time between the last acknowledgement of the old epoch and the first one of the new
-//! epoch. A writer of the partition has to wait for this time, whatever the cause.
+//! The *gap* of a leader change is the time between the last acknowledgement of the old epoch and the first one of the
+//! new epoch. It is the unavailability that a writer observes, whatever the cause.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,7 @@ impl Turn {
 pub(super) struct Acks {
     /// The number of acknowledgements.
     pub(super) rows: u64,
-    /// The epoch of the newest one.
+    /// The highest epoch seen so far.
     pub(super) epoch: u64,
     last: Option<Instant>,
     pause: Duration,
@@ -37,7 +37,7 @@ pub(super) struct Acks {
 }
 
 impl Acks {
-    /// Records an acknowledgement from that epoch.
+    /// Records an acknowledgement from `epoch`.
     pub(super) fn note(&mut self, epoch: u64, at: Instant) {
         self.rows += 1;
         let Some(last) = self.last else {
@@ -62,14 +62,14 @@ impl Acks {
         self.pause
     }
 
-    /// The first change that was complete after that time.
-    pub(super) fn turn_since(&self, moment: Instant) -> Option<Turn> {
-        self.turns.iter().copied().find(|turn| turn.first > moment)
+    /// Returns the first leader change that completed after `time`.
+    pub(super) fn turn_since(&self, time: Instant) -> Option<Turn> {
+        self.turns.iter().copied().find(|turn| turn.first > time)
     }
 
-    /// Whether an acknowledgement arrived after that time.
-    pub(super) fn since(&self, moment: Instant) -> bool {
-        self.last.is_some_and(|last| last > moment)
+    /// Returns whether an acknowledgement arrived after `time`.
+    pub(super) fn since(&self, time: Instant) -> bool {
+        self.last.is_some_and(|last| last > time)
     }
 }
 
@@ -88,7 +88,7 @@ mod tests {
             acks.note(3, at(t, ms));
         }
         let killed = at(t, 9);
-        // Acknowledgements that were on their way when the leader died still count for the old epoch.
+        // Acknowledgements that were in flight when the leader died still count for the old epoch.
         assert_eq!(acks.turn_since(killed), None);
         assert!(acks.since(killed));
         acks.note(4, at(t, 410));

@@ -137,14 +137,14 @@ const TEXTS: &[&str] = &[
     "sync_deploy_stats_timeout",
 ];
 
-/// The flag with this name.
+/// Looks up an OpenMLDB-only flag by name.
 pub(super) fn find(name: &str) -> Option<(&'static str, Kind)> {
     let among =
         |names: &[&'static str], kind| names.iter().find(|n| **n == name).map(|n| (*n, kind));
     among(TRUTHS, Kind::Truth).or_else(|| among(TEXTS, Kind::Text))
 }
 
-/// All of them.
+/// Returns the names of all OpenMLDB-only flags.
 #[cfg(test)]
 pub(super) fn names() -> impl Iterator<Item = &'static str> {
     TRUTHS.iter().chain(TEXTS).copied()

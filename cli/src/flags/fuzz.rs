@@ -1,4 +1,4 @@
-//! Checks for fuzzing: files of flags.
+//! Fuzz checks for flag files.
 
 use std::path::Path;
 
@@ -6,10 +6,10 @@ use stela_common::fs;
 
 use super::{Flags, parse};
 
-/// Reads a file of flags, which may name itself as `flags`.
+/// Parses a flag file, which may include itself under the name `flags`.
 ///
 /// # Panics
-/// The flags are others when they are written and read again.
+/// Panics if the flags change when they are written out and parsed again.
 pub fn flags(text: &str, dir: &Path) {
     let path = dir.join("flags");
     let own = format!("flagfile={}", path.display());
@@ -17,7 +17,7 @@ pub fn flags(text: &str, dir: &Path) {
         fs::write(&path, text.replace("flagfile=flags", &own)).expect("files can be written");
         parse(&[format!("--{own}")], |_| None)
     };
-    // Other files belong to nobody here.
+    // Skip input that would read other files.
     if text.replace("flagfile=flags", "").contains("flagfile") {
         return;
     }

@@ -3,7 +3,7 @@
 use super::table::{FLAGS, Kind, Role};
 use crate::invocation::{COMMANDS, Command, Start};
 
-/// `stela --help`.
+/// Returns the text of `stela --help`.
 pub(crate) fn overview() -> String {
     let line = |command: &Command| match command.start {
         Start::Role(role) => {
@@ -40,7 +40,7 @@ Examples:
     )
 }
 
-/// `stela tablet --help` and the like.
+/// Returns the help of a role, such as `stela tablet --help`.
 pub(crate) fn role(role: Role) -> String {
     let mut text = format!(
         "{}\n\nUsage: stela {} [--FLAG=VALUE ...]\n\nFlags:\n",

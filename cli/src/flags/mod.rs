@@ -28,12 +28,12 @@ pub(crate) struct Flags {
 }
 
 impl Flags {
-    /// Whether the flag was given.
+    /// Returns whether the flag was set explicitly.
     pub(crate) fn is_given(&self, name: &str) -> bool {
         self.given.contains_key(name)
     }
 
-    /// The value of a flag as text.
+    /// Returns the value of a flag as a string.
     pub(crate) fn text(&self, name: &str) -> &str {
         match self.given.get(name) {
             Some(text) => text,
@@ -41,17 +41,17 @@ impl Flags {
         }
     }
 
-    /// The value as a number.
+    /// Returns the value of a flag as a number.
     pub(crate) fn number(&self, name: &str) -> u64 {
         self.text(name).parse().unwrap_or(0)
     }
 
-    /// The value as a boolean.
+    /// Returns the value of a flag as a boolean.
     pub(crate) fn truth(&self, name: &str) -> bool {
         table::truth(self.text(name)).unwrap_or(false)
     }
 
-    /// The value as a list: separated by commas, without blanks.
+    /// Returns the value of a flag as a list. Items are separated by commas and trimmed.
     pub(crate) fn list(&self, name: &str) -> Vec<String> {
         self.text(name)
             .split(',')
@@ -61,15 +61,15 @@ impl Flags {
             .collect()
     }
 
-    /// The given flags that only OpenMLDB uses.
+    /// Returns the names of the given flags that only OpenMLDB uses.
     pub(crate) fn foreign(&self) -> Vec<&'static str> {
         self.given.keys().filter(|name| foreign::find(name).is_some()).copied().collect()
     }
 
-    /// The name of the cluster from `--cluster=x` or OpenMLDB's `--zk_root_path=/x`.
+    /// Returns the cluster name from `--cluster=x` or OpenMLDB's `--zk_root_path=/x`.
     ///
     /// # Errors
-    /// Both are given and differ.
+    /// Fails if both flags are given and differ.
     pub(crate) fn cluster(&self) -> Result<Option<&str>, FlagError> {
         let (name, path) =
             (self.text("cluster"), self.text("zk_root_path").trim_start_matches('/'));
@@ -81,7 +81,7 @@ impl Flags {
         Ok([name, path].into_iter().find(|n| !n.is_empty()))
     }
 
-    /// The flag with this name, of Stela or of OpenMLDB.
+    /// Looks up a Stela or OpenMLDB flag by name.
     fn find(name: &str) -> Option<(&'static str, Kind)> {
         let name = table::current_name(name);
         FLAGS

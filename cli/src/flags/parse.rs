@@ -1,7 +1,7 @@
 //! The parser of flags: `--f=v`, `--f v`, `-f=v`, `-f v`, `--f` and `--nof` for a boolean, `--flagfile=path`.
 //!
-//! Invariant: the first error is reported, but parsing continues after it. So the caller learns the role, which decides
-//! how errors are reported.
+//! Invariant: the first error is reported, but parsing continues after it, because the caller needs the role to decide
+//! how to report errors.
 
 use std::path::Path;
 
@@ -10,12 +10,12 @@ use stela_common::fs;
 use super::Flags;
 use super::table::{FLAGS, Kind, RENAMED_FLAGS};
 
-/// The depth to which flag files may include others.
+/// The maximum nesting depth of flag files.
 const DEEPEST: usize = 8;
-/// The most files that are read. Each may name several others.
+/// The maximum total number of flag files, since each may include several others.
 const FILES: usize = 100;
 
-/// An error in the flags: cause and cure in one line.
+/// An invalid flag, with the cause and the remedy in one line.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct FlagError(String);
@@ -58,7 +58,7 @@ pub(crate) fn parse(args: &[String], environment: impl Fn(&str) -> Option<String
 struct Parser {
     flags: Flags,
     error: Option<FlagError>,
-    /// How many files were read.
+    /// The number of flag files read so far.
     files: usize,
 }
 
@@ -123,11 +123,15 @@ impl Parser {
 
     fn file(&mut self, path: &str, depth: usize) -> Result<(), FlagError> {
         if depth > DEEPEST {
-            return Err(FlagError(format!("--flagfile={path}: files name each other in a circle")));
+            return Err(FlagError(format!(
+                "--flagfile={path}: flag files include each other in a cycle"
+            )));
         }
         self.files += 1;
         if self.files > FILES {
-            return Err(FlagError(format!("--flagfile={path}: more than {FILES} files are named")));
+            return Err(FlagError(format!(
+                "--flagfile={path}: more than {FILES} files are included"
+            )));
         }
         let text = fs::read_to_string(Path::new(path)).map_err(|e| {
             FlagError(format!("cannot read --flagfile={path}: {e}; correct the path"))
@@ -141,7 +145,8 @@ impl Parser {
             let result = match line.strip_prefix("--").or_else(|| line.strip_prefix('-')) {
                 Some(flag) => {
                     let (flag, rest) = match flag.split_once(char::is_whitespace) {
-                        // A blank before any `=` separates name and value. A later one is part of the value.
+                        // Whitespace before any `=` separates the name from the value. Later whitespace is part of the
+                        // value.
                         Some((name, rest)) if !name.contains('=') => {
                             (name, Some(rest.trim().to_owned()))
                         }
@@ -169,7 +174,7 @@ impl Parser {
 fn unknown(name: &str) -> FlagError {
     let close = FLAGS.iter().map(|f| (strsim::osa_distance(name, f.name), f.name)).min();
     match close {
-        Some((far, close)) if far <= 1 + name.len() / 4 => {
+        Some((distance, close)) if distance <= 1 + name.len() / 4 => {
             FlagError(format!("unknown flag --{name}; did you mean --{close}?"))
         }
         _ => FlagError(format!("unknown flag --{name}; --help lists the flags")),

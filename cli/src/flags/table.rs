@@ -18,11 +18,11 @@ pub(crate) enum Role {
 }
 
 impl Role {
-    /// All of them.
+    /// All roles.
     pub(crate) const ALL: [Self; 5] =
         [Self::Nameserver, Self::Tablet, Self::NsClient, Self::Client, Self::SqlClient];
 
-    /// Its name in `--role=`.
+    /// Returns the role's name in `--role=`.
     pub(crate) const fn word(self) -> &'static str {
         match self {
             Self::Nameserver => "nameserver",
@@ -33,7 +33,7 @@ impl Role {
         }
     }
 
-    /// Its subcommand.
+    /// Returns the role's subcommand.
     pub(crate) const fn command(self) -> &'static str {
         match self {
             Self::NsClient => "ns-client",
@@ -42,12 +42,12 @@ impl Role {
         }
     }
 
-    /// The role with this name or subcommand.
+    /// Returns the role with this name or subcommand.
     pub(crate) fn parse(word: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|r| r.word() == word || r.command() == word)
     }
 
-    /// Whether it is a client. Scripts depend on the exit status of the clients.
+    /// Returns whether the role is a client. Scripts depend on the exit status of the clients.
     pub(crate) fn is_client(self) -> bool {
         matches!(self, Self::NsClient | Self::Client | Self::SqlClient)
     }
@@ -56,11 +56,11 @@ impl Role {
 /// The kind of a flag's value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
-    /// Any text.
+    /// Any string.
     Text,
-    /// A whole number.
+    /// A non-negative integer.
     Number,
-    /// `--f`, `--nof`, `--f=true`.
+    /// A boolean: `--f`, `--nof` or `--f=true`.
     Truth,
     /// One of these words.
     Word(&'static [&'static str]),
@@ -79,43 +79,43 @@ impl Kind {
     /// Checks that a value is of this kind.
     ///
     /// # Errors
-    /// It is not. The text says what is expected.
+    /// Returns an error that states the expected kind of value.
     pub(super) fn check(self, name: &str, value: &str) -> Result<(), FlagError> {
-        let wrong =
+        let invalid =
             |want: &str| Err(FlagError::new(format!("--{name}={value} is wrong: it takes {want}")));
         match self {
             Self::Text => Ok(()),
             Self::Number if value.parse::<u64>().is_ok() => Ok(()),
-            Self::Number => wrong("a whole number"),
+            Self::Number => invalid("a non-negative integer"),
             Self::Truth if truth(value).is_some() => Ok(()),
-            Self::Truth => wrong("true or false"),
+            Self::Truth => invalid("true or false"),
             Self::Word(words) if words.contains(&value) => Ok(()),
-            Self::Word(words) => wrong(&format!("one of {}", words.join(", "))),
+            Self::Word(words) => invalid(&format!("one of {}", words.join(", "))),
         }
     }
 }
 
-/// A flag.
+/// The definition of a flag.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Flag {
-    /// Its name, with `_` where users may also write `-`.
+    /// The name, with `_` where users may also write `-`.
     pub(crate) name: &'static str,
     /// The kind of its value.
     pub(crate) kind: Kind,
-    /// Its default.
+    /// The default value.
     pub(crate) default: &'static str,
-    /// The roles that use it.
+    /// The roles that use the flag.
     pub(crate) roles: &'static [Role],
-    /// Its description in the help.
+    /// The description in the help.
     pub(crate) help: &'static str,
 }
 
 const ALL: &[Role] = &Role::ALL;
 const SERVERS: &[Role] = &[Role::Nameserver, Role::Tablet];
 const CLIENTS: &[Role] = &[Role::NsClient, Role::Client, Role::SqlClient];
-/// Clients that look for the leading nameserver.
+/// The clients that discover the leading nameserver.
 const SEEKERS: &[Role] = &[Role::NsClient, Role::SqlClient];
-/// Roles with a list of nameservers.
+/// The roles that take a list of nameservers.
 const MEMBERS: &[Role] = &[Role::Nameserver, Role::Tablet, Role::NsClient, Role::SqlClient];
 const NS_CLIENT: &[Role] = &[Role::NsClient];
 
@@ -179,7 +179,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Text,
         "",
         SEEKERS,
-        "the same, under the name that scripts for OpenMLDB use; servers ignore it",
+        "OpenMLDB's name for --nameservers; servers ignore it",
     ),
     flag(
         "cluster",
@@ -229,35 +229,35 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Number,
         "30",
         &[Role::Nameserver],
-        "minutes after which the replicas of an offline tablet are rebuilt on others, if there are others; 0: never",
+        "minutes after which the replicas of an offline tablet are rebuilt on others, if there are others; 0 disables this",
     ),
     flag(
         "drop_keep",
         Kind::Number,
         "1440",
         &[Role::Nameserver],
-        "minutes for which undrop can bring a dropped table back, if its tablets have space; 0: not at all",
+        "minutes for which undrop can bring a dropped table back, if its tablets have space; 0 disables this",
     ),
     flag(
         "replica_lag_ms",
         Kind::Number,
         "1000",
         &[Role::Tablet],
-        "ms that a follower may be behind before it leaves the in-sync set",
+        "ms that a follower may lag before it leaves the in-sync set",
     ),
     flag(
         "slow_follower_ms",
         Kind::Number,
         "50",
         &[Role::Tablet],
-        "ms that writes may wait for a follower's disk on average; after 5 s of more it leaves the in-sync set; 0: never",
+        "ms that writes may wait for a follower's disk on average; after 5 s of more it leaves the in-sync set; 0 disables this",
     ),
     flag(
         "snapshot_transfer_mb_s",
         Kind::Number,
         "64",
         &[Role::Tablet],
-        "MiB per second for sending snapshots to other tablets, in total; 0: no limit",
+        "MiB per second for sending snapshots to other tablets, in total; 0 means unlimited",
     ),
     flag(
         "snapshot_min_log_mb",
@@ -271,7 +271,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Number,
         "0",
         &[Role::Tablet],
-        "entries after which a partition gets a new snapshot, regardless of their size; 0: by size only",
+        "entries after which a partition gets a new snapshot, regardless of their size; 0 uses the size only",
     ),
     flag(
         "log_keep_mb",
@@ -285,28 +285,28 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Number,
         "23",
         &[Role::Tablet],
-        "hour of the day (local time) in which every changed partition gets a snapshot; 24: never",
+        "hour of the day (local time) in which every changed partition gets a snapshot; 24 disables this",
     ),
     flag(
         "threads",
         Kind::Number,
         "0",
         &[Role::Tablet],
-        "processors that a tablet uses at a time for its partitions; 0: all",
+        "CPU cores that a tablet uses for its partitions; 0 uses all",
     ),
     flag(
         "scrub_hours",
         Kind::Number,
         "168",
         &[Role::Tablet],
-        "hours for one scrub of all data, which finds corruption while there are other copies; 0: never",
+        "hours for one scrub of all data, which finds corruption while other replicas are still intact; 0 disables scrubbing",
     ),
     flag(
         "disk_reserve_mb",
         Kind::Number,
         "256",
         &[Role::Tablet],
-        "MiB of free disk space below which puts are refused until there is more",
+        "MiB of free disk space below which puts are rejected",
     ),
     flag(
         "data_format",
@@ -320,7 +320,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Number,
         "0",
         &[Role::Tablet],
-        "MiB of memory for the indexes of a tablet; above it, puts are refused until there is room again; not given: half of the memory of the machine or container; given as 0: no limit",
+        "MiB of memory for the indexes of a tablet; above it, puts are rejected; if unset, half of the memory of the machine or container; an explicit 0 means unlimited",
     ),
     flag(
         "log",
@@ -341,7 +341,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Number,
         "0",
         SERVERS,
-        "MiB after which the log file is renamed to FILE.1, and a new one begins; 0: never",
+        "MiB after which the log file is rotated to FILE.1; 0 disables rotation",
     ),
     flag("log_files", Kind::Number, "5", SERVERS, "older log files to keep with --log_file_mb"),
     flag(
@@ -356,7 +356,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Text,
         "",
         ALL,
-        "file with the certificate of this process; a server with one speaks TLS",
+        "file with the certificate of this process; enables TLS on a server",
     ),
     flag("tls_key", Kind::Text, "", ALL, "file with the key of --tls_cert"),
     flag(
@@ -364,21 +364,21 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Text,
         "",
         ALL,
-        "file with the certificates of the authorities that others are verified with, or system; with it, connections to servers are encrypted",
+        "file with the CA certificates for verifying peers, or 'system'; enables TLS for connections to servers",
     ),
     flag(
         "peer_secrets",
         Kind::Text,
         "",
         SERVERS,
-        "file with the secrets by which the cluster's servers know each other, one in a line: all are accepted",
+        "file with the secrets with which the cluster's servers authenticate each other, one per line; all are accepted",
     ),
     flag(
         "tls_crl",
         Kind::Text,
         "",
         SERVERS,
-        "file with the lists of certificates that were revoked (X509 CRL, in PEM)",
+        "file with certificate revocation lists (X509 CRL, in PEM)",
     ),
     flag(
         "max_buffer_mb",
@@ -392,21 +392,21 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Text,
         "",
         SERVERS,
-        "the web pages that may use this server, by their origins: https://app.example.com,...",
+        "origins that may send cross-origin requests to this server: https://app.example.com,...",
     ),
     flag(
         "access_policy_max_age",
         Kind::Number,
         "0",
         SERVERS,
-        "refuse users when the nameservers have not confirmed who may do what for so many seconds; 0: serve on",
+        "reject users if the nameservers have not confirmed the access policy for this many seconds; 0 keeps serving",
     ),
     flag(
         "min_password",
         Kind::Number,
         "0",
         &[Role::Nameserver],
-        "the fewest characters of a new password",
+        "minimum length of a new password, in characters",
     ),
     flag(
         "insecure",
@@ -416,10 +416,16 @@ pub(crate) const FLAGS: &[Flag] = &[
         "do not warn that anyone who can reach this server can read and change everything",
     ),
     flag("user", Kind::Text, "", CLIENTS, "the name to log in with"),
-    flag("password", Kind::Text, "", CLIENTS, "its password; better in --password_file"),
+    flag("password", Kind::Text, "", CLIENTS, "the user's password; prefer --password_file"),
     flag("password_file", Kind::Text, "", CLIENTS, "file with the password"),
-    flag("token", Kind::Text, "", CLIENTS, "a token instead; better in --token_file"),
-    flag("token_file", Kind::Text, "", CLIENTS, "file with the token"),
+    flag(
+        "token",
+        Kind::Text,
+        "",
+        CLIENTS,
+        "an access token instead of a password; prefer --token_file",
+    ),
+    flag("token_file", Kind::Text, "", CLIENTS, "file with the access token"),
     flag("cmd", Kind::Text, "", CLIENTS, "run this one command and exit"),
     flag(
         "interactive",

@@ -66,7 +66,7 @@ fn what_is_wrong_is_named() {
     assert_eq!(error(&["--bootstrap=maybe"]), "--bootstrap=maybe is wrong: it takes true or false");
     assert_eq!(
         error(&["--request_timeout_ms=-1"]),
-        "--request_timeout_ms=-1 is wrong: it takes a whole number"
+        "--request_timeout_ms=-1 is wrong: it takes a non-negative integer"
     );
     assert_eq!(
         error(&["--layout=new"]),
@@ -94,7 +94,7 @@ fn a_flag_file() {
     let write = |name: &str, text: &str| {
         stela_common::fs::write(std::path::Path::new(&path(name)), text.as_bytes()).unwrap()
     };
-    // As an editor on Windows saves it.
+    // Editors on Windows add a byte-order mark and CRLF line endings.
     write("inner", "\u{feff}# a comment\r\n--cluster=inner\r\n");
     write(
         "good",
@@ -122,10 +122,10 @@ fn a_flag_file() {
     write("bad", "--bootstrap yes\n");
     assert!(error(&[&format!("--flagfile={}", path("bad"))]).contains("line 1: unexpected 'yes'"));
     write("circle", &format!("--flagfile={}\n", path("circle")));
-    assert!(error(&[&format!("--flagfile={}", path("circle"))]).contains("in a circle"));
-    // Found while the fuzz target `typed` was written: a file that names itself several times was read again and again.
+    assert!(error(&[&format!("--flagfile={}", path("circle"))]).contains("in a cycle"));
+    // A file that includes itself many times must not be read an exponential number of times.
     write("circle", &format!("--flagfile={}\n", path("circle")).repeat(50));
-    assert!(error(&[&format!("--flagfile={}", path("circle"))]).contains("in a circle"));
+    assert!(error(&[&format!("--flagfile={}", path("circle"))]).contains("in a cycle"));
     assert!(
         error(&["--flagfile=/no/such/file"]).starts_with("cannot read --flagfile=/no/such/file: ")
     );
@@ -177,7 +177,8 @@ fn help_fits_a_terminal_and_names_every_flag_of_the_role() {
     }
 }
 
-/// Scripts and units name them: each keeps its default, its values and its roles, and may get more of the latter two.
+/// Scripts and systemd units use released flags, so each must keep its default, its values and its roles. New values
+/// and roles may be added.
 #[test]
 fn every_flag_of_a_release_is_taken() {
     let line = |flag: &table::Flag| {
@@ -237,7 +238,7 @@ fn former_flag_names_are_hidden_aliases() {
     }
 }
 
-/// The cells of each flag's rows in the tables of `docs/configuration.md`, without backquotes.
+/// Returns the cells of a flag's rows in `docs/configuration.md`, without backquotes.
 fn documented(name: &str) -> Vec<Vec<String>> {
     let page = include_str!("../../../docs/configuration.md").replace('`', "");
     let rows = page.lines().filter_map(|line| line.strip_prefix("| ")?.strip_suffix(" |"));

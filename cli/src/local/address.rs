@@ -4,15 +4,15 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 
 use anyhow::{Result, bail};
 
-/// The usual ports of nameservers and tablets.
+/// The default ports of nameservers and tablets.
 pub(crate) const NAMESERVERS: [u16; 3] = [6527, 6528, 6529];
 pub(crate) const TABLETS: [u16; 3] = [9527, 9528, 9529];
 
-/// Returns an address in 127.0.0.0/8 where all these ports are free. `usual`: 127.0.0.1 if possible, where users look
-/// for a cluster.
-pub(crate) fn free(usual: bool) -> Result<IpAddr> {
+/// Returns an address in 127.0.0.0/8 on which all these ports are free. With `prefer_localhost`, 127.0.0.1 is tried
+/// first, because users expect a cluster there.
+pub(crate) fn free(prefer_localhost: bool) -> Result<IpAddr> {
     let localhost = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    if usual && is_free(localhost).is_ok() {
+    if prefer_localhost && is_free(localhost).is_ok() {
         return Ok(localhost);
     }
     let mut last = None;
@@ -24,9 +24,9 @@ pub(crate) fn free(usual: bool) -> Result<IpAddr> {
             Err(error) => last = Some(error),
         }
     }
-    let why = last.map_or_else(String::new, |e| format!(" ({e})"));
+    let cause = last.map_or_else(String::new, |e| format!(" ({e})"));
     bail!(
-        "no loopback address with free ports 6527-6529 and 9527-9529{why}: stop what listens there on all addresses"
+        "no loopback address with free ports 6527-6529 and 9527-9529{cause}: stop what listens there on all addresses"
     )
 }
 

@@ -1,8 +1,8 @@
-//! Starts servers that the kernel kills when this process ends, however it ends.
+//! Starts servers that the kernel kills when this process exits for any reason.
 //!
-//! The program starts itself again with `demo --bound-to`. That process asks the kernel for SIGKILL at the death of its
-//! parent, and then becomes the server with `exec`. The request survives `exec`, the process id stays the same, and no
-//! code runs between `fork` and `exec`.
+//! The binary runs itself with `demo --bound-to`. That process asks the kernel for SIGKILL on the death of its parent,
+//! and then becomes the server with `exec`. The request survives `exec`, the process id stays the same, and no code
+//! runs between `fork` and `exec`.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -12,7 +12,7 @@ use std::process::Command;
 use anyhow::{Error, anyhow};
 use rustix::process::{Signal, getpid, getppid, set_parent_process_death_signal};
 
-/// The command that runs `program` with `arguments` as a server. With `bound`, the server does not outlive this
+/// Returns the command that runs `program` with `arguments` as a server. With `bound`, the server does not outlive this
 /// process.
 ///
 /// The server has its own process group, so that Ctrl-C in a terminal reaches only this process, which then stops the

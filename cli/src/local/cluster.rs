@@ -1,4 +1,4 @@
-//! The servers: starts and stops them, and reports those that failed.
+//! Starts and stops the servers of a local cluster, and reports those that failed.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -64,12 +64,12 @@ impl Cluster {
         &self.program
     }
 
-    /// The endpoints of a role's servers.
+    /// Returns the endpoints of a role's servers.
     pub(crate) fn endpoints(&self, role: Role) -> Vec<String> {
         self.servers.iter().filter(|s| s.role == role).map(|s| s.endpoint.clone()).collect()
     }
 
-    /// The endpoints in a short form for people: the address once, and the ports.
+    /// Formats a role's endpoints compactly, with the address only once.
     pub(crate) fn ports(&self, role: Role) -> String {
         let endpoints = self.endpoints(role);
         let rest = endpoints
@@ -80,17 +80,17 @@ impl Cluster {
         endpoints.iter().take(1).cloned().chain(rest).collect()
     }
 
-    /// The list of nameservers, as a flag's value.
+    /// Returns the nameservers as a comma-separated flag value.
     pub(crate) fn nameservers(&self) -> String {
         self.endpoints(Role::Nameserver).join(",")
     }
 
-    /// The server with this endpoint.
+    /// Returns the index of the server with this endpoint.
     pub(crate) fn find(&self, endpoint: &str) -> Option<usize> {
         self.servers.iter().position(|s| s.endpoint == endpoint)
     }
 
-    /// The running processes, with later changes.
+    /// Subscribes to the list of running processes.
     pub(crate) fn processes(&self) -> watch::Receiver<Processes> {
         self.processes.subscribe()
     }
@@ -123,7 +123,7 @@ impl Cluster {
         pid
     }
 
-    /// A client of the cluster.
+    /// Connects a client to the cluster.
     pub(crate) async fn client(&self) -> Result<Client> {
         let options =
             Options { timeout: REQUEST_TIMEOUT, ..Options::new(self.endpoints(Role::Nameserver)) };
@@ -153,24 +153,27 @@ impl Cluster {
         self.home.remove()
     }
 
-    /// Describes the servers that ended by themselves, with their last log lines. Empty if none did.
+    /// Describes the servers that exited unexpectedly, with their last log lines. The result is empty if none did.
     pub(crate) fn obituaries(&mut self) -> String {
         let mut text = String::new();
         for server in &mut self.servers {
             if let Some(status) = server.ended() {
-                text +=
-                    &format!("{} ended with {status}; it said:\n{}", server.name(), server.tail());
+                text += &format!(
+                    "{} exited with {status}; last output:\n{}",
+                    server.name(),
+                    server.tail()
+                );
             }
         }
         text
     }
 
-    /// The log lines in which a server reports a panic.
+    /// Returns the log lines in which a server reports a panic.
     pub(crate) fn panics(&self) -> Vec<String> {
         self.servers.iter().flat_map(Server::panics).collect()
     }
 
-    /// Explains where to look after a failure.
+    /// Returns a message that lists the log files, for use after a failure.
     pub(crate) fn where_the_logs_are(&self) -> String {
         let logs = self.servers.iter().map(|s| &s.log).filter(|log| fs::exists(log));
         let logs: String = logs.map(|log| format!("  {}\n", log.display())).collect();

@@ -1,5 +1,5 @@
-//! The directory of the servers: a temporary one, or a given one. It must be empty at the start, and is removed or
-//! emptied at the end.
+//! The data directory of a local cluster, either temporary or given by the user. It must be empty at the start, and is
+//! removed or emptied at the end.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,26 +22,27 @@ impl Home {
         let temporary = || std::env::temp_dir().join(name());
         let path = given.map_or_else(temporary, Path::to_owned);
         let path = std::path::absolute(&path)?;
-        let cure = "give another one with --dir";
-        let made = !fs::exists(&path);
-        if made {
+        let remedy = "give another one with --dir";
+        let created = !fs::exists(&path);
+        if created {
             fs::create_dir_all(&Disk::real(), &path).with_context(|| {
-                format!("directory {} cannot be created; {cure}", path.display())
+                format!("directory {} cannot be created; {remedy}", path.display())
             })?;
             chmod(&path, Mode::RWXU).with_context(|| format!("directory {}", path.display()))?;
         } else {
-            let inside = fs::read_dir(&path)
-                .with_context(|| format!("directory {} cannot be read; {cure}", path.display()))?;
-            ensure!(inside.is_empty(), "directory {} is not empty; {cure}", path.display());
+            let inside = fs::read_dir(&path).with_context(|| {
+                format!("directory {} cannot be read; {remedy}", path.display())
+            })?;
+            ensure!(inside.is_empty(), "directory {} is not empty; {remedy}", path.display());
         }
-        Ok(Self { path, made })
+        Ok(Self { path, made: created })
     }
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The shell command that removes the files.
+    /// Returns the shell command that removes the files.
     pub(crate) fn removal(&self) -> String {
         let path = quoted(&self.path.to_string_lossy());
         if self.made { format!("rm -r {path}") } else { format!("rm -r {path}/*") }

@@ -1,7 +1,7 @@
 //! A cluster of child processes on loopback, for `stela demo` and `stela bench`: three nameservers and three tablets.
 //!
-//! Invariant: no server outlives this process unless it is [released](cluster::Cluster::release). They are ended by
-//! their process ids. If this process is killed, the kernel ends them (see [`bound`]).
+//! Invariant: no server outlives this process unless it is [released](cluster::Cluster::release). Servers are stopped
+//! by process id. If this process is killed, the kernel kills them (see [`bound`]).
 
 pub(crate) mod address;
 pub(crate) mod bound;

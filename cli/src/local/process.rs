@@ -11,14 +11,14 @@ use stela_common::fs;
 /// The kind of server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// A member of the group that has the metadata.
+    /// A member of the Raft group that stores the metadata.
     Nameserver,
-    /// A server of data.
+    /// A data server.
     Tablet,
 }
 
 impl Role {
-    /// Its name in flags and output.
+    /// Returns the role's name in flags and output.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -28,28 +28,28 @@ impl Role {
     }
 }
 
-/// The process of a server. It is killed when this is dropped.
+/// A handle to a server process. Dropping it kills the process.
 pub struct Process {
-    /// The file with its output, and that of earlier runs.
+    /// The file that collects the output of all incarnations.
     pub log: PathBuf,
     child: Option<Child>,
-    /// How often earlier runs were ready.
+    /// The number of ready messages that earlier incarnations wrote to the log.
     ready_before: usize,
 }
 
 impl Process {
-    /// None yet, with its output in that file.
+    /// Creates a handle whose process has not been started and will write to `log`.
     #[must_use]
     pub fn new(log: PathBuf) -> Self {
         Self { log, child: None, ready_before: 0 }
     }
 
-    /// Starts it.
+    /// Starts the process.
     ///
     /// # Errors
-    /// It runs already, or cannot be started.
+    /// Fails if the process is already running or cannot be started.
     pub fn launch(&mut self, mut command: Command) -> Result<()> {
-        ensure!(self.child.is_none(), "{} runs already", self.log.display());
+        ensure!(self.child.is_none(), "{} is already running", self.log.display());
         self.ready_before = self.times_ready();
         let output = fs::open_append(&self.log)
             .with_context(|| format!("cannot write {}", self.log.display()))?;
@@ -60,39 +60,39 @@ impl Process {
         Ok(())
     }
 
-    /// Waits until it says that it is ready.
+    /// Waits until the server reports that it is ready.
     ///
     /// # Errors
-    /// It has ended, or has not said so in time.
+    /// Fails if the process exits or is not ready within `limit`.
     pub async fn ready(&mut self, limit: Duration) -> Result<()> {
         let deadline = Instant::now() + limit;
         while self.times_ready() <= self.ready_before {
             if let Some(status) = self.ended() {
-                bail!("it ended with {status} before it was ready; it said:\n{}", self.tail());
+                bail!("exited with {status} before it was ready; last output:\n{}", self.tail());
             }
             if Instant::now() >= deadline {
-                bail!("it is not ready after {limit:?}; it said:\n{}", self.tail());
+                bail!("not ready after {limit:?}; last output:\n{}", self.tail());
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         Ok(())
     }
 
-    /// Its id, if it was started and not stopped.
+    /// Returns the process id, if the process was started and has not been killed or released.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// How it ended, if it ended by itself.
+    /// Returns the exit status, if the process has exited on its own.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.child.as_mut()?.try_wait().ok().flatten()
     }
 
-    /// Kills it with SIGKILL. Returns its id; `None`: it does not run.
+    /// Kills the process with SIGKILL. Returns its id, or `None` if it is not running.
     pub fn kill(&mut self) -> Option<u32> {
         let mut child = self.child.take()?;
-        // It may have ended by itself already.
+        // The process may have exited already.
         let _ = child.kill();
         let _ = child.wait();
         Some(child.id())
@@ -101,24 +101,24 @@ impl Process {
     /// Sends a signal.
     ///
     /// # Errors
-    /// It does not run.
+    /// Fails if the process is not running.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let pid = self.pid().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
         Ok(kill_process(pid.context("it does not run")?, signal)?)
     }
 
-    /// Gives it up, running or not: it is not killed here any more.
+    /// Detaches the process, so that it is no longer killed on drop.
     pub fn release(&mut self) -> Option<Child> {
         self.child.take()
     }
 
-    /// Everything that it has said, and earlier runs.
+    /// Returns the output of all incarnations so far.
     #[must_use]
     pub fn printed(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
-    /// The last lines of that, indented.
+    /// Returns the last 20 lines of the output, indented.
     #[must_use]
     pub fn tail(&self) -> String {
         let text = self.printed();

@@ -1,16 +1,16 @@
 //! The output of the demo and the benchmark: titles, one line per step with the elapsed time, tables, and one live
 //! line.
 //!
-//! On a terminal the live line is overwritten in place. Otherwise it is printed from time to time as a normal line, so
-//! that a log shows progress. All text is flushed at once.
+//! On a terminal the live line is overwritten in place. Otherwise it is printed periodically as a normal line, so that
+//! a log shows progress. All output is flushed immediately.
 
 use std::io::{self, IsTerminal as _, Stdout, Write as _};
 use std::time::{Duration, Instant};
 
-/// The time between two live lines without a terminal.
+/// The minimum interval between live lines if the output is not a terminal.
 const SPARSE: Duration = Duration::from_secs(5);
 
-/// Standard output.
+/// Writes progress to standard output.
 pub(crate) struct Screen {
     out: Stdout,
     began: Instant,
@@ -43,7 +43,7 @@ impl Screen {
         }
     }
 
-    /// The current activity: the last live line or step.
+    /// Returns the current activity: the last live line or step.
     pub(crate) fn at(&self) -> &str {
         &self.at
     }
@@ -124,7 +124,7 @@ fn stamp(elapsed: Duration) -> String {
     format!("{:>6.1} s", elapsed.as_secs_f64())
 }
 
-/// A count with commas: 1,234,567.
+/// Formats a count with thousands separators: 1,234,567.
 pub(crate) fn count(n: u64) -> String {
     let digits = n.to_string();
     let mut text = String::new();
@@ -137,9 +137,9 @@ pub(crate) fn count(n: u64) -> String {
     text
 }
 
-/// A number for people: whole numbers with commas, others with two decimals.
+/// Formats integers with thousands separators, and other numbers with two decimals.
 pub(crate) fn number(value: f64) -> String {
-    // Below this limit, a double represents every whole number exactly.
+    // Below this limit, a double represents every integer exactly.
     if value.fract() == 0.0 && (0.0..9e15).contains(&value) {
         count(value as u64)
     } else {
@@ -147,17 +147,17 @@ pub(crate) fn number(value: f64) -> String {
     }
 }
 
-/// A count with the singular or plural of a word.
+/// Formats a count with the singular or plural of a noun.
 pub(crate) fn things(n: u64, one: &str, many: &str) -> String {
     format!("{} {}", count(n), if n == 1 { one } else { many })
 }
 
-/// Seconds, to the millisecond.
+/// Formats a duration in seconds, with three decimals.
 pub(crate) fn seconds(time: Duration) -> String {
     format!("{:.3} s", time.as_secs_f64())
 }
 
-/// An aligned table with a header. The columns in `right` are aligned to the right.
+/// Formats an aligned table with a header. The columns in `right` are right-aligned.
 pub(crate) fn table(header: &[&str], rows: &[Vec<String>], right: &[usize]) -> String {
     let width = |at: usize| {
         rows.iter()

@@ -19,7 +19,7 @@ const START: Duration = Duration::from_secs(20);
 /// One server.
 pub(crate) struct Server {
     pub(crate) role: Role,
-    /// Its number among the servers of its kind, from 1.
+    /// The server's number among those of its role, starting at 1.
     pub(crate) number: usize,
     pub(crate) endpoint: String,
     dir: PathBuf,
@@ -63,10 +63,10 @@ impl Server {
         ];
         match self.role {
             Role::Nameserver => arguments.push("--bootstrap".into()),
-            // The processors of this machine are for all of them.
+            // The tablets share this machine's CPU cores.
             Role::Tablet => {
-                let processors = std::thread::available_parallelism().map_or(1, usize::from);
-                let threads = (processors / TABLETS.len()).max(1);
+                let cores = std::thread::available_parallelism().map_or(1, usize::from);
+                let threads = (cores / TABLETS.len()).max(1);
                 arguments.push(format!("--threads={threads}").into());
             }
         }
@@ -81,11 +81,11 @@ impl Server {
 
     /// Sends SIGTERM: the server stops cleanly.
     pub(crate) fn terminate(&self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = self.signal(Signal::TERM);
     }
 
-    /// The log lines in which it reports a panic.
+    /// Returns the log lines in which the server reports a panic.
     pub(crate) fn panics(&self) -> Vec<String> {
         let printed = self.printed();
         let panics = printed.lines().filter(|l| l.contains("panicked at"));

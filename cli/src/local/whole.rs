@@ -1,5 +1,5 @@
-//! The state of the table according to the nameservers: the leaders, and whether the table is *whole*. Then every
-//! replica is alive, in the in-sync set, and has its leader's commit offset.
+//! Queries the nameservers for a table's leaders and replication state. A table is fully replicated if every replica is
+//! alive, is in the in-sync set, and has its leader's commit offset.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ pub(crate) enum Goal {
     Whole,
 }
 
-/// The partitions of a table according to the nameservers.
+/// Returns the partitions of a table, as the nameservers report them.
 pub(crate) async fn partitions(
     client: &Client,
     db: &str,
@@ -32,7 +32,7 @@ pub(crate) async fn partitions(
         .partitions)
 }
 
-/// The leader of each partition.
+/// Returns the partitions that each tablet leads.
 pub(crate) fn leaders(partitions: &[PartitionRow]) -> BTreeMap<String, BTreeSet<u32>> {
     let mut led: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
     for partition in partitions {
@@ -43,12 +43,13 @@ pub(crate) fn leaders(partitions: &[PartitionRow]) -> BTreeMap<String, BTreeSet<
     led
 }
 
-/// The current leader of a partition. A leader that has failed keeps its role in the reply until it is in sync again.
+/// Returns the current leader of a partition. A failed leader keeps its role in the reply until it is in sync again, so
+/// it is skipped.
 pub(crate) fn leader(partition: &PartitionRow) -> Option<&ReplicaRow> {
     partition.replicas.iter().find(|r| r.leader && r.alive)
 }
 
-/// Waits for the state. `watch` receives what is missing meanwhile.
+/// Waits until all partitions reach `goal`. Meanwhile, `watch` is called with what is still missing.
 pub(crate) async fn wait(
     client: &Client,
     (db, table): (&str, &str),
@@ -65,13 +66,17 @@ pub(crate) async fn wait(
             },
             Err(error) => error.to_string(),
         };
-        ensure!(Instant::now() < deadline, "not whole after {} s: {missing}", limit.as_secs());
+        ensure!(
+            Instant::now() < deadline,
+            "not fully replicated after {} s: {missing}",
+            limit.as_secs()
+        );
         watch(&missing)?;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// What a partition still lacks.
+/// Describes why a partition has not reached `goal`, or returns `None` if it has.
 pub(crate) fn missing(partition: &PartitionRow, goal: Goal) -> Option<String> {
     let pid = partition.pid;
     let Some(leader) =

@@ -1,4 +1,4 @@
-//! Changes of a table's definition: `setttl`, `addtablefield`, `addindex`, `deleteindex`.
+//! Commands that change a table's definition: `setttl`, `addtablefield`, `addindex`, `deleteindex`.
 
 use std::time::{Duration, Instant};
 
@@ -15,9 +15,8 @@ use crate::shell::unsigned;
 
 const TTL_USAGE: &str = "bad setttl format, eg settl t1 absolute 10 [index0]";
 const TTL_NUMBER: &str = "Invalid args ttl which should be uint64_t";
-/// How long `addindex` waits until the index has all rows.
+/// How long `addindex` waits for the backfill of the new index.
 const FILLED: Duration = Duration::from_secs(5);
-/// The time between two checks.
 const LOOK: Duration = Duration::from_millis(20);
 
 pub(super) async fn setttl(session: &Session, args: &[&str]) -> Answer {
@@ -44,13 +43,13 @@ pub(super) async fn setttl(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
-/// The error of a check of stored times, if it found another unit than ms. A definition can be changed while its rows
-/// cannot be read.
+/// Returns the error from a check of stored timestamps if it found a unit other than milliseconds. Other errors are
+/// ignored, so that a definition can be changed while the rows are unreadable.
 fn unit_error(checked: Result<(), Refusal>) -> Option<Refusal> {
     checked.err().filter(|e| e.code == Code::InvalidParameter)
 }
 
-/// Parses the table, the time to live, and the index (empty: all indexes).
+/// Parses the table name, the TTL and the index name. An empty index name means all indexes.
 fn read_ttl<'a>(args: &[&'a str]) -> Result<(&'a str, Ttl, &'a str)> {
     let [table, word, rest @ ..] = args else { bail!(TTL_USAGE) };
     let number = |text: &str| unsigned(text).context(TTL_NUMBER);
@@ -59,7 +58,7 @@ fn read_ttl<'a>(args: &[&'a str]) -> Result<(&'a str, Ttl, &'a str)> {
         "latest" => TtlKind::Latest,
         "absandlat" => TtlKind::AbsAndLat,
         "absorlat" => TtlKind::AbsOrLat,
-        // OpenMLDB takes any other word for `latest`, which may delete rows unintentionally.
+        // OpenMLDB treats any other word as `latest`, which may delete rows unintentionally.
         other => bail!("Set ttl failed! invalid ttl type {other}"),
     };
     let (ttl, rest) = match (kind, rest) {
@@ -73,7 +72,7 @@ fn read_ttl<'a>(args: &[&'a str]) -> Result<(&'a str, Ttl, &'a str)> {
     Ok((table, ttl, rest.first().copied().unwrap_or_default()))
 }
 
-/// The definition of a table, or the answer if it does not exist.
+/// Returns the definition of a table, or a failure with the message `missing` if it does not exist.
 async fn definition(session: &Session, name: &str, missing: String) -> Result<Table, Answer> {
     let tables = view::visible(session, name).await;
     let tables =
@@ -110,8 +109,8 @@ pub(super) async fn addindex(session: &Session, args: &[&str]) -> Answer {
         );
     };
     let missing = "failed to addindex. error msg: table does not exist!".to_owned();
-    let known = match definition(session, table, missing).await {
-        Ok(known) => known,
+    let existing = match definition(session, table, missing).await {
+        Ok(existing) => existing,
         Err(answer) => return answer,
     };
     let words: Vec<&str> = rest.first().map_or(vec![name], |columns| columns.split(',').collect());
@@ -119,13 +118,13 @@ pub(super) async fn addindex(session: &Session, args: &[&str]) -> Answer {
     let mut columns = Vec::new();
     for word in words.into_iter().filter(|word| !word.is_empty()) {
         let (column, kind) = word.split_once(':').map_or((word, None), |(c, kind)| (c, Some(kind)));
-        if let Some(kind) = kind.filter(|_| known.column(column).is_none()) {
+        if let Some(kind) = kind.filter(|_| existing.column(column).is_none()) {
             let Some(parsed) = ColumnType::parse(kind) else {
                 return Answer { failed: true, ..Answer::default() }
                     .because(format!("{word} type {column} invalid"));
             };
-            let made = Column { name: column.to_owned(), kind: parsed, not_null: false };
-            let change = Change::AddColumn((&made).into());
+            let new_column = Column { name: column.to_owned(), kind: parsed, not_null: false };
+            let change = Change::AddColumn((&new_column).into());
             if let Err(e) = admin.alter_table(session.table(table), change).await {
                 return Answer::refused("failed to addindex. error msg: ", &e);
             }
@@ -133,7 +132,7 @@ pub(super) async fn addindex(session: &Session, args: &[&str]) -> Answer {
         columns.push(column.to_owned());
     }
     let ts = rest.get(1).map(|ts| (*ts).to_owned());
-    let ttl = known.indexes.first().map(|i| i.ttl).unwrap_or_default();
+    let ttl = existing.indexes.first().map(|i| i.ttl).unwrap_or_default();
     let time_unit = match rest
         .iter()
         .find_map(|word| word.strip_prefix("time_unit="))
@@ -144,7 +143,7 @@ pub(super) async fn addindex(session: &Session, args: &[&str]) -> Answer {
         Err(text) => return Answer::failed(format!("failed to addindex. error msg: {text}")),
     };
     let index =
-        known.with_declared_unit(Index { columns, ts, ttl, time_unit, ..Index::new(name, &[]) });
+        existing.with_declared_unit(Index { columns, ts, ttl, time_unit, ..Index::new(name, &[]) });
     let mut omitted = Ok(0);
     if let Ok(opened) = session.client.table(&session.db(), table).await {
         if let Some(e) = unit_error(opened.check_ttl(&index).await) {
@@ -169,7 +168,8 @@ pub(super) async fn addindex(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
-/// Adds an index. For a small table the index has all rows when this returns; otherwise they follow (`kAddIndexOP`).
+/// Waits briefly for the backfill of a new index. A small table is done when this returns; otherwise the backfill
+/// continues in the background as `kAddIndexOP`.
 async fn filled(session: &Session, table: &str) -> Answer {
     let deadline = Instant::now() + FILLED;
     loop {
@@ -178,7 +178,7 @@ async fn filled(session: &Session, table: &str) -> Answer {
             _ => return Answer::done("addindex ok"),
         }
         if Instant::now() > deadline {
-            let text = "rows are still being brought into it: showopstatus";
+            let text = "the index is still being backfilled; see showopstatus";
             return Answer::done("addindex ok").because(text);
         }
         tokio::time::sleep(LOOK).await;

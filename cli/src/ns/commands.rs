@@ -1,4 +1,4 @@
-//! The commands of `ns_client`. Dispatch, `help` and completion read this table; a new command is a row here and a
+//! The command table of `ns_client`, used for dispatch, `help` and completion. A new command needs an entry here and a
 //! handler.
 
 use super::{
@@ -453,9 +453,9 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
     Command::unlisted("disconnectzk", |_, _, _| now(later::no_zookeeper("Fail to disconnect zk"))),
 ];
 
-/// `help` and `man`.
+/// Implements `help` and `man`.
 fn help(args: &[&str]) -> Answer {
-    let wrong = [
+    let usage = [
         "help format error!",
         "usage: help [cmd]",
         "usage: man [cmd]",
@@ -464,7 +464,7 @@ fn help(args: &[&str]) -> Answer {
         "ex: help create",
         "ex: man create",
     ];
-    commands::help(COMMANDS, args, "example", &wrong)
+    commands::help(COMMANDS, args, "example", &usage)
 }
 
 #[cfg(test)]

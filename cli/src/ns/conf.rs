@@ -7,7 +7,7 @@ use crate::print::{Answer, Cell, Table};
 
 pub(super) async fn confget(session: &Session, args: &[&str]) -> Answer {
     let key = args.first().copied().unwrap_or("");
-    // OpenMLDB says "set" here as well, and scripts may look for it.
+    // OpenMLDB's message also says "set" for a get, and scripts may match on it.
     let failed = format!("failed to set {key}. error msg: ");
     match session.client.admin().conf_get(key).await {
         Ok(reply) if !key.is_empty() && reply.rows.iter().all(|r| r.key != key) => {

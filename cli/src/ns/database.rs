@@ -1,4 +1,4 @@
-//! Databases: `showdb`, `use`, `createdb`, `dropdb`.
+//! Database commands: `showdb`, `use`, `createdb`, `dropdb`.
 
 use stela_types::code::{Code, Refusal};
 
@@ -10,7 +10,7 @@ use crate::shell::Ask;
 /// OpenMLDB's internal databases. Tools select them, and must find them empty.
 const INTERNAL: [&str; 3] = ["__INTERNAL_DB", "__PRE_AGG_DB", "INFORMATION_SCHEMA"];
 
-/// Whether it is one of OpenMLDB's internal databases.
+/// Returns whether `name` is one of OpenMLDB's internal databases.
 pub(super) fn is_internal(name: &str) -> bool {
     INTERNAL.contains(&name)
 }

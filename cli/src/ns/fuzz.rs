@@ -1,4 +1,4 @@
-//! Checks for fuzzing: the lines and files that people give to `ns_client`, at a cluster in memory.
+//! Fuzz checks for the commands and files that `ns_client` accepts, run against an in-memory cluster.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::print::{self, Layout, Style};
 use crate::shell::{Ask, Shell as _, Words};
 use stela_test_support::fake::{self, Fake};
 
-/// A client whose commands are carried out. Its cluster forgets everything from time to time.
+/// A client that executes commands against an in-memory cluster, which is reset for each input.
 pub struct Commands {
     runtime: Runtime,
     session: Session,
@@ -33,7 +33,7 @@ impl Commands {
     /// Starts the cluster.
     ///
     /// # Panics
-    /// It cannot be started.
+    /// Panics if the cluster cannot be started.
     #[must_use]
     #[allow(clippy::new_without_default)] // it starts servers
     pub fn new() -> Self {
@@ -58,7 +58,7 @@ impl Commands {
         Self { runtime, session, fake }
     }
 
-    /// Runs commands, one on each line. What follows an empty line is the content of the file `schema`.
+    /// Runs commands, one per line. The text after the first empty line becomes the content of the file `schema`.
     pub fn run(&mut self, text: &str, dir: &Path) {
         let (lines, file) = text.split_once("\n\n").unwrap_or((text, ""));
         let path = dir.join("schema");
@@ -67,7 +67,7 @@ impl Commands {
         *self.session.db.lock() = String::new();
         self.session.tables.lock().clear();
         for line in lines.lines().take(8) {
-            // A watch ends when somebody ends it, and other files belong to nobody here.
+            // Skip watches, which never finish, and paths, which would access other files.
             if line.contains("watch") || line.contains('/') {
                 continue;
             }

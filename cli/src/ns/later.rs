@@ -1,13 +1,13 @@
-//! Commands of OpenMLDB that Stela does not support: replication between clusters, and test commands for ZooKeeper. The
-//! arguments are checked with the texts of each command, and then the command is refused.
+//! OpenMLDB commands that Stela does not support: cross-cluster replication and the ZooKeeper test commands. Each
+//! validates its arguments with OpenMLDB's messages, and then fails.
 
 use crate::print::Answer;
 use crate::shell::{Ask, unsigned};
 
-/// Refuses a command that needs a second cluster. Tools look for `error msg` to detect a failure.
+/// Rejects a command that needs a second cluster. Tools look for `error msg` to detect a failure.
 fn unsupported(failed: &str) -> Answer {
-    let why = "replication between clusters is not supported yet";
-    Answer::failed(format!("{failed} error msg: {why}"))
+    let reason = "replication between clusters is not supported yet";
+    Answer::failed(format!("{failed} error msg: {reason}"))
 }
 
 pub(super) fn addrepcluster(args: &[&str]) -> Answer {

@@ -1,7 +1,7 @@
-//! Commands that do manually what the cluster otherwise does automatically, and commands that move replicas.
+//! Commands for manual failover and recovery, and commands that move replicas.
 //!
-//! Arguments are checked here, everything else by the nameserver. "ok" means that the operation is recorded;
-//! `showopstatus` shows its progress.
+//! Only the arguments are validated here; the nameserver checks everything else. "ok" means that the operation is
+//! recorded, and `showopstatus` shows its progress.
 
 use stela_proto::nameserver as pb;
 use stela_types::code::Refusal;
@@ -12,28 +12,28 @@ use crate::shell::{pid_group, unsigned};
 
 const PID: &str = "Invalid args. pid should be uint32_t";
 
-/// The answer of the nameserver.
+/// The nameserver's reply to a write.
 type Said = Result<pb::WriteReply, Refusal>;
 
-/// For commands that print no cause if no server answered.
-fn quiet(said: Said, ok: &str, failed: &str) -> Answer {
-    match said {
+/// Builds the answer of a command whose message omits the cause if no server responded.
+fn quiet(result: Said, ok: &str, failed: &str) -> Answer {
+    match result {
         Ok(_) => Answer::done(ok),
         Err(refusal) => Answer::refused(failed, &refusal),
     }
 }
 
-/// For commands that print the client's own text in that case.
-fn told(said: Said, ok: &str, failed: &str) -> Answer {
-    match said {
+/// Builds the answer of a command whose message always includes the cause.
+fn told(result: Said, ok: &str, failed: &str) -> Answer {
+    match result {
         Ok(_) => Answer::done(ok),
         Err(refusal) => Answer::failed(format!("{failed}{}", refusal.text)),
     }
 }
 
-/// For commands that also print the code.
-fn coded(said: Said, ok: &str, failed: &str) -> Answer {
-    match said {
+/// Builds the answer of a command whose message includes the error code and the cause.
+fn coded(result: Said, ok: &str, failed: &str) -> Answer {
+    match result {
         Ok(_) => Answer::done(ok),
         Err(Refusal { code, text }) => {
             Answer::failed(format!("{failed}ReturnCode[{}]{text}", code as i32))
@@ -46,7 +46,7 @@ fn bad_format() -> Answer {
 }
 
 impl Session {
-    /// The table with this name in the selected database.
+    /// Returns `name` qualified with the selected database.
     pub(super) fn table(&self, name: &str) -> pb::TableName {
         pb::TableName { db: self.db(), name: name.into(), tid: 0 }
     }
@@ -62,8 +62,8 @@ pub(super) async fn offlineendpoint(session: &Session, args: &[&str]) -> Answer 
         }
         Some(Err(_)) => return Answer::failed("Invalid args. concurrency should be uint32_t"),
     };
-    let said = session.client.admin().offline_endpoint(endpoint, concurrency).await;
-    quiet(said, "offline endpoint ok", "failed to offline endpoint. error msg: ")
+    let result = session.client.admin().offline_endpoint(endpoint, concurrency).await;
+    quiet(result, "offline endpoint ok", "failed to offline endpoint. error msg: ")
 }
 
 pub(super) async fn recoverendpoint(session: &Session, args: &[&str]) -> Answer {
@@ -80,15 +80,15 @@ pub(super) async fn recoverendpoint(session: &Session, args: &[&str]) -> Answer 
         Some(Some(n)) => n,
         Some(None) => return Answer::failed("Invalid args. concurrency should be uint32"),
     };
-    let said = session.client.admin().recover_endpoint(endpoint, need_restore, concurrency).await;
-    quiet(said, "recover endpoint ok", "failed to recover endpoint. error msg: ")
+    let result = session.client.admin().recover_endpoint(endpoint, need_restore, concurrency).await;
+    quiet(result, "recover endpoint ok", "failed to recover endpoint. error msg: ")
 }
 
 pub(super) async fn recovertable(session: &Session, args: &[&str]) -> Answer {
     let [table, pid, endpoint, ..] = args else { return bad_format() };
     let Some(pid) = unsigned(pid) else { return Answer::failed(PID) };
-    let said = session.client.admin().recover_table(session.table(table), pid, endpoint).await;
-    told(said, "recover table ok", "Fail to recover table. error msg:")
+    let result = session.client.admin().recover_table(session.table(table), pid, endpoint).await;
+    told(result, "recover table ok", "Fail to recover table. error msg:")
 }
 
 pub(super) async fn changeleader(session: &Session, args: &[&str]) -> Answer {
@@ -96,9 +96,9 @@ pub(super) async fn changeleader(session: &Session, args: &[&str]) -> Answer {
     let Some(pid) = unsigned(pid) else { return Answer::failed(PID) };
     let candidate = candidate.first().map(|word| if *word == "auto" { "" } else { word });
     let admin = session.client.admin();
-    let said = admin.change_leader_by_hand(&session.db(), table, pid, candidate).await;
+    let result = admin.change_leader_by_hand(&session.db(), table, pid, candidate).await;
     let ok = "change leader ok. If there are writing operations while changing a leader, it may cause data loss.";
-    told(said, ok, "failed to change leader. error msg: ")
+    told(result, ok, "failed to change leader. error msg: ")
 }
 
 pub(super) async fn migrate(session: &Session, args: &[&str]) -> Answer {
@@ -112,8 +112,8 @@ pub(super) async fn migrate(session: &Session, args: &[&str]) -> Answer {
         Ok(pids) => pids,
         Err(error) => return Answer::error(&error),
     };
-    let said = session.client.admin().migrate(from, session.table(table), pids, to).await;
-    told(said, "partition migrate ok", "failed to migrate partition. error msg: ")
+    let result = session.client.admin().migrate(from, session.table(table), pids, to).await;
+    told(result, "partition migrate ok", "failed to migrate partition. error msg: ")
 }
 
 pub(super) async fn addreplica(session: &Session, args: &[&str]) -> Answer {
@@ -121,8 +121,8 @@ pub(super) async fn addreplica(session: &Session, args: &[&str]) -> Answer {
         Ok(known) => known,
         Err(answer) => return answer,
     };
-    let said = session.client.admin().add_replica(session.table(table), pids, endpoint).await;
-    told(said, "AddReplica ok", "Fail to addreplica. error msg:")
+    let result = session.client.admin().add_replica(session.table(table), pids, endpoint).await;
+    told(result, "AddReplica ok", "Fail to addreplica. error msg:")
 }
 
 pub(super) async fn delreplica(session: &Session, args: &[&str]) -> Answer {
@@ -130,8 +130,8 @@ pub(super) async fn delreplica(session: &Session, args: &[&str]) -> Answer {
         Ok(known) => known,
         Err(answer) => return answer,
     };
-    let said = session.client.admin().del_replica(session.table(table), pids, endpoint).await;
-    told(said, "DelReplica ok", "Fail to delreplica. error msg:")
+    let result = session.client.admin().del_replica(session.table(table), pids, endpoint).await;
+    told(result, "DelReplica ok", "Fail to delreplica. error msg:")
 }
 
 fn replicas<'a>(args: &[&'a str]) -> Result<(&'a str, Vec<u32>, &'a str), Answer> {
@@ -154,15 +154,15 @@ pub(super) async fn updatetablealive(session: &Session, args: &[&str]) -> Answer
         },
     };
     let admin = session.client.admin();
-    let said = admin.update_table_alive(session.table(table), pid, endpoint, alive).await;
-    told(said, "update ok", "Fail to update table alive. error msg: ")
+    let result = admin.update_table_alive(session.table(table), pid, endpoint, alive).await;
+    told(result, "update ok", "Fail to update table alive. error msg: ")
 }
 
 pub(super) async fn makesnapshot(session: &Session, args: &[&str]) -> Answer {
     let [table, pid, ..] = args else { return bad_format() };
     let Some(pid) = unsigned(pid) else { return Answer::failed(PID) };
-    let said = session.client.admin().make_snapshot(session.table(table), pid).await;
-    quiet(said, "MakeSnapshot ok", "Fail to makesnapshot. error msg:")
+    let result = session.client.admin().make_snapshot(session.table(table), pid).await;
+    quiet(result, "MakeSnapshot ok", "Fail to makesnapshot. error msg:")
 }
 
 pub(super) async fn cancelop(session: &Session, args: &[&str]) -> Answer {
@@ -172,8 +172,8 @@ pub(super) async fn cancelop(session: &Session, args: &[&str]) -> Answer {
     let Some(id) = unsigned(id) else {
         return Answer::failed("Invalid args. op_id should be uint64_t");
     };
-    let said = session.client.admin().cancel_op(id).await;
-    coded(said, "Cancel op ok!", "Cancel op failed, error msg: ")
+    let result = session.client.admin().cancel_op(id).await;
+    coded(result, "Cancel op ok!", "Cancel op failed, error msg: ")
 }
 
 pub(super) async fn deleteop(session: &Session, args: &[&str]) -> Answer {
@@ -181,12 +181,12 @@ pub(super) async fn deleteop(session: &Session, args: &[&str]) -> Answer {
         return Answer::failed("bad deleteop format, eg: deleteop 1002, deleteop doing");
     };
     let admin = session.client.admin();
-    let said = match (unsigned(which), which.to_ascii_lowercase().as_str()) {
+    let result = match (unsigned(which), which.to_ascii_lowercase().as_str()) {
         (Some(id), _) => admin.delete_op(id).await,
         (None, status @ ("done" | "failed" | "canceled")) => {
             admin.delete_ops(status, &session.db()).await
         }
         _ => return Answer::failed("invalid args"),
     };
-    coded(said, "Delete op ok!", "Delete op failed, error msg: ")
+    coded(result, "Delete op ok!", "Delete op failed, error msg: ")
 }

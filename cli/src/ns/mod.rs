@@ -1,7 +1,7 @@
 //! `ns_client`: the operators' commands for a cluster.
 //!
-//! Each family of commands has a file. A command takes the session and its arguments and returns an answer. What it
-//! prints, and when it fails, is the same as in OpenMLDB's `ns_client`, since scripts and runbooks depend on it.
+//! Each family of commands has its own file. A command takes the session and its arguments and returns an answer. Its
+//! output and failure conditions match OpenMLDB's `ns_client`, because scripts and runbooks depend on them.
 
 mod alter;
 mod commands;
@@ -39,12 +39,12 @@ use crate::print::{Answer, Layout};
 use crate::shell::{self, Ask, Names, Options, Shell, Words};
 use crate::{VERSION, complain, fail, say};
 
-/// The time limit for asking a nameserver for the leader between two commands at a prompt.
+/// The timeout for a quick check of which nameserver is the leader.
 const GLANCE: Duration = Duration::from_millis(300);
 
-/// The time after which a command says that it waits for a nameserver.
+/// The delay after which a command reports that it is waiting for a nameserver.
 const NOTICE: Duration = Duration::from_secs(1);
-/// What to do if a table is not found because no database is selected.
+/// The hint for a table that is not found because no database is selected.
 const NO_DATABASE: &str = "no database is selected: use NAME selects one, and showdb lists them";
 
 /// The state that the commands share.
@@ -59,7 +59,7 @@ struct Session {
     layout: Layout,
     /// Whether answers are JSON.
     json: bool,
-    /// Whether commands come from a pipe or a file, and continue after an error without anybody seeing it.
+    /// Whether commands come from a pipe or a file. In that case an error goes unnoticed, and later commands still run.
     is_scripted: bool,
     preview: PreviewLimits,
     /// The tables whose rows were read or written, by database and name.
@@ -72,7 +72,7 @@ impl Session {
     }
 }
 
-/// A connected cluster.
+/// A connection to a cluster.
 pub(crate) struct Reached {
     /// The runtime for all commands.
     pub(crate) runtime: Runtime,
@@ -83,10 +83,10 @@ pub(crate) struct Reached {
     by_list: bool,
 }
 
-/// Connects to the cluster that the flags name. `usage`: the status for wrong flags.
+/// Connects to the cluster that the flags name. `usage` is the exit status for invalid flags.
 ///
 /// # Errors
-/// The exit status. The cause has been printed.
+/// Returns the exit status, after printing the cause.
 pub(crate) fn reach(flags: &Flags, options: &Options, usage: u8) -> Result<Reached, ExitCode> {
     let cluster = match flags.cluster() {
         Ok(cluster) => cluster.map(Into::into),
@@ -103,7 +103,7 @@ pub(crate) fn reach(flags: &Flags, options: &Options, usage: u8) -> Result<Reach
     }
     let list =
         [flags.list("zk_cluster"), flags.list("nameservers")].into_iter().find(|l| !l.is_empty());
-    let by_list = list.is_some();
+    let discovers_leader = list.is_some();
     let nameservers = list.unwrap_or_else(|| flags.list("endpoint"));
     if nameservers.is_empty() {
         let text = "Start failed! not set endpoint or zk_cluster";
@@ -111,17 +111,21 @@ pub(crate) fn reach(flags: &Flags, options: &Options, usage: u8) -> Result<Reach
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|e| fail(&format!("cannot start: {e}; see ulimit -n"), 1))?;
-    let patience = Duration::from_millis(flags.number("zk_session_timeout"));
+    let leader_timeout = Duration::from_millis(flags.number("zk_session_timeout"));
     let timeout = Duration::from_millis(flags.number("request_timeout_ms"));
-    let found = find(Cluster { cluster, timeout, ..Cluster::new(nameservers) }, by_list, patience);
+    let found = find(
+        Cluster { cluster, timeout, ..Cluster::new(nameservers) },
+        discovers_leader,
+        leader_timeout,
+    );
     let found = runtime.block_on(Box::pin(found));
     let failed =
         |error: StartFailure| shell::start_failed(options, error.summary, Some(&error.cause));
     let (client, leader) = found.map_err(failed)?;
-    Ok(Reached { runtime, client, leader, by_list })
+    Ok(Reached { runtime, client, leader, by_list: discovers_leader })
 }
 
-/// Runs the client. `usage`: the status for wrong flags.
+/// Runs the client. `usage` is the exit status for invalid flags.
 pub(crate) fn main(flags: &Flags, usage: u8) -> ExitCode {
     let options = Options::new(flags);
     let Reached { runtime, client, leader, by_list } = match reach(flags, &options, usage) {
@@ -160,27 +164,27 @@ struct StartFailure {
 /// Connects and finds the leading nameserver.
 async fn find(
     cluster: Cluster,
-    by_list: bool,
-    patience: Duration,
+    discovers_leader: bool,
+    leader_timeout: Duration,
 ) -> Result<(Client, String), StartFailure> {
     let first = cluster.nameservers.first().cloned().unwrap_or_default();
     let client = Client::connect(cluster).await.map_err(|e| {
         let summary = match &e {
-            ConnectError::NoAnswer { .. } if by_list => "zk client init failed",
+            ConnectError::NoAnswer { .. } if discovers_leader => "zk client init failed",
             ConnectError::NoAnswer { .. } => "client init failed",
             ConnectError::WrongCluster { .. } => "get children failed",
         };
         StartFailure { summary, cause: e.to_string() }
     })?;
-    if !by_list {
+    if !discovers_leader {
         return Ok((client, first));
     }
-    let cause = match tokio::time::timeout(patience, client.leader()).await {
+    let cause = match tokio::time::timeout(leader_timeout, client.leader()).await {
         Ok(Ok(leader)) => return Ok((client, leader)),
         Ok(Err(refusal)) => refusal.text,
         Err(_) => format!(
             "no nameserver leads within {} ms: a majority of them must be up",
-            patience.as_millis()
+            leader_timeout.as_millis()
         ),
     };
     Err(StartFailure { summary: "get leader failed", cause })
@@ -196,7 +200,7 @@ impl Shell for Session {
         let run = shell::commands::run(COMMANDS, self, words, ask);
         let notice = async {
             tokio::time::sleep(NOTICE).await;
-            // Commands that do much take long, too.
+            // The command may simply be slow, so check whether there is a leader.
             match tokio::time::timeout(GLANCE, client.admin().cluster()).await {
                 Ok(Ok(reply)) if !reply.leader.is_empty() => {}
                 Ok(Ok(_)) => {

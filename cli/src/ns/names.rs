@@ -1,5 +1,4 @@
-//! Completes a word of `ns_client`: commands, and the names of the tables, databases and tablets that the cluster has
-//! now.
+//! Tab completion for `ns_client`: commands, and the current names of tables, databases and tablets.
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -14,7 +13,7 @@ use crate::shell::commands::{Place, complete, hint};
 /// The longest wait for a completion.
 const COMPLETION_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Asks the cluster for its names.
+/// Fetches completion candidates from the cluster.
 pub(super) struct Cluster {
     pub(super) client: Client,
     pub(super) db: Arc<Mutex<String>>,
@@ -31,12 +30,13 @@ impl Names for Cluster {
 }
 
 impl Cluster {
-    /// Asks on the client's own thread, since the one that waits for keys must not wait for a nameserver.
-    fn ask(&self, place: Place) -> Vec<String> {
+    /// Fetches the names on the client's own thread, so that the thread that reads keys waits no longer than the
+    /// completion timeout.
+    fn ask(&self, kind: Place) -> Vec<String> {
         let (admin, db) = (self.client.admin(), self.db.lock().clone());
         let (found, names) = mpsc::channel();
         self.client.runtime().spawn(async move {
-            let names = match place {
+            let names = match kind {
                 Place::Database => admin.show_db().await.map(|r| r.names),
                 Place::Endpoint => admin
                     .show_tablet()

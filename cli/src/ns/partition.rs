@@ -35,7 +35,7 @@ pub(super) async fn gettablepartition(session: &Session, args: &[&str]) -> Answe
     }
 }
 
-/// A partition as text.
+/// Formats a partition in protobuf's text format.
 fn written(partition: &pb::PartitionRow) -> String {
     let mut text = format!("pid: {}\n", partition.pid);
     for r in &partition.replicas {
@@ -60,8 +60,8 @@ pub(super) async fn settablepartition(session: &Session, args: &[&str]) -> Answe
     let Some((pid, rows)) = text::parse(&read).as_ref().and_then(partition) else {
         return Answer::failed("table partition file format error");
     };
-    if let Some(wrong) = wrong(&rows) {
-        return Answer::failed(wrong);
+    if let Some(error) = wrong(&rows) {
+        return Answer::failed(error);
     }
     match session.client.admin().set_table_partition(session.table(table), pid, rows).await {
         Ok(_) => Answer::done("set table partition ok"),
@@ -69,7 +69,7 @@ pub(super) async fn settablepartition(session: &Session, args: &[&str]) -> Answe
     }
 }
 
-/// The first mistake in the rows of a file.
+/// Returns the first error in the replica list of a file.
 fn wrong(rows: &[pb::ReplicaState]) -> Option<String> {
     for (at, row) in rows.iter().enumerate() {
         let same = |other: &&pb::ReplicaState| {
@@ -91,7 +91,7 @@ fn partition(message: &Message) -> Option<(u32, Vec<pb::ReplicaState>)> {
         match (field.as_str(), value) {
             ("pid", Value::Word(word)) => pid = Some(unsigned(word)?),
             ("partition_meta", Value::Message(meta)) => rows.push(replica(meta)?),
-            // Ignored: the past, and figures that the tablets report.
+            // Ignore the epoch history and the statistics that the tablets report.
             (
                 "term_offset"
                 | "remote_partition_meta"

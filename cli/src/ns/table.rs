@@ -1,4 +1,4 @@
-//! Tables as a whole: `drop`, `showschema`, `info`.
+//! Table commands: `drop`, `undrop`, `showdropped`, `showschema`, `info`.
 
 use stela_proto::nameserver as pb;
 use stela_types::code::Code;
@@ -81,8 +81,8 @@ pub(super) async fn info(session: &Session, args: &[&str]) -> Answer {
     // The leader of each partition.
     let leaders: Vec<_> =
         partitions.iter().filter_map(|p| p.replicas.iter().find(|r| r.leader && r.alive)).collect();
-    let sum = |figure: fn(&pb::ReplicaRow) -> u64| -> u64 {
-        leaders.iter().filter(|r| r.known).map(|r| figure(r)).sum()
+    let sum = |field: fn(&pb::ReplicaRow) -> u64| -> u64 {
+        leaders.iter().filter(|r| r.known).map(|r| field(r)).sum()
     };
     let mut shown = Table::new(&["attribute", "value"]);
     for (attribute, value) in [
@@ -94,7 +94,7 @@ pub(super) async fn info(session: &Session, args: &[&str]) -> Answer {
         ("memused", Cell::bytes(sum(|r| r.memory))),
         ("diskused", Cell::bytes(sum(|r| r.disk))),
         ("partition_key", Cell::none()),
-        // OpenMLDB has no such row, so it follows those that OpenMLDB has.
+        // OpenMLDB has no such row, so it comes last.
         ("key_cnt", Cell::number(sum(|r| r.key_cnt))),
     ] {
         shown.push(vec![Cell::text(attribute), value]);

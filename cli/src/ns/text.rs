@@ -1,4 +1,4 @@
-//! A parser for protobuf's text format, as far as descriptions of tables need it: `name: value`, `name { .. }`,
+//! A parser for the subset of protobuf's text format that table definitions need: `name: value`, `name { .. }` and
 //! comments.
 
 /// The fields of a message, in their order.
@@ -13,17 +13,17 @@ pub(super) enum Value {
     Message(Message),
 }
 
-/// The depth to which messages may be nested.
+/// The maximum nesting depth of messages.
 const DEEPEST: usize = 16;
 
-/// Parses a whole text. `None`: it is not in the format.
+/// Parses a complete document. Returns `None` on a syntax error.
 pub(super) fn parse(text: &str) -> Option<Message> {
     let mut rest = text;
     let message = fields(&mut rest, 0)?;
     rest.is_empty().then_some(message)
 }
 
-/// Parses fields up to a `}` or the end, without consuming it.
+/// Parses fields up to a closing delimiter, which is not consumed, or to the end of the input.
 fn fields(rest: &mut &str, depth: usize) -> Option<Message> {
     let mut message = Message::new();
     loop {
@@ -113,7 +113,7 @@ fn take(rest: &mut &str, letter: char) -> bool {
     after.is_some()
 }
 
-/// Skips blanks and comments.
+/// Skips whitespace and comments.
 fn skip(rest: &mut &str) {
     loop {
         *rest = rest.trim_start();

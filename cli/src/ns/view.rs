@@ -1,4 +1,4 @@
-//! The state of the cluster: `showtablet`, `showns`, `showtable`, `showopstatus`.
+//! Commands that show the cluster state: `showtablet`, `showns`, `showtable`, `showopstatus`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::shell::unsigned;
 
 /// A nameserver that does not answer within this time counts as offline.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-/// The partitions or operations that are named together.
+/// The maximum number of partitions or operations that a note lists.
 const NAMED: usize = 5;
 
 pub(super) async fn showtablet(session: &Session) -> Answer {
@@ -74,15 +74,15 @@ pub(super) async fn showns(session: &Session) -> Answer {
         return Answer::failed("get children failed")
             .because("no nameserver leads: a majority of them must be up");
     }
-    // An offline nameserver is not listed, as in OpenMLDB, where its entry in ZooKeeper disappears. Nor is one
-    // without a vote, which could not take over.
+    // Offline nameservers are not listed, as in OpenMLDB, where their ZooKeeper entries disappear. Learners are not
+    // listed either, because they cannot take over.
     let voters = reply.nameservers.into_iter().filter(|n| n.voter);
-    let looks = voters.map(async |n| match version(&n.endpoint).await {
+    let probes = voters.map(async |n| match version(&n.endpoint).await {
         None if !n.leader => None,
         version => Some((n, version.unwrap_or_default())),
     });
     let mut nameservers: Vec<_> =
-        futures::future::join_all(looks).await.into_iter().flatten().collect();
+        futures::future::join_all(probes).await.into_iter().flatten().collect();
     nameservers.sort_by(|(a, _), (b, _)| (b.leader, &a.endpoint).cmp(&(a.leader, &b.endpoint)));
     let mut table = Table::new(&["endpoint", "real_endpoint", "role"]).with_details(&["version"]);
     for (row, version) in nameservers {
@@ -93,21 +93,23 @@ pub(super) async fn showns(session: &Session) -> Answer {
     Answer::table(table)
 }
 
-/// The version of the nameserver at this address. `None`: none answers. One that hangs accepts connections all the same.
+/// Returns the version of the nameserver at this address, or `None` if it does not respond. A real request is needed,
+/// because a hung server still accepts connections.
 async fn version(endpoint: &str) -> Option<String> {
-    let ask = async {
+    let request = async {
         let address = Endpoint::from_shared(format!("http://{endpoint}")).ok()?;
         NameserverClient::new(secure::connect(&address).await.ok()?)
             .cluster(pb::ClusterRequest {})
             .await
             .ok()
     };
-    let reply = tokio::time::timeout(ANSWER_TIMEOUT, ask).await.ok()??.into_inner();
-    // An earlier one does not tell its commit.
+    let reply = tokio::time::timeout(ANSWER_TIMEOUT, request).await.ok()??.into_inner();
+    // Older versions do not report their commit.
     Some(if reply.build.is_empty() { reply.version } else { reply.build })
 }
 
-/// The tables that are visible in the session: those without a database, then those of the selected one, by name.
+/// Returns the tables that are visible in the session, sorted by name: first those without a database, then those of
+/// the selected one.
 pub(super) async fn visible(
     session: &Session,
     name: &str,
@@ -150,7 +152,7 @@ pub(super) async fn showtable(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
-/// Why partitions have no leader: each reason, with the partitions.
+/// Returns one note for each reason why partitions have no leader, listing the affected partitions.
 fn leaderless(tables: &[(Definition, Vec<pb::PartitionRow>)]) -> Vec<String> {
     let mut reasons: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for (table, partitions) in tables {
@@ -269,12 +271,12 @@ pub(super) async fn showopstatus(session: &Session, args: &[&str]) -> Answer {
                 ))
             })
         }
-        // The states are the same as in showtablet, as in OpenMLDB.
+        // OpenMLDB uses the message of showtablet here too.
         Err(e) => Answer::refused("Fail to show tablets. error msg: ", &e),
     }
 }
 
-/// `now`: seconds since 1970.
+/// Formats operations as a table. `now` is the Unix time in seconds.
 fn op_table(ops: &[pb::OpRow], layout: Layout, now: u64) -> Table {
     let mut columns = vec![
         "op_id",
@@ -374,7 +376,7 @@ mod tests {
             ("0", "4s", "", "kLoadTable")
         );
         assert_eq!((shown[2][6], shown[2][8]), ("7200s", ""));
-        // JSON also has the reason for which an operation waits.
+        // JSON also includes the reason why an operation is waiting.
         assert_eq!(table.columns[8..], ["cur_task", "why"]);
         let table = op_table(&ops, Layout::Current, 104);
         assert_eq!((table.columns[9].as_str(), texts(&table)[0][9]), ("for_replica_cluster", "no"));

@@ -14,23 +14,23 @@ use crate::flags::{FlagError, Flags};
 
 /// The default name of a cluster.
 const CLUSTER: &str = "openmldb";
-/// The default lease of a tablet, in ms.
+/// The default lease of a tablet.
 const LEASE: u64 = 2_000;
-/// The longest lease that is accepted, in ms. OpenMLDB's files have 60,000 or 300,000 ms, which its ZooKeeper sessions
-/// needed. Here a tablet that is wrongly considered offline only causes a change of leaders, so longer values are
-/// replaced by the default.
+/// The longest accepted lease. Longer values are replaced by the default. OpenMLDB's flag files specify 60,000 or
+/// 300,000 ms for the sake of ZooKeeper sessions, but in Stela a tablet that is wrongly considered offline only causes
+/// a leader change.
 const LONGEST_LEASE: u64 = 10_000;
 
-/// The most threads of a tablet: more processors than a machine has.
+/// The upper limit of `--threads`, which exceeds the core count of any machine.
 const THREADS: u64 = 1024;
 
-/// The length of a log segment in both servers, if the test harness has replaced the defaults.
+/// The log segment size of both servers, if the test harness has overridden the defaults.
 static LOG_SEGMENT_BYTES: OnceLock<u64> = OnceLock::new();
 
-/// Sets the length of the log segments of the servers that this process starts. Only the first call has an effect.
+/// Sets the log segment size of the servers that this process starts. Only the first call has an effect.
 ///
-/// The test harness uses this function because a server fills two segments with zeroes at its start, which makes a
-/// short test wait for the disk.
+/// The test harness uses this because a server zero-fills two segments at startup, which makes short tests wait for the
+/// disk.
 #[doc(hidden)]
 pub fn set_log_segment_bytes(bytes: u64) {
     LOG_SEGMENT_BYTES.get_or_init(|| bytes);
@@ -46,33 +46,33 @@ struct Common {
 }
 
 fn common(flags: &Flags) -> Result<Common, FlagError> {
-    let given = |name: &str, example: &str| match flags.text(name) {
+    let required = |name: &str, example: &str| match flags.text(name) {
         "" => Err(FlagError::new(format!("--{name} is missing: give it as --{name}={example}"))),
         text => Ok(text.to_owned()),
     };
-    let endpoint = given("endpoint", "ip:port")?;
+    let endpoint = required("endpoint", "ip:port")?;
     let list = "a:port,b:port,c:port, the list of all nameservers";
     let list = if flags.is_given("zk_cluster") {
         format!("{list} (--zk_cluster is for clients)")
     } else {
         list.into()
     };
-    given("nameservers", &list)?;
+    required("nameservers", &list)?;
     let nameservers = flags.list("nameservers");
     let listen = Some(flags.text("listen").to_owned()).filter(|text| !text.is_empty());
-    let wrong = |why: endpoint::EndpointError| {
+    let invalid = |why: endpoint::EndpointError| {
         FlagError::new(format!("{why}; correct --endpoint, --listen and --nameservers"))
     };
     for endpoint in nameservers.iter().chain([&endpoint]) {
-        endpoint::check(endpoint).map_err(wrong)?;
+        endpoint::check(endpoint).map_err(invalid)?;
     }
-    listen.iter().try_for_each(|listen| endpoint::check_listen(listen)).map_err(wrong)?;
-    let dir = PathBuf::from(given("db_root_path", "a directory of its own")?);
+    listen.iter().try_for_each(|listen| endpoint::check_listen(listen)).map_err(invalid)?;
+    let dir = PathBuf::from(required("db_root_path", "a directory of its own")?);
     let cluster = flags.cluster()?.unwrap_or(CLUSTER).to_owned();
     Ok(Common { endpoint, listen, nameservers, dir, cluster })
 }
 
-/// The settings of a nameserver.
+/// Builds the configuration of a nameserver.
 pub(super) fn nameserver(flags: &Flags) -> Result<stela_meta::Config, FlagError> {
     let Common { endpoint, listen, nameservers, dir, cluster } = common(flags)?;
     let mut config = stela_meta::Config::new(endpoint, nameservers, dir, cluster);
@@ -98,11 +98,11 @@ pub(super) fn nameserver(flags: &Flags) -> Result<stela_meta::Config, FlagError>
 fn guard(flags: &Flags, cluster: &str) -> Result<Arc<Guard>, FlagError> {
     let guard = credentials::guard(cluster, |name| flags.text(name).to_owned());
     let guard = guard.map_err(|error| FlagError::new(format!("{error:#}")))?;
-    let pages = Some(flags.list("cors")).filter(|_| flags.is_given("cors")).unwrap_or_default();
+    let origins = Some(flags.list("cors")).filter(|_| flags.is_given("cors")).unwrap_or_default();
     guard
         .browsers
-        .allow(&pages)
-        .map_err(|why| FlagError::new(format!("--cors is wrong: {why}")))?;
+        .allow(&origins)
+        .map_err(|why| FlagError::new(format!("invalid --cors: {why}")))?;
     let buffer_mb = usize::try_from(flags.number("max_buffer_mb")).unwrap_or(usize::MAX);
     if !(32..=1 << 20).contains(&buffer_mb) {
         return Err(FlagError::new(format!(
@@ -115,7 +115,7 @@ fn guard(flags: &Flags, cluster: &str) -> Result<Arc<Guard>, FlagError> {
     Ok(Arc::new(guard))
 }
 
-/// A warning about a server that others than this machine reach, and that cannot ask them who they are.
+/// Returns a warning if the server is reachable from other machines but cannot authenticate clients.
 pub(super) fn is_open(flags: &Flags) -> Option<String> {
     let at =
         [flags.text("listen"), flags.text("endpoint")].into_iter().find(|at| !at.is_empty())?;
@@ -127,26 +127,25 @@ pub(super) fn is_open(flags: &Flags) -> Option<String> {
     })
 }
 
-/// Notes for the operator about flags that have no effect, or another one than they say.
+/// Returns notes for the operator about flags that are ignored or overridden.
 pub(super) fn notes(flags: &Flags) -> Vec<String> {
     let foreign = flags.foreign();
-    let ignored = (!foreign.is_empty()).then(|| {
-        format!("these flags of OpenMLDB mean nothing here and are ignored: {}", foreign.join(", "))
-    });
-    let asked = flags.number("tablet_heartbeat_timeout");
-    let shortened = (asked > LONGEST_LEASE)
-        .then(|| format!("--tablet_heartbeat_timeout={asked} is longer than {LONGEST_LEASE} ms; the lease is {LEASE} ms"));
+    let ignored = (!foreign.is_empty())
+        .then(|| format!("ignoring flags that only OpenMLDB uses: {}", foreign.join(", ")));
+    let requested = flags.number("tablet_heartbeat_timeout");
+    let shortened = (requested > LONGEST_LEASE)
+        .then(|| format!("--tablet_heartbeat_timeout={requested} is longer than {LONGEST_LEASE} ms; the lease is {LEASE} ms"));
     ignored.into_iter().chain(shortened).collect()
 }
 
 fn lease(flags: &Flags) -> u64 {
     match flags.number("tablet_heartbeat_timeout") {
-        asked if asked > LONGEST_LEASE => LEASE,
-        asked => asked,
+        requested if requested > LONGEST_LEASE => LEASE,
+        requested => requested,
     }
 }
 
-/// The settings of a tablet.
+/// Builds the configuration of a tablet.
 pub(super) fn tablet(flags: &Flags) -> Result<stela_tablet::Config, FlagError> {
     let Common { endpoint, listen, nameservers, dir, cluster } = common(flags)?;
     let mut config = stela_tablet::Config::new(endpoint, nameservers, dir, cluster);
@@ -190,7 +189,8 @@ pub(super) fn tablet(flags: &Flags) -> Result<stela_tablet::Config, FlagError> {
         false => stela_tablet::resource_limits::default_max_memory(),
     };
     config.guard = guard(flags, &config.cluster)?;
-    // It may belong to a closed cluster, and have been started without what it needs to know others.
+    // Start without an access policy: the cluster may require authentication, and this tablet may have been started
+    // without the credentials for it.
     config.guard.forget();
     Ok(config)
 }
@@ -250,17 +250,14 @@ mod tests {
             (config.cluster.as_str(), config.lease_ms, config.bootstrap),
             ("a", 5_000, true)
         );
-        // As in OpenMLDB's own files.
+        // This is the value in OpenMLDB's own flag files.
         assert_eq!(with(&["--tablet_heartbeat_timeout=60000"]).lease_ms, 2_000);
         let notes = notes(&flags(&[
             "--tablet_heartbeat_timeout=60000",
             "--gc_interval=60",
             "--auto_failover",
         ]));
-        assert_eq!(
-            notes[0],
-            "these flags of OpenMLDB mean nothing here and are ignored: auto_failover, gc_interval"
-        );
+        assert_eq!(notes[0], "ignoring flags that only OpenMLDB uses: auto_failover, gc_interval");
         assert_eq!(
             notes[1],
             "--tablet_heartbeat_timeout=60000 is longer than 10000 ms; the lease is 2000 ms"

@@ -1,11 +1,11 @@
-//! Runs a server in this process: settings, log, signals and exit.
+//! Runs a server in this process: configuration, logging, signals and exit status.
 //!
-//! * A nameserver has one thread for all of its work, and a tablet as many as `--threads` says.
-//! * A panic ends the process, since the state in memory may no longer match the log. A restart rebuilds it.
-//! * The first SIGTERM or SIGINT stops the server cleanly, the second ends the process at once. A thread of its own
-//!   waits for them, so that the second one works even if the server hangs.
-//! * SIGHUP opens the file of `--log_file` again, and does nothing without one. But a server that logs to a terminal
-//!   stops, since its terminal was closed.
+//! * A nameserver does all its work on one thread. A tablet uses `--threads` threads.
+//! * A panic exits the process, because the in-memory state may no longer match the log. A restart rebuilds it.
+//! * The first SIGTERM or SIGINT stops the server cleanly, and the second exits immediately. A dedicated thread handles
+//!   signals, so that the second one works even if the server hangs.
+//! * SIGHUP reopens `--log_file`, and is ignored without one. The exception is a server that logs to a terminal: it
+//!   stops, because the terminal was closed.
 
 mod config;
 mod output;
@@ -33,11 +33,11 @@ use self::output::{Output, Rotation};
 use crate::flags::{FlagError, Flags, Role};
 use crate::{USAGE, fail};
 
-/// The exit status after an error that may pass.
+/// The exit status after an error that a restart may resolve.
 const FAILED: u8 = 1;
 /// The exit status after a panic.
 const PANICKED: i32 = 70;
-/// How long the runtime's own threads may run after the server has ended.
+/// How long to wait for the runtime's threads after the server has stopped.
 const AFTERWARDS: Duration = Duration::from_secs(1);
 
 /// Runs a nameserver until it is stopped.
@@ -45,7 +45,7 @@ pub(crate) fn nameserver(flags: &Flags) -> ExitCode {
     match config::nameserver(flags) {
         Ok(config) => run(Role::Nameserver, 1, flags, |stop| {
             let ended = stela_meta::run(config, stop, |at| ready(Role::Nameserver, at, flags));
-            // One that was removed from its group is of no use in a restart.
+            // Restarting a nameserver that was removed from its Raft group is pointless.
             let status = |e: &StartError| match e {
                 StartError::Removed { .. } => USAGE,
                 _ => FAILED,
@@ -98,7 +98,7 @@ where
         Ok(output) => output,
         Err(error) => return fail(&error.to_string(), USAGE),
     };
-    // Only the owner reads metadata and rows.
+    // Metadata and rows must be readable by their owner only.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     config::notes(flags).iter().for_each(|note| tracing::info!("{note}"));
     raise_open_files();
@@ -124,14 +124,14 @@ where
 
 fn runtime(threads: usize) -> std::io::Result<Runtime> {
     let mut builder = match threads {
-        // Without handing over work between threads.
+        // A single-threaded runtime avoids handing work between threads.
         1 => Builder::new_current_thread(),
         _ => Builder::new_multi_thread(),
     };
     builder.worker_threads(threads).enable_all().build()
 }
 
-/// Raises the limit of open files as far as the system allows, for connections.
+/// Raises the open file limit to the hard limit, because each connection needs a descriptor.
 fn raise_open_files() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
@@ -140,15 +140,14 @@ fn raise_open_files() {
     }
 }
 
-/// Makes a panic in any thread end the process from now on. It is not set earlier, because data on disk is opened with
-/// care at the start, and a panic of a library is caught there. Threads that only maintain the copy of a nameserver's
-/// applied state are excepted.
+/// Makes any later panic exit the process. The hook is not installed earlier, because startup catches library panics
+/// while it opens data on disk. Threads that only maintain a nameserver's on-disk copy of the applied state are exempt.
 fn end_on_panic() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        let told = std::panic::take_hook();
+        let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            told(info);
+            previous_hook(info);
             if !keeps_the_copy(std::thread::current().name()) {
                 std::process::exit(PANICKED);
             }
@@ -156,7 +155,8 @@ fn end_on_panic() {
     });
 }
 
-/// Whether the thread writes that copy, or belongs to sled (its issue 1211). A nameserver works without the copy.
+/// Returns whether the thread writes the copy of the applied state, or belongs to sled (see sled issue 1211). A
+/// nameserver keeps working without that copy.
 fn keeps_the_copy(thread: Option<&str>) -> bool {
     thread.is_some_and(|name| name == "applied" || name.starts_with("sled-io-"))
 }
@@ -165,7 +165,7 @@ fn log(flags: &Flags) -> Result<Output, FlagError> {
     let wanted = flags.text("log");
     let filter = EnvFilter::try_new(wanted).map_err(|e| {
         FlagError::new(format!(
-            "--log={wanted} is wrong: {e}; it takes error, warn, info, debug, trace or a filter"
+            "--log={wanted} is invalid: {e}; it must be error, warn, info, debug, trace or a filter"
         ))
     })?;
     let path = Some(flags.text("log_file")).filter(|path| !path.is_empty());
@@ -187,17 +187,18 @@ fn log(flags: &Flags) -> Result<Output, FlagError> {
         "json" => lines.json().flatten_event(true).boxed(),
         _ => lines.with_ansi(colour).boxed(),
     };
-    // The log is set up once per process. A server inside of a test uses the test's log.
-    let ours = tracing_subscriber::registry().with(lines.with_filter(filter)).try_init().is_ok();
-    if ours {
-        let shown = handle.clone();
-        // Nobody else sets it.
+    // Logging is initialized once per process. A server that runs inside a test uses the test's subscriber.
+    let installed =
+        tracing_subscriber::registry().with(lines.with_filter(filter)).try_init().is_ok();
+    if installed {
+        let reader = handle.clone();
+        // This is the only place that sets it.
         let _ = CONTROL.set(Control {
-            show: Box::new(move || shown.with_current(ToString::to_string).unwrap_or_default()),
+            show: Box::new(move || reader.with_current(ToString::to_string).unwrap_or_default()),
             set: Box::new(move |wanted| {
                 let filter =
                     EnvFilter::try_new(wanted).map_err(|e| format!("'{wanted}' is wrong: {e}"))?;
-                tracing::info!(filter = wanted, "the filter of the log changes");
+                tracing::info!(filter = wanted, "changing the log filter");
                 Ok(handle.reload(filter)?)
             }),
         });

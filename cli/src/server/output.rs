@@ -1,4 +1,4 @@
-//! Where the log of a server goes: standard error, or a file that is opened again after it was rotated.
+//! The destination of a server's log: standard error, or a file that is reopened after rotation.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -14,25 +14,25 @@ use super::repeats::Repeats;
 
 /// The destination of the log. Clones share it.
 ///
-/// Write errors are ignored: a server may outlive the terminal or the logger that it was started with, and a full disk.
-/// (The log library reports a write error by writing to standard error, which panics.)
+/// Write errors are ignored, because a server must survive a full disk and the loss of the terminal or logger that it
+/// was started with. The logging library would report a write error on standard error, which can panic.
 #[derive(Clone)]
 pub(super) struct Output(Arc<Inner>);
 
 struct Inner {
-    /// `None`: standard error.
+    /// The log file, or `None` for standard error.
     path: Option<PathBuf>,
     file: Mutex<Option<Opened>>,
     repeats: Mutex<Repeats>,
     rotation: Rotation,
 }
 
-/// When a file is renamed, and how many are kept.
+/// The log rotation settings.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Rotation {
-    /// The length; 0: never.
+    /// The file size at which the log is rotated. 0 disables rotation.
     pub(super) bytes: u64,
-    /// The older files.
+    /// The number of rotated files to keep.
     pub(super) files: u64,
 }
 
@@ -41,7 +41,7 @@ struct Opened {
     bytes: u64,
 }
 
-/// Opens a file, or makes one. A new one may be read by those who may read the one before.
+/// Opens or creates a log file. A new file gets `mode`, so that it keeps the permissions of its predecessor.
 fn open(path: &Path, mode: Option<u32>) -> io::Result<Opened> {
     let is_new = !fs::exists(path);
     let file = fs::open_append(path)?;
@@ -56,7 +56,7 @@ fn mode(file: &File) -> Option<u32> {
     file.metadata().ok().map(|found| found.permissions().mode())
 }
 
-/// The name of an older file: `log.1` is the newest of them.
+/// Returns the path of a rotated file. `log.1` is the newest.
 fn older(path: &Path, number: u64) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{number}"));
@@ -64,19 +64,19 @@ fn older(path: &Path, number: u64) -> PathBuf {
 }
 
 impl Rotation {
-    /// Renames a file that is long enough, and begins a new one. If that fails, the old one goes on.
+    /// Rotates the file if it has reached the size limit. If that fails, logging continues in the old file.
     fn rotate(self, path: &Path, opened: &mut Opened) {
         if self.bytes == 0 || opened.bytes < self.bytes {
             return;
         }
         for number in (1..self.files).rev().filter(|n| fs::exists(older(path, *n))) {
-            // What cannot be kept is overwritten.
+            // A file that cannot be renamed is overwritten.
             let _ = fs::rename(older(path, number), older(path, number + 1));
         }
         let moved = fs::rename(path, older(path, 1));
         match moved.and_then(|()| open(path, mode(&opened.file))) {
             Ok(new) => *opened = new,
-            // It is tried again after as many bytes.
+            // Retry after another `self.bytes` bytes.
             Err(_) => opened.bytes = 0,
         }
     }
@@ -93,7 +93,7 @@ impl Output {
         self.0.path.is_some()
     }
 
-    /// Opens the file again, by its name. If that fails, the log goes on in the file that is open.
+    /// Reopens the file by name. If that fails, logging continues in the file that is already open.
     pub(super) fn reopen(&self) {
         let Some(path) = &self.0.path else { return };
         let before = self.0.file.lock().as_ref().and_then(|opened| mode(&opened.file));
@@ -103,7 +103,7 @@ impl Output {
                 tracing::info!(path = %path.display(), "the log continues in a new file");
             }
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "cannot open the log again")
+                tracing::warn!(path = %path.display(), %error, "cannot reopen the log file")
             }
         }
     }
@@ -111,7 +111,7 @@ impl Output {
 
 impl Write for Output {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // The library writes one line at a time.
+        // The tracing subscriber writes one line per call.
         let lines = match std::str::from_utf8(bytes) {
             Ok(line) => self.0.repeats.lock().pass(line, Instant::now()).into_bytes(),
             Err(_) => bytes.to_vec(),

@@ -1,25 +1,25 @@
-//! Keeps a log readable while something fails again and again: the same line appears at most once in 10 s. The next one
-//! of them says how many were left out.
+//! Deduplicates log lines, so that a repeating failure does not flood the log. An identical line appears at most once
+//! in 10 s, and a later line reports how many were suppressed.
 //!
-//! **Invariant**: what is remembered is bounded. Audit lines are never left out.
+//! **Invariant**: memory use is bounded. Audit lines are never suppressed.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::{Duration, Instant};
 
-/// The time between two lines that are the same.
+/// How long duplicates of a line are suppressed.
 const APART: Duration = Duration::from_secs(10);
-/// The most lines that are remembered.
+/// The maximum number of distinct lines that are tracked.
 const KNOWN: usize = 1_000;
 
 struct Line {
     since: Instant,
     left_out: u64,
-    /// For the count, once no more of them come.
+    /// The original line, which is repeated in the summary.
     text: String,
 }
 
-/// The lines of the last 10 s.
+/// Tracks the lines of the last 10 s in order to suppress duplicates.
 #[derive(Default)]
 pub(super) struct Repeats {
     lines: HashMap<u64, Line>,
@@ -27,7 +27,7 @@ pub(super) struct Repeats {
     swept: Option<Instant>,
 }
 
-/// A line without its time.
+/// Returns a line without its timestamp.
 fn content(line: &str) -> &str {
     // {"timestamp":"...","level":...} or TIME LEVEL ...
     let begin = if line.starts_with('{') { line.find(',') } else { line.find(' ') };
@@ -35,7 +35,8 @@ fn content(line: &str) -> &str {
 }
 
 impl Repeats {
-    /// What is written for a line: nothing, the line, or first the counts of others.
+    /// Returns the text to write for a line: any summaries that are ready, followed by the line itself unless it is
+    /// suppressed.
     pub(super) fn pass(&mut self, line: &str, now: Instant) -> String {
         let mut out = self.counts(now);
         let content = content(line);
@@ -55,9 +56,9 @@ impl Repeats {
         out
     }
 
-    /// Says how many lines were left out of those that are 10 s old, and forgets them.
+    /// Stops tracking lines whose window has ended, and returns a summary for each that had duplicates.
     fn counts(&mut self, now: Instant) -> String {
-        // Lines come often, and this looks at all that are known.
+        // The sweep visits every tracked line, so it runs at most once a second.
         if self.swept.is_some_and(|swept| now < swept + APART / 10) {
             return String::new();
         }
@@ -68,7 +69,7 @@ impl Repeats {
     }
 }
 
-/// The count, in the form of the line.
+/// Formats the number of suppressed duplicates in the line's own format, text or JSON.
 fn said(line: &Line) -> String {
     let seconds = APART.as_secs();
     match line.text.strip_suffix('}').filter(|text| text.starts_with('{')) {
@@ -83,8 +84,8 @@ mod tests {
 
     #[test]
     fn the_same_line_comes_once_and_is_counted() {
-        let (mut repeats, begun) = (Repeats::default(), Instant::now());
-        let at = |ms| begun + Duration::from_millis(ms);
+        let (mut repeats, started) = (Repeats::default(), Instant::now());
+        let at = |ms| started + Duration::from_millis(ms);
         assert_eq!(repeats.pass("1:00 WARN the disk\n", at(0)), "1:00 WARN the disk\n");
         for ms in 1..500 {
             assert_eq!(repeats.pass("1:01 WARN the disk\n", at(ms)), "");

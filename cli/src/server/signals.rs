@@ -1,4 +1,4 @@
-//! SIGTERM, SIGINT and SIGHUP.
+//! Handles SIGTERM, SIGINT and SIGHUP in a server.
 
 use std::io::{self, IsTerminal as _};
 
@@ -11,10 +11,11 @@ use crate::flags::Role;
 /// The exit status after the second signal.
 const IMPATIENT: i32 = 130;
 
-/// From now on the first signal cancels `stop`, and the second one ends the process. SIGHUP opens the log again.
+/// Installs the signal handlers. The first SIGTERM or SIGINT cancels `stop`, and the second exits the process. SIGHUP
+/// reopens the log.
 pub(super) fn watch(role: Role, stop: CancellationToken, log: Output) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    // The handlers are installed before this returns, so that no signal during the start is missed.
+    // The handlers are installed before this returns, so that no signal is missed during startup.
     let (mut term, mut int, mut hangup) = {
         let _inside = runtime.enter();
         let on = |kind| signal(kind);
@@ -23,7 +24,7 @@ pub(super) fn watch(role: Role, stop: CancellationToken, log: Output) -> io::Res
     let on_terminal = !log.is_file() && io::stderr().is_terminal();
     std::thread::Builder::new().name("signals".into()).spawn(move || {
         runtime.block_on(async {
-            let mut told = false;
+            let mut is_stopping = false;
             loop {
                 tokio::select! {
                     _ = term.recv() => {}
@@ -33,7 +34,7 @@ pub(super) fn watch(role: Role, stop: CancellationToken, log: Output) -> io::Res
                         continue;
                     },
                 }
-                if std::mem::replace(&mut told, true) {
+                if std::mem::replace(&mut is_stopping, true) {
                     std::process::exit(IMPATIENT);
                 }
                 stop.cancel();

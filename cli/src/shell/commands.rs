@@ -1,37 +1,37 @@
-//! The commands of a client as a table, which dispatch, `help` and completion read.
+//! The command table of a client, used for dispatch, `help` and completion.
 
 use std::pin::Pin;
 
 use super::{Ask, Words};
 use crate::print::{Answer, Part};
 
-/// The future answer of a command.
+/// The future that a command handler returns.
 pub(crate) type Pending<'a> = Pin<Box<dyn Future<Output = Answer> + 'a>>;
 
 /// Runs a command with the client's session and the arguments. It can ask for confirmation.
 pub(crate) type Handler<S> = for<'a> fn(&'a mut S, &'a [&'a str], &'a mut dyn Ask) -> Pending<'a>;
 
-/// What completes an argument of a command.
+/// The kind of an argument, which determines how it is completed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Place {
-    /// The tables of the selected database.
+    /// A table of the selected database.
     Table,
-    /// The databases.
+    /// A database.
     Database,
-    /// The endpoints of the tablets.
+    /// The endpoint of a tablet.
     Endpoint,
-    /// The commands.
+    /// A command name.
     Command,
-    /// These words.
+    /// One of these words.
     Words(&'static [&'static str]),
-    /// Nothing: any text can stand here.
+    /// Arbitrary text, without completion.
     Free,
 }
 
 /// A command.
 pub(crate) struct Command<S> {
     name: &'static str,
-    /// What it does. A command without a description works, but `help` and completion leave it out.
+    /// The description. A command without one still works, but is omitted from `help` and completion.
     about: Option<&'static str>,
     usage: &'static [&'static str],
     examples: &'static [&'static str],
@@ -40,30 +40,31 @@ pub(crate) struct Command<S> {
 }
 
 impl<S> Command<S> {
-    /// A row of the table. `usage` and `examples` have one entry per line of `help`, `places` one per argument.
+    /// Creates a table entry. `usage` and `examples` have one item per line of `help`, and `arg_kinds` has one per
+    /// argument.
     pub(crate) const fn new(
         name: &'static str,
         about: &'static str,
         usage: &'static [&'static str],
         examples: &'static [&'static str],
-        places: &'static [Place],
+        arg_kinds: &'static [Place],
         run: Handler<S>,
     ) -> Self {
-        Self { name, about: Some(about), usage, examples, places, run }
+        Self { name, about: Some(about), usage, examples, places: arg_kinds, run }
     }
 
-    /// A command that `help` does not list.
+    /// Creates a command that `help` does not list.
     pub(crate) const fn unlisted(name: &'static str, run: Handler<S>) -> Self {
         Self { name, about: None, usage: &[], examples: &[], places: &[], run }
     }
 }
 
-/// Wraps the answer of a command that is not asynchronous.
+/// Wraps the answer of a synchronous command in a future.
 pub(crate) fn now<'a>(answer: Answer) -> Pending<'a> {
     Box::pin(std::future::ready(answer))
 }
 
-/// `exit` and `quit`.
+/// Returns the answer to `exit` and `quit`.
 pub(crate) fn exit() -> Answer {
     Answer { end: true, ..Answer::done("bye") }
 }
@@ -90,30 +91,30 @@ pub(crate) async fn run<S>(
     }
 }
 
-/// The name that a word was probably meant to be.
+/// Returns the name that is closest to a mistyped word, if it is close enough.
 fn nearest<'a>(word: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let word = word.to_lowercase();
     let distance = |name: &&str| strsim::osa_distance(&word, name);
     names.min_by_key(distance).filter(|name| distance(name) <= 1 + name.len() / 4)
 }
 
-/// What comes next on a line: the rest of the command's usage.
+/// Returns the part of the command's usage that has not been typed yet.
 pub(crate) fn hint<S>(commands: &[Command<S>], words: &[&str]) -> Option<String> {
     let (name, args) = words.split_first()?;
     let usage = commands.iter().find(|c| c.name == *name)?.usage;
-    // A command has several forms. The shortest that still has a place for a word is shown.
+    // Of the command's forms, show the shortest one that takes another argument.
     let rest = usage.iter().map(|usage| usage.split(' ').skip(1 + args.len()).collect::<Vec<_>>());
     let rest = rest.filter(|rest| !rest.is_empty()).min_by_key(Vec::len)?;
     Some(rest.join(" "))
 }
 
-/// `help` and `man`: lists all commands, or describes one. `example` begins each line with an example. `wrong` is the
-/// answer to more than one argument.
+/// Implements `help` and `man`: lists all commands, or describes one. `example` is the label of example lines, and
+/// `usage_error` is printed if there is more than one argument.
 pub(crate) fn help<S>(
     commands: &[Command<S>],
     args: &[&str],
     example: &str,
-    wrong: &[&str],
+    usage_error: &[&str],
 ) -> Answer {
     let mut listed = commands.iter().filter_map(|c| Some((c, c.about?)));
     let lines: Vec<String> = match args {
@@ -127,7 +128,7 @@ pub(crate) fn help<S>(
             let examples = command.examples.iter().map(|e| format!("{example}: {e}"));
             about.chain(usage).chain(examples).collect()
         }
-        _ => wrong.iter().map(|line| (*line).to_owned()).collect(),
+        _ => usage_error.iter().map(|line| (*line).to_owned()).collect(),
     };
     let parts = lines.into_iter().map(Part::Line).collect();
     Answer { parts, failed: args.len() > 1, ..Answer::default() }
@@ -139,24 +140,24 @@ pub(crate) fn complete<S>(
     words: &[&str],
     names: impl FnOnce(Place) -> Vec<String>,
 ) -> Vec<String> {
-    let place = match words {
+    let kind = match words {
         [] => Place::Command,
         [name, args @ ..] => {
             let command = commands.iter().find(|c| c.name == *name);
             command.and_then(|c| c.places.get(args.len())).copied().unwrap_or(Place::Free)
         }
     };
-    match place {
+    match kind {
         Place::Command => {
             commands.iter().filter(|c| c.about.is_some()).map(|c| c.name.to_owned()).collect()
         }
         Place::Words(words) => words.iter().map(|word| (*word).to_owned()).collect(),
         Place::Free => Vec::new(),
-        place => names(place),
+        kind => names(kind),
     }
 }
 
-/// Checks a table: names are unique, and each listed command has a usage and an example.
+/// Asserts that names are unique, and that each listed command has a usage and an example.
 #[cfg(test)]
 pub(crate) fn check<S>(commands: &[Command<S>]) {
     for (at, command) in commands.iter().enumerate() {

@@ -9,12 +9,12 @@ use rustyline::{Context, Helper};
 
 use super::Words;
 
-/// The words that can stand at a place of a line.
+/// A source of completions and hints for a command line.
 pub(crate) trait Names {
-    /// Returns all words that may follow `words`. Without any, these are the commands.
+    /// Returns all words that may follow `words`. If `words` is empty, these are the commands.
     fn after(&self, words: &[&str]) -> Vec<String>;
 
-    /// Returns what the arguments behind `words` mean.
+    /// Returns a usage hint for the arguments that follow `words`.
     fn hint(&self, _words: &[&str]) -> Option<String> {
         None
     }
@@ -62,7 +62,7 @@ impl rustyline::completion::Completer for Completer {
 impl Hinter for Completer {
     type Hint = String;
 
-    /// The meaning of the next arguments, once a blank ends the last word.
+    /// Shows a hint for the remaining arguments once the last word is followed by a space.
     fn hint(&self, line: &str, pos: usize, _: &Context<'_>) -> Option<String> {
         if pos < line.len() || !line.ends_with(' ') {
             return None;

@@ -11,7 +11,7 @@ use super::complete::{Completer, Names};
 
 /// The number of lines in the history.
 const HISTORY: usize = 1000;
-/// The file of the history in the user's directory, and the variable that names another one.
+/// The history file in the home directory, and the environment variable that overrides it.
 const HISTORY_FILE: &str = ".stela_history";
 const HISTORY_VARIABLE: &str = "STELA_HISTFILE";
 /// Terminals that cannot move their cursor.
@@ -27,13 +27,13 @@ pub(super) enum Input {
     Piped,
 }
 
-/// What was read.
+/// The result of reading a line.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Line {
     Text(String),
     /// Bytes that are not UTF-8. Replacing them would change a key or a value.
     NotText,
-    /// The line was given up (Ctrl-C).
+    /// The line was cancelled with Ctrl-C.
     Cleared,
     End,
 }
@@ -49,7 +49,7 @@ impl Input {
         match editor(names) {
             Ok(mut editor) if !plain => {
                 let history = history_file();
-                // There is none before the first session.
+                // The file does not exist before the first session.
                 history.as_ref().map(|path| editor.load_history(path));
                 Self::Edited { editor: Box::new(editor), history }
             }
@@ -57,18 +57,18 @@ impl Input {
         }
     }
 
-    /// Whether the lines come from a terminal.
+    /// Returns whether the lines come from a terminal.
     pub(super) fn is_terminal(&self) -> bool {
         !matches!(self, Self::Piped)
     }
 
-    /// The next line.
+    /// Reads the next line.
     pub(super) fn line(&mut self, prompt: &str) -> io::Result<Line> {
         match self {
             Self::Edited { editor, history } => {
                 let line = edited(editor, prompt)?;
                 if let Line::Text(text) = &line {
-                    // A line that cannot be kept is still executed.
+                    // The line is executed even if it cannot be saved to the history.
                     let added = editor.add_history_entry(text).unwrap_or(false);
                     history.as_ref().filter(|_| added).map(|path| editor.append_history(path));
                 }
@@ -84,7 +84,7 @@ impl Input {
         }
     }
 
-    /// The next word. Reads as many lines as necessary.
+    /// Reads the first word of the next non-empty line.
     pub(super) fn token(&mut self) -> io::Result<Option<String>> {
         loop {
             let line = match self {
@@ -112,7 +112,7 @@ fn editor(names: Box<dyn Names>) -> rustyline::Result<Editor<Completer, FileHist
     Ok(editor)
 }
 
-/// The file that keeps the lines between sessions. `None`: they are not kept.
+/// Returns the path of the history file, or `None` if the history is not saved.
 fn history_file() -> Option<PathBuf> {
     let named = std::env::var_os(HISTORY_VARIABLE).map(PathBuf::from);
     let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(HISTORY_FILE));
@@ -129,7 +129,7 @@ fn edited(editor: &mut Editor<Completer, FileHistory>, prompt: &str) -> io::Resu
     }
 }
 
-/// Reads the next line with its line end.
+/// Reads the next line, including its terminator.
 fn read_line(from: &mut dyn BufRead) -> io::Result<Line> {
     let mut bytes = Vec::new();
     if from.read_until(b'\n', &mut bytes)? == 0 {

@@ -1,9 +1,9 @@
-//! The loop of all clients: reads a command from `--cmd`, a prompt or a pipe, runs it, and prints its answer.
+//! The read-eval-print loop of all clients. Commands come from `--cmd`, a prompt or a pipe.
 //!
 //! Invariants:
-//! * Each line is answered, and the answer is flushed, before the next one is read.
-//! * A prompt is printed only to a terminal. Questions are asked only with `--interactive`, and the answer comes from
-//!   the same source as the commands.
+//! * The output of each line is printed and flushed before the next line is read.
+//! * A prompt is printed only to a terminal. Confirmation is requested only with `--interactive`, and is read from the
+//!   same source as the commands.
 
 pub(crate) mod commands;
 mod complete;
@@ -31,18 +31,18 @@ pub(crate) trait Shell {
     /// Whether a line may begin with `/*`.
     const HAS_BLOCK_COMMENTS: bool = false;
 
-    /// The prompt on a terminal.
+    /// Returns the prompt to show on a terminal.
     fn prompt(&self) -> String;
 
     /// Runs one command.
     async fn command(&mut self, words: &Words<'_>, ask: &mut dyn Ask) -> Answer;
 
-    /// Runs what is left of a command of several lines when the input ends.
+    /// Runs an unfinished multi-line command at the end of the input.
     async fn finish(&mut self, _ask: &mut dyn Ask) -> Answer {
         Answer::default()
     }
 
-    /// Discards the lines of a command that has not ended.
+    /// Discards the lines of an unfinished command.
     fn cancel(&mut self) {}
 
     /// Returns a message to print after a command at a prompt, if there is one.
@@ -50,16 +50,16 @@ pub(crate) trait Shell {
         None
     }
 
-    /// The completions.
+    /// Returns the source of tab completions.
     fn names(&self) -> Box<dyn Names>;
 }
 
-/// How a client runs.
+/// The options of a shell session.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     /// The command of `--cmd`.
     pub(crate) command: Option<String>,
-    /// `--interactive`.
+    /// The value of `--interactive`.
     pub(crate) interactive: bool,
     /// The table layout.
     pub(crate) layout: Layout,
@@ -73,13 +73,14 @@ impl Options {
     /// Reads the options from the flags.
     pub(crate) fn new(flags: &Flags) -> Self {
         let (interactive, json) = (flags.truth("interactive"), flags.text("output") == "json");
-        // Scripts, and those who ask for a layout, get it as it is.
+        // Tables are fitted to the terminal only in interactive sessions without an explicit layout.
         let fits = interactive && flags.text("layout") == "auto";
         let screen = Screen::of_stdout().map(|s| Screen { width: s.width.filter(|_| fits) });
         let layout = match flags.text("layout") {
             "classic" => Layout::Classic,
             "current" => Layout::Current,
-            // Scripts read the columns of 0.9 by position. Operators know the layout of their document.
+            // Scripts read the columns of OpenMLDB 0.9 by position, while operators know the classic layout from their
+            // manual.
             _ if interactive && !json => Layout::Classic,
             _ => Layout::Current,
         };
@@ -95,7 +96,7 @@ impl Options {
         }
     }
 
-    /// The exit status of a session.
+    /// Returns the exit status of a session.
     pub(crate) fn status(&self, failed: bool) -> ExitCode {
         ExitCode::from(u8::from(failed && self.strict))
     }
@@ -153,10 +154,10 @@ impl Session<'_> {
                 }
                 Line::End => return self.finish(shell, runtime),
             }
-            let news =
+            let notice =
                 if self.input.is_terminal() { runtime.block_on(shell.between()) } else { None };
-            if let Some(news) = news {
-                writeln!(io::stdout(), "{news}")?;
+            if let Some(notice) = notice {
+                writeln!(io::stdout(), "{notice}")?;
             }
         }
     }
@@ -166,12 +167,12 @@ impl Session<'_> {
         shell: &mut impl Shell,
         runtime: &tokio::runtime::Runtime,
     ) -> io::Result<()> {
-        let mut asker = Asker { ask: self.options.interactive, input: &mut self.input };
-        let answer = runtime.block_on(Box::pin(shell.finish(&mut asker)));
+        let mut prompter = Asker { ask: self.options.interactive, input: &mut self.input };
+        let answer = runtime.block_on(Box::pin(shell.finish(&mut prompter)));
         self.print(&answer)
     }
 
-    /// Prints an answer. That of a line which only continues a command is empty, and prints nothing even as JSON.
+    /// Prints an answer. A continuation line has an empty answer, which prints nothing, even as JSON.
     fn print(&mut self, answer: &Answer) -> io::Result<()> {
         self.failed |= answer.failed;
         if *answer == Answer::default() {
@@ -181,7 +182,7 @@ impl Session<'_> {
         }
     }
 
-    /// Runs the command of a line. `true`: the session ends.
+    /// Runs the command on a line. Returns whether the session should end.
     fn answer<S: Shell>(
         &mut self,
         shell: &mut S,
@@ -197,8 +198,8 @@ impl Session<'_> {
             return Ok(false);
         }
         let words = Words::new(line);
-        let mut asker = Asker { ask: self.options.interactive, input: &mut self.input };
-        let answer = runtime.block_on(Box::pin(shell.command(&words, &mut asker)));
+        let mut prompter = Asker { ask: self.options.interactive, input: &mut self.input };
+        let answer = runtime.block_on(Box::pin(shell.command(&words, &mut prompter)));
         self.print(&answer)?;
         Ok(answer.end)
     }

@@ -1,4 +1,4 @@
-//! Splits a line into words, as `ns_client` does, and reads quotes, which it does not know.
+//! Splits a line into words like OpenMLDB's `ns_client`, with added support for quoting.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -10,7 +10,8 @@ use anyhow::{Result, anyhow};
 const NAMED: [&str; 8] =
     ["table_name", "key", "index_name", "ts", "st", "et", "limit", "filter_expired_data"];
 
-/// Further ones of some commands. In others, such a word may be a value, whose quotes are stored.
+/// Returns further quotable argument names for the current command. In other commands such a word may be a value, whose
+/// quotes must be stored.
 fn also_named(before: &[Cow<'_, str>]) -> &'static [&'static str] {
     let by_name = before.get(1).is_some_and(|word| word.starts_with("table_name="));
     match before.first().map_or("", AsRef::as_ref) {
@@ -21,14 +22,14 @@ fn also_named(before: &[Cow<'_, str>]) -> &'static [&'static str] {
     }
 }
 
-/// The most digits of a character's number.
+/// The maximum number of hex digits in a Unicode escape.
 const DIGITS: usize = 8;
 
-/// A command and its arguments, separated by blanks. A tab is not a separator.
+/// A command and its arguments, separated by spaces. A tab is not a separator.
 ///
-/// A word in quotes may contain blanks. In double quotes `\"`, `\\`, `\n`, `\r`, `\t`, `\x1b` and `\u{1f600}` are escapes.
-/// Outside of quotes, a backslash before a blank makes it part of the word. A quote counts only at the beginning of a
-/// word, if another one ends it: `{"a":1}` and `5"` are what they seem to be.
+/// A quoted word may contain spaces. In double quotes, `\"`, `\\`, `\n`, `\r`, `\t`, `\x1b` and `\u{1f600}` are
+/// escapes. Outside of quotes, a backslash escapes a space. A quote is special only if it starts a word and a matching
+/// one ends it, so `{"a":1}` and `5"` are taken literally.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Words<'a> {
     line: &'a str,
@@ -36,7 +37,7 @@ pub(crate) struct Words<'a> {
 }
 
 impl<'a> Words<'a> {
-    /// The words of a line.
+    /// Splits a line into words.
     pub(crate) fn new(line: &'a str) -> Self {
         let (mut words, mut rest) = (Vec::<Cow<'a, str>>::new(), line.trim_start_matches(' '));
         let mut open = Open::new();
@@ -49,27 +50,27 @@ impl<'a> Words<'a> {
         Self { line, words }
     }
 
-    /// The whole line, for languages of their own.
+    /// Returns the unsplit line, for shells with their own parser.
     pub(crate) fn line(&self) -> &str {
         self.line
     }
 
-    /// The command.
+    /// Returns the first word.
     pub(crate) fn command(&self) -> &str {
         self.words.first().map_or("", AsRef::as_ref)
     }
 
-    /// The arguments.
+    /// Returns the words after the command.
     pub(crate) fn args(&self) -> Vec<&str> {
         self.words.iter().skip(1).map(AsRef::as_ref).collect()
     }
 }
 
-/// Quotes that nothing closes in the rest of the line. So it is searched once for each kind of quote, however many there
-/// are.
+/// The quote characters that have no closing quote in the rest of the line. Remembering them keeps parsing linear,
+/// however many there are.
 type Open = Vec<char>;
 
-/// The first word of a text, and where it ends.
+/// Returns the first word of `text` and the offset of its end.
 fn word<'a>(text: &'a str, names: &[&str], open: &mut Open) -> (Cow<'a, str>, usize) {
     if let Some((word, end)) = quoted(text, open) {
         return (word.into(), end);
@@ -92,7 +93,8 @@ fn word<'a>(text: &'a str, names: &[&str], open: &mut Open) -> (Cow<'a, str>, us
     (if word.contains("\\ ") { word.replace("\\ ", " ").into() } else { word.into() }, end)
 }
 
-/// The content of the quotes with which a text begins, and where they end: before a blank or the end of the text.
+/// Parses a quoted word at the start of `text`, and returns its content and the offset of its end. The closing quote
+/// must be followed by a space or the end of the text.
 fn quoted(text: &str, open: &mut Open) -> Option<(String, usize)> {
     let quote = text.chars().next().filter(|c| matches!(c, '"' | '\'') && !open.contains(c))?;
     let (mut content, mut at) = (String::new(), 1);
@@ -114,7 +116,7 @@ fn quoted(text: &str, open: &mut Open) -> Option<(String, usize)> {
     }
 }
 
-/// The character for the escape with which a text begins, and the length of the escape.
+/// Parses an escape at the start of `text`, and returns its character and its length.
 fn escape(text: &str) -> Option<(char, usize)> {
     let rest = text.strip_prefix('\\')?;
     let code = |digits: &str, length| {
@@ -141,8 +143,8 @@ fn escape(text: &str) -> Option<(char, usize)> {
 pub(crate) struct Pairs<'a>(Vec<(&'a str, &'a str)>);
 
 impl<'a> Pairs<'a> {
-    /// Parses the arguments if the first one has the key `lead`. `None`: the arguments are positional. `Some(Err(()))`:
-    /// an argument has no value.
+    /// Parses the arguments if the first one has the key `lead`. Returns `None` if the arguments are positional, and
+    /// `Some(Err(()))` if an argument has no value.
     pub(crate) fn read(args: &[&'a str], lead: &str) -> Option<Result<Self, ()>> {
         let pair = |word: &'a str| {
             let (name, value) = word.split_once('=')?;
@@ -154,7 +156,7 @@ impl<'a> Pairs<'a> {
         Some(args.iter().map(|word| pair(word).ok_or(())).collect::<Result<_, _>>().map(Self))
     }
 
-    /// The value of a key. If it is repeated, the first one counts.
+    /// Returns the value of a key. If the key is repeated, the first value is used.
     pub(crate) fn get(&self, key: &str) -> Option<&'a str> {
         self.0.iter().find(|(k, _)| *k == key).map(|(_, value)| *value)
     }
@@ -170,19 +172,19 @@ pub(crate) fn unsigned<N: FromStr>(text: &str) -> Option<N> {
 
 /// Parses partitions: `3`, `1-5` (inclusive) or `1,2,3`. The result is sorted, without duplicates.
 pub(crate) fn pid_group(text: &str) -> Result<Vec<u32>> {
-    let wrong = || anyhow!("pid group[{text}] format error");
+    let invalid = || anyhow!("pid group[{text}] format error");
     let number = |text: &str| -> Result<u32> {
         let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
         match text.parse() {
             Ok(number) if digits => Ok(number),
-            _ if digits => Err(anyhow!("Invalid args. pid should be uint32_t\n{}", wrong())),
-            _ => Err(wrong()),
+            _ if digits => Err(anyhow!("Invalid args. pid should be uint32_t\n{}", invalid())),
+            _ => Err(invalid()),
         }
     };
     let pids: BTreeSet<u32> = if let Some((from, to)) = text.split_once('-') {
         let (from, to) = (number(from)?, number(to)?);
         if to.saturating_sub(from) >= stela_types::schema::limits::PARTITIONS {
-            return Err(wrong());
+            return Err(invalid());
         }
         (from..=to).collect()
     } else {
@@ -212,7 +214,7 @@ mod tests {
             (r#"get key="New York" ts=0"#, &["key=New York", "ts=0"]),
             (r#"put "" 'a\n' "a\n\t\"\\\x1b\u{e9}\q""#, &["", r"a\n", "a\n\t\"\\\u{1b}\u{e9}\\q"]),
             (r#"put 'it's' "say "hi"""#, &["it's", "say \"hi\""]),
-            // Words that are no quotes.
+            // These words contain quotes but are not quoted.
             (r#"put {"a":1,"b":"c"} 5" a="b""#, &[r#"{"a":1,"b":"c"}"#, "5\"", "a=\"b\""]),
             (r#"put "open word"#, &["\"open", "word"]),
             (r"put C:\temp \\server\x \", &[r"C:\temp", r"\\server\x", r"\"]),
@@ -221,7 +223,7 @@ mod tests {
         }
     }
 
-    /// Found while the fuzz target `typed` was written: each open quote was searched for up to the end of the line.
+    /// Searching to the end of the line for each unclosed quote would take quadratic time.
     #[test]
     fn many_open_quotes_take_no_longer_than_their_line() {
         for word in ["\"a ", "'a ", "key=\"a ", "\"\\u{ "] {

@@ -17,22 +17,24 @@ const TTL_TYPES: [(&str, TtlKind); 4] = [
 /// A parsed definition.
 #[derive(Debug, PartialEq)]
 pub(super) struct NewTable {
-    /// Its `replica_num` is 0 if the statement gives none.
+    /// The table. Its `replica_num` is 0 if the statement does not specify it.
     pub(super) table: Table,
-    /// The parts of the statement that have no effect in Stela.
+    /// Notes about the parts of the statement that have no effect in Stela.
     pub(super) notes: Vec<String>,
 }
 
-pub(super) fn parse(at: &mut Cursor<'_>, name: &str) -> Result<NewTable> {
-    if at.keywords("like") {
+pub(super) fn parse(cursor: &mut Cursor<'_>, name: &str) -> Result<NewTable> {
+    if cursor.keywords("like") {
         bail!(
             "CREATE TABLE ... LIKE is not supported: list the columns, and load the file with stela import"
         );
     }
     let table = Table { indexes: Vec::new(), ..Table::new(name, DEFAULT_PARTITIONS, 0) };
     let mut new = NewTable { table, notes: Vec::new() };
-    at.expect('(')?;
-    at.list(')', |at| if at.keywords("index") { new.index(at) } else { new.column(at) })?;
+    cursor.expect('(')?;
+    cursor.list(')', |cursor| {
+        if cursor.keywords("index") { new.index(cursor) } else { new.column(cursor) }
+    })?;
     if new.table.indexes.is_empty() {
         // As in OpenMLDB, the first column that can be a key becomes one.
         let key = new.table.columns.iter().find(|column| column.kind.is_key());
@@ -41,9 +43,10 @@ pub(super) fn parse(at: &mut Cursor<'_>, name: &str) -> Result<NewTable> {
         )?;
         new.table.indexes.push(Index::new(&default_name(0), &[&key.name]));
     }
-    if at.keywords("options") {
-        at.expect('(')?;
-        let words: Vec<String> = at.list(')', |at| new.option(at))?.into_iter().flatten().collect();
+    if cursor.keywords("options") {
+        cursor.expect('(')?;
+        let words: Vec<String> =
+            cursor.list(')', |cursor| new.option(cursor))?.into_iter().flatten().collect();
         new.table.options = options::read_new(&words)?;
     }
     Ok(new)
@@ -54,53 +57,53 @@ fn default_name(position: usize) -> String {
 }
 
 impl NewTable {
-    fn column(&mut self, at: &mut Cursor<'_>) -> Result<()> {
-        let name = at.text("a column or INDEX")?;
-        let word = at.text(&format!("the type of column {name}"))?;
+    fn column(&mut self, cursor: &mut Cursor<'_>) -> Result<()> {
+        let name = cursor.text("a column or INDEX")?;
+        let word = cursor.text(&format!("the type of column {name}"))?;
         let kind = ColumnType::parse(
             &word.to_lowercase().replace("boolean", "bool").replace("integer", "int"),
         );
         let kind = kind.ok_or_else(|| {
             anyhow!("column {name} has the unsupported type {word}: use bool, smallint, int, bigint, float, double, string, date or timestamp")
         })?;
-        if kind == ColumnType::Varchar && at.symbol('(') {
-            at.list(')', |at| at.text("a length"))?;
+        if kind == ColumnType::Varchar && cursor.symbol('(') {
+            cursor.list(')', |cursor| cursor.text("a length"))?;
         }
         let mut not_null = false;
         loop {
-            if at.keywords("not null") {
+            if cursor.keywords("not null") {
                 not_null = true;
-            } else if at.keywords("default") {
-                skip_literal(at)?;
+            } else if cursor.keywords("default") {
+                skip_literal(cursor)?;
                 self.notes.push(format!(
                     "the DEFAULT of column {name} is ignored: applications must supply its value"
                 ));
-            } else if !at.keywords("null") {
+            } else if !cursor.keywords("null") {
                 self.table.columns.push(Column { name, kind, not_null });
                 return Ok(());
             }
         }
     }
 
-    fn index(&mut self, at: &mut Cursor<'_>) -> Result<()> {
-        let name = match at.0.first() {
+    fn index(&mut self, cursor: &mut Cursor<'_>) -> Result<()> {
+        let name = match cursor.0.first() {
             Some(Token::Symbol(_)) => default_name(self.table.indexes.len()),
-            _ => at.text("the name of an index")?,
+            _ => cursor.text("the name of an index")?,
         };
         let (mut index, mut limits, mut given) = (Index::new(&name, &[]), Vec::new(), Vec::new());
-        at.expect('(')?;
-        at.list(')', |at| {
-            let option = at.text("KEY, TS, TTL or TTL_TYPE")?.to_uppercase();
+        cursor.expect('(')?;
+        cursor.list(')', |cursor| {
+            let option = cursor.text("KEY, TS, TTL or TTL_TYPE")?.to_uppercase();
             if given.contains(&option) {
                 bail!("index {name} has {option} twice: give it once");
             }
-            at.expect('=')?;
+            cursor.expect('=')?;
             match &*option {
-                "KEY" => index.columns = one_or_several(at, "a column")?,
-                "TS" => index.ts = Some(at.text("a column")?),
-                "TTL" => limits = one_or_several(at, "a limit such as 30d or 10")?,
+                "KEY" => index.columns = one_or_several(cursor, "a column")?,
+                "TS" => index.ts = Some(cursor.text("a column")?),
+                "TTL" => limits = one_or_several(cursor, "a limit such as 30d or 10")?,
                 "TTL_TYPE" => {
-                    let word = at.text("a TTL_TYPE")?;
+                    let word = cursor.text("a TTL_TYPE")?;
                     let kind = TTL_TYPES.iter().find(|(name, _)| name.eq_ignore_ascii_case(&word));
                     let invalid = || {
                         anyhow!(
@@ -109,7 +112,7 @@ impl NewTable {
                     };
                     index.ttl.kind = kind.ok_or_else(invalid)?.1;
                 }
-                "TIME_UNIT" => index.time_unit = Some(at.text("a unit")?.to_lowercase().parse()?),
+                "TIME_UNIT" => index.time_unit = Some(cursor.text("a unit")?.to_lowercase().parse()?),
                 "CKEY" | "SKEY" => {
                     bail!(
                         "{option} is not supported: use KEY, and OPTIONS(REPLACE='time') for rows that replace each other"
@@ -133,13 +136,13 @@ impl NewTable {
     }
 
     /// Parses an option of the table. Returns it as `name=value` if it is one of Stela's own.
-    fn option(&mut self, at: &mut Cursor<'_>) -> Result<Option<String>> {
-        let name = at.text("an option")?.to_lowercase();
-        at.expect('=')?;
+    fn option(&mut self, cursor: &mut Cursor<'_>) -> Result<Option<String>> {
+        let name = cursor.text("an option")?.to_lowercase();
+        cursor.expect('=')?;
         if name == "distribution" {
-            return self.distribution(at).map(|()| None);
+            return self.distribution(cursor).map(|()| None);
         }
-        let value = at.text(&format!("the value of {name}"))?.to_lowercase();
+        let value = cursor.text(&format!("the value of {name}"))?.to_lowercase();
         let count = || {
             value
                 .parse()
@@ -167,15 +170,17 @@ impl NewTable {
     }
 
     /// Takes the numbers of partitions and replicas from `[('leader', ['follower', ...]), ...]`.
-    fn distribution(&mut self, at: &mut Cursor<'_>) -> Result<()> {
-        let endpoints = |at: &mut Cursor<'_>| match at.symbol('[') {
-            true => at.list(']', |at| at.text("an endpoint")).map(|followers| followers.len()),
-            false => at.text("an endpoint").map(|_| 1),
+    fn distribution(&mut self, cursor: &mut Cursor<'_>) -> Result<()> {
+        let endpoints = |cursor: &mut Cursor<'_>| match cursor.symbol('[') {
+            true => cursor
+                .list(']', |cursor| cursor.text("an endpoint"))
+                .map(|followers| followers.len()),
+            false => cursor.text("an endpoint").map(|_| 1),
         };
-        at.expect('[')?;
-        let replicas = at.list(']', |at| match at.symbol('(') {
-            true => Ok(at.list(')', endpoints)?.into_iter().sum()),
-            false => endpoints(at),
+        cursor.expect('[')?;
+        let replicas = cursor.list(']', |cursor| match cursor.symbol('(') {
+            true => Ok(cursor.list(')', endpoints)?.into_iter().sum()),
+            false => endpoints(cursor),
         })?;
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         (self.table.partition_num, self.table.replica_num) =
@@ -188,29 +193,35 @@ impl NewTable {
 }
 
 /// Skips a string, or a number with its sign, fraction and exponent.
-fn skip_literal(at: &mut Cursor<'_>) -> Result<()> {
+fn skip_literal(cursor: &mut Cursor<'_>) -> Result<()> {
     loop {
-        while at.symbol('-') || at.symbol('+') || at.symbol('.') {}
-        at.text("a default value")?;
+        while cursor.symbol('-') || cursor.symbol('+') || cursor.symbol('.') {}
+        cursor.text("a default value")?;
         // The operand of a cast.
-        let mut depth = usize::from(at.symbol('('));
+        let mut depth = usize::from(cursor.symbol('('));
         while depth > 0 {
-            let Some((token, rest)) = at.0.split_first() else { return Err(at.error("')'")) };
+            let Some((token, rest)) = cursor.0.split_first() else {
+                return Err(cursor.error("')'"));
+            };
             depth = match token {
                 Token::Symbol('(') => depth + 1,
                 Token::Symbol(')') => depth - 1,
                 _ => depth,
             };
-            at.0 = rest;
+            cursor.0 = rest;
         }
-        if !matches!(at.0.first(), Some(Token::Symbol('-' | '+' | '.'))) {
+        if !matches!(cursor.0.first(), Some(Token::Symbol('-' | '+' | '.'))) {
             return Ok(());
         }
     }
 }
 
-fn one_or_several(at: &mut Cursor<'_>, expected: &str) -> Result<Vec<String>> {
-    if at.symbol('(') { at.list(')', |at| at.text(expected)) } else { Ok(vec![at.text(expected)?]) }
+fn one_or_several(cursor: &mut Cursor<'_>, expected: &str) -> Result<Vec<String>> {
+    if cursor.symbol('(') {
+        cursor.list(')', |cursor| cursor.text(expected))
+    } else {
+        Ok(vec![cursor.text(expected)?])
+    }
 }
 
 fn ttl(kind: TtlKind, limits: &[String]) -> Result<Ttl> {
@@ -235,7 +246,7 @@ fn ttl(kind: TtlKind, limits: &[String]) -> Result<Ttl> {
     Ok(Ttl { kind, abs, lat })
 }
 
-/// The statement that creates this table, in the layout of OpenMLDB.
+/// Formats the statement that creates this table, in OpenMLDB's layout.
 pub(super) fn format(table: &Table) -> String {
     let columns = table.columns.iter().map(|column| {
         let kind = match column.kind {

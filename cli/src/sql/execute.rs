@@ -1,4 +1,4 @@
-//! Translates statements to the calls of the nameservers.
+//! Executes statements as requests to the nameservers.
 
 use stela_common::clock::wall_ms;
 use stela_types::code::{Code, Refusal};
@@ -34,7 +34,7 @@ fn null() -> Cell {
     Cell { text: "NULL".into(), json: serde_json::Value::Null }
 }
 
-/// The answer to a change. An error with one of the `tolerated` codes is no failure.
+/// Returns the answer to a DDL statement. An error with the `tolerated` code counts as success.
 fn changed<T>(result: Result<T, Refusal>, tolerated: Option<Code>) -> Result<Answer, Refusal> {
     match result {
         Err(e) if Some(e.code) != tolerated => Err(e),
@@ -141,7 +141,7 @@ impl Session {
         if self.json {
             return Ok(result_set(&columns, [vec![Cell::text(table.name), Cell::text(statement)]]));
         }
-        // A cell has one line, so the statement continues in further rows.
+        // A cell holds only one line, so the statement continues in further rows.
         let mut shown = Table::new(&columns);
         for (at, line) in statement.lines().enumerate() {
             shown.push(vec![Cell::text(if at == 0 { &table.name } else { "" }), Cell::text(line)]);

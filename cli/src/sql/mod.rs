@@ -26,7 +26,7 @@ use crate::shell::{self, Ask, Names, Options, Shell, Words};
 
 const MAX_STATEMENT_BYTES: usize = 1 << 20;
 
-/// Runs the client. `usage`: the status for wrong flags.
+/// Runs the client. `usage` is the exit status for invalid flags.
 pub(crate) fn main(flags: &Flags, usage: u8) -> ExitCode {
     let options = Options::new(flags);
     let Reached { runtime, client, .. } = match ns::reach(flags, &options, usage) {
@@ -52,13 +52,13 @@ struct Session {
     /// The lines of a statement that has not ended yet.
     pending: String,
     is_scripted: bool,
-    /// Whether a person is there to confirm a drop. In a script, the question would consume the next statement.
+    /// Whether a drop needs confirmation. In a script, the prompt would consume the next statement.
     asks: bool,
     json: bool,
 }
 
-/// Whether more lines belong to this text. Without a semicolon, a line is a statement unless it has an open parenthesis, lacks
-/// its end, or creates or drops something.
+/// Returns whether the text continues on the next line. A line without a semicolon is a complete statement, unless it
+/// has an open parenthesis, ends prematurely, or starts with `CREATE` or `DROP`.
 fn is_incomplete(text: &str) -> bool {
     let Ok(tokens) = tokenize(text) else { return true };
     let last = tokens.rsplit(|token| *token == Token::Symbol(';')).next().unwrap_or_default();
@@ -117,7 +117,7 @@ impl Shell for Session {
                 )
             };
         }
-        // A statement of several lines ends only with a semicolon.
+        // A multi-line statement ends only with a semicolon.
         let continues = self.pending.len() > words.line().len() + 1 && !words.line().contains(';');
         if continues || is_incomplete(&self.pending) {
             Answer::default()
@@ -139,7 +139,7 @@ impl Shell for Session {
     }
 }
 
-/// A table with rulers and the number of its rows, as OpenMLDB prints results.
+/// Formats a result set as OpenMLDB does: a ruled table followed by the row count.
 fn result_set(columns: &[&str], rows: impl IntoIterator<Item = Vec<Cell>>) -> Answer {
     let mut table = Table::new(columns);
     let count = rows.into_iter().map(|row| table.push(row)).count();

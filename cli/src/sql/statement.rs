@@ -16,11 +16,11 @@ pub(super) struct TableName {
 pub(super) enum Statement {
     Exit,
     ShowComponents,
-    /// With a pattern for the IDs.
+    /// Holds the pattern for the job ids.
     ShowJobs(String),
     ShowDatabases,
     ShowTables,
-    /// With a pattern for the databases.
+    /// Holds the pattern for the database names.
     ShowTableStatus(String),
     ShowCreateTable(TableName),
     Use(String),
@@ -84,63 +84,63 @@ const COUNTERPARTS: [(&str, &str); 19] = [
 ];
 
 pub(super) fn parse(tokens: &[Token]) -> Result<Statement> {
-    let at = &mut Cursor(tokens);
-    let database = |at: &mut Cursor<'_>| at.text("the name of a database");
-    let statement = if at.keywords("exit") || at.keywords("quit") {
+    let cursor = &mut Cursor(tokens);
+    let database = |cursor: &mut Cursor<'_>| cursor.text("the name of a database");
+    let statement = if cursor.keywords("exit") || cursor.keywords("quit") {
         Statement::Exit
-    } else if at.keywords("show components") {
+    } else if cursor.keywords("show components") {
         Statement::ShowComponents
-    } else if at.keywords("show jobs from nameserver") {
-        Statement::ShowJobs(pattern(at)?)
-    } else if at.keywords("show databases") {
+    } else if cursor.keywords("show jobs from nameserver") {
+        Statement::ShowJobs(pattern(cursor)?)
+    } else if cursor.keywords("show databases") {
         Statement::ShowDatabases
-    } else if at.keywords("show tables") {
+    } else if cursor.keywords("show tables") {
         Statement::ShowTables
-    } else if at.keywords("show table status") {
-        Statement::ShowTableStatus(pattern(at)?)
-    } else if at.keywords("show create table") {
-        Statement::ShowCreateTable(table_name(at)?)
-    } else if at.keywords("use") {
-        Statement::Use(database(at)?)
-    } else if at.keywords("desc") || at.keywords("describe") {
-        Statement::Describe(table_name(at)?)
-    } else if at.keywords("create database") {
-        let if_not_exists = at.keywords("if not exists");
-        Statement::CreateDatabase { name: database(at)?, if_not_exists }
-    } else if at.keywords("drop database") {
-        let if_exists = at.keywords("if exists");
-        Statement::DropDatabase { name: database(at)?, if_exists }
-    } else if at.keywords("create table") {
-        let (if_not_exists, name) = (at.keywords("if not exists"), table_name(at)?);
+    } else if cursor.keywords("show table status") {
+        Statement::ShowTableStatus(pattern(cursor)?)
+    } else if cursor.keywords("show create table") {
+        Statement::ShowCreateTable(table_name(cursor)?)
+    } else if cursor.keywords("use") {
+        Statement::Use(database(cursor)?)
+    } else if cursor.keywords("desc") || cursor.keywords("describe") {
+        Statement::Describe(table_name(cursor)?)
+    } else if cursor.keywords("create database") {
+        let if_not_exists = cursor.keywords("if not exists");
+        Statement::CreateDatabase { name: database(cursor)?, if_not_exists }
+    } else if cursor.keywords("drop database") {
+        let if_exists = cursor.keywords("if exists");
+        Statement::DropDatabase { name: database(cursor)?, if_exists }
+    } else if cursor.keywords("create table") {
+        let (if_not_exists, name) = (cursor.keywords("if not exists"), table_name(cursor)?);
         Statement::CreateTable {
-            table: Box::new(create::parse(at, &name.name)?),
+            table: Box::new(create::parse(cursor, &name.name)?),
             name,
             if_not_exists,
         }
-    } else if at.keywords("drop table") {
-        let if_exists = at.keywords("if exists");
-        Statement::DropTable { name: table_name(at)?, if_exists }
+    } else if cursor.keywords("drop table") {
+        let if_exists = cursor.keywords("if exists");
+        Statement::DropTable { name: table_name(cursor)?, if_exists }
     } else {
-        let known = COUNTERPARTS.iter().find(|(keywords, _)| at.keywords(keywords));
+        let known = COUNTERPARTS.iter().find(|(keywords, _)| cursor.keywords(keywords));
         let other = "this shell has SHOW, USE, DESC, and CREATE and DROP of databases and tables; for other commands use --role=ns_client";
         let remedy = known.map_or(other, |(_, counterpart)| counterpart);
         return Err(UnsupportedStatement { remedy }.into());
     };
-    if at.0.is_empty() { Ok(statement) } else { Err(at.error("the end of the statement")) }
+    if cursor.0.is_empty() { Ok(statement) } else { Err(cursor.error("the end of the statement")) }
 }
 
-fn pattern(at: &mut Cursor<'_>) -> Result<String> {
-    match (at.keywords("like"), at.0.first()) {
+fn pattern(cursor: &mut Cursor<'_>) -> Result<String> {
+    match (cursor.keywords("like"), cursor.0.first()) {
         (false, _) => Ok("%".into()),
-        (true, Some(Token::String(_))) => at.text(""),
-        (true, _) => Err(at.error("a pattern in quotes")),
+        (true, Some(Token::String(_))) => cursor.text(""),
+        (true, _) => Err(cursor.error("a pattern in quotes")),
     }
 }
 
-fn table_name(at: &mut Cursor<'_>) -> Result<TableName> {
-    let first = at.text("the name of a table")?;
-    Ok(match at.symbol('.') {
-        true => TableName { db: Some(first), name: at.text("the name of a table")? },
+fn table_name(cursor: &mut Cursor<'_>) -> Result<TableName> {
+    let first = cursor.text("the name of a table")?;
+    Ok(match cursor.symbol('.') {
+        true => TableName { db: Some(first), name: cursor.text("the name of a table")? },
         false => TableName { db: None, name: first },
     })
 }

@@ -1,7 +1,7 @@
 //! `SHOW TABLE STATUS`, as OpenMLDB's operations tool reads it.
 //!
-//! **Invariant**: the tool reads cells by position: a row has 14 cells, or 13 without a warning, and no cell contains a
-//! blank. A warning with blanks, as in OpenMLDB, would make the tool drop the table from its report.
+//! **Invariant**: a row has 14 cells, or 13 without a warning, and no cell contains a space, because the tool reads
+//! cells by position. A warning with spaces, as in OpenMLDB, would make the tool drop the table from its report.
 
 use stela_proto::nameserver as pb;
 
@@ -25,8 +25,8 @@ const COLUMNS: [&str; 14] = [
     "Warnings",
 ];
 
-/// Matches a pattern: `%` is any text, `_` any character. The time is at most proportional to the product of both
-/// lengths.
+/// Matches a SQL `LIKE` pattern, in which `%` is any string and `_` any character. The running time is at most
+/// proportional to the product of both lengths.
 pub(crate) fn like(text: &str, pattern: &str) -> bool {
     // reached[i]: the pattern so far matches the first i characters.
     let text: Vec<char> = text.chars().collect();
@@ -58,12 +58,13 @@ pub(super) fn status(mut tables: Vec<pb::TableRow>, pattern: &str) -> Answer {
 fn cells(row: &pb::TableRow) -> Vec<Cell> {
     let table = row.table.clone().unwrap_or_default();
     // All replicas have the same rows, so one per partition is counted: the leader if it is known.
-    let of_each = row.partitions.iter().filter_map(|p| {
+    let representatives = row.partitions.iter().filter_map(|p| {
         let known = p.replicas.iter().filter(|r| r.known);
         known.max_by_key(|r| (r.leader && r.alive, r.offset))
     });
-    let sum =
-        |figure: fn(&pb::ReplicaRow) -> u64| Cell::number(of_each.clone().map(figure).sum::<u64>());
+    let sum = |field: fn(&pb::ReplicaRow) -> u64| {
+        Cell::number(representatives.clone().map(field).sum::<u64>())
+    };
     let dead = row.partitions.iter().flat_map(|p| &p.replicas).filter(|r| !r.alive).count();
     let count = |n: usize| Cell::number(u64::try_from(n).unwrap_or(u64::MAX));
     vec![
@@ -156,7 +157,7 @@ mod tests {
         }
     }
 
-    /// As the tool reads it: rows behind the first ruler, by position.
+    /// Parses the output as the tool does: the rows after the first ruler, by position.
     fn rows(answer: &Answer) -> Vec<Vec<String>> {
         let mut out = Vec::new();
         print::write(&mut out, answer, Style { json: false, longest_cell: 256, screen: None })

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, anyhow};
 
-/// The syntax error of a statement that stops too early. The shell then reads another line.
+/// The syntax error for a statement that ends prematurely. The shell then reads another line.
 #[derive(Debug, thiserror::Error)]
 #[error("syntax error: expected {expected}, found the end of the statement")]
 pub(super) struct UnexpectedEnd {

@@ -1,4 +1,4 @@
-//! The commands of `client`. Dispatch, `help` and completion read this table; a new command is a row here and a
+//! The command table of `client`, used for dispatch, `help` and completion. A new command needs an entry here and a
 //! handler.
 
 use super::{NO_ZOOKEEPER, Session, data, forward, load, snapshot, status, table};
@@ -165,13 +165,13 @@ pub(super) const COMMANDS: &[Command<Session>] = &[
     Command::unlisted("preview", |_, _, _| now(Answer::failed("unsupport preview"))),
 ];
 
-/// `help` and `man`.
+/// Implements `help` and `man`.
 fn help(args: &[&str]) -> Answer {
-    let wrong = ["help format error!", "usage: help [cmd]", "ex: help", "ex: help gettablestatus"];
-    commands::help(COMMANDS, args, "ex", &wrong)
+    let usage = ["help format error!", "usage: help [cmd]", "ex: help", "ex: help gettablestatus"];
+    commands::help(COMMANDS, args, "ex", &usage)
 }
 
-/// Completes commands.
+/// Completes command names.
 pub(super) struct Names;
 
 impl crate::shell::Names for Names {

@@ -1,4 +1,5 @@
-//! Rows of one partition: `count` and `delete`. They use this tablet's replica, whether it leads or not.
+//! Row commands for one partition: `count` and `delete`. They address this tablet's replica, whether or not it is the
+//! leader.
 
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
@@ -23,17 +24,17 @@ struct Question<'a> {
 }
 
 pub(super) async fn count(session: &Session, args: &[&str]) -> Answer {
-    let question = match read(args) {
-        Ok(question) => question,
+    let parsed = match read(args) {
+        Ok(parsed) => parsed,
         Err(error) => return Answer::error(&error),
     };
-    let (tid, pid) = match partition(question.tid, question.pid) {
+    let (tid, pid) = match partition(parsed.tid, parsed.pid) {
         Ok(both) => both,
         Err(text) => return Answer::failed(text),
     };
-    match counted(session, tid, pid, question).await {
+    match counted(session, tid, pid, parsed).await {
         Ok(count) => Answer::done(format!("count: {count}")),
-        // The operator chose the partition, and it has no such row.
+        // The key belongs to another partition than the one the operator chose, so this one has no rows for it.
         Err(e) if e.code == Code::WrongPartition => Answer::done("count: 0"),
         Err(e) => Answer::refused("Count failed. error msg: ", &e),
     }
@@ -43,13 +44,13 @@ async fn counted(
     session: &Session,
     tid: u32,
     pid: u32,
-    question: Question<'_>,
+    args: Question<'_>,
 ) -> Result<u64, Refusal> {
     let request = pb::CountRequest {
         target: Some(pb::Target { tid, pid, epoch: 0 }),
-        key: Bytes::copy_from_slice(question.key.as_bytes()),
-        index: index_of(session, tid, pid, question.index).await?,
-        filter_expired: question.filter,
+        key: Bytes::copy_from_slice(args.key.as_bytes()),
+        index: index_of(session, tid, pid, args.index).await?,
+        filter_expired: args.filter,
         // Count on this replica, even if it is a follower.
         from: pb::ReadFrom::Any.into(),
         ..Default::default()
@@ -117,7 +118,7 @@ async fn deleted(
     session.ask(async |mut c| c.delete(request).await).await.map(drop)
 }
 
-/// The number of the index with this name, or of the default index.
+/// Returns the number of the index with this name, or of the default index.
 async fn index_of(
     session: &Session,
     tid: u32,

@@ -1,8 +1,8 @@
-//! Commands for a tablet that the nameservers decide: `changerole`, `addreplica`, `delreplica`, `setttl`,
+//! Tablet commands that are forwarded to the nameservers: `changerole`, `addreplica`, `delreplica`, `setttl`,
 //! `deleteindex`.
 //!
-//! A tablet cannot change its own role or replicas (R1, R22). So the client asks it for its nameservers, and sends them
-//! the request, even while `auto_failover` is on. "ok" means that the request is recorded there.
+//! A tablet cannot change its own role or replicas (R1, R22). The client therefore asks the tablet for its nameservers
+//! and sends the request to them, even while `auto_failover` is on. "ok" means that they have recorded the request.
 
 use anyhow::{Result, anyhow};
 use stela_client::{Admin, Client, Options};
@@ -54,9 +54,9 @@ fn table(tid: u32) -> ns::TableName {
     ns::TableName { tid, ..Default::default() }
 }
 
-/// The answer with the texts of the command. Most have no place for the cause, which goes to standard error.
-fn answer(said: Result<ns::WriteReply, Refusal>, ok: &str, failed: &str) -> Answer {
-    match said {
+/// Builds the answer from the command's messages. Most of them do not include the cause, which goes to standard error.
+fn answer(result: Result<ns::WriteReply, Refusal>, ok: &str, failed: &str) -> Answer {
+    match result {
         Ok(_) => Answer::done(ok),
         Err(refusal) => Answer::failed(failed).because(refusal.text),
     }
@@ -69,11 +69,11 @@ async fn change_role(session: &Session, tid: u32, pid: u32, leads: bool) -> Answ
         Ok(known) => known,
         Err(cause) => return Answer::failed(failed).because(format!("{cause:#}")),
     };
-    let led = match admin.leads(tid, pid, &endpoint).await {
-        Ok(led) => led,
+    let is_leader = match admin.leads(tid, pid, &endpoint).await {
+        Ok(is_leader) => is_leader,
         Err(refusal) => return Answer::failed(failed).because(refusal.text),
     };
-    if led == leads {
+    if is_leader == leads {
         return Answer::done("ChangeRole ok");
     }
     let to = if leads { endpoint.as_str() } else { "" };
@@ -93,8 +93,8 @@ async fn add_replica(session: &Session, tid: u32, pid: u32, endpoint: &str) -> A
     const FAILED: &str = "Fail to Add Replica";
     match nameservers(session).await {
         Ok((admin, _)) => {
-            let said = admin.add_replica(table(tid), vec![pid], endpoint).await;
-            answer(said, "AddReplica ok", FAILED)
+            let result = admin.add_replica(table(tid), vec![pid], endpoint).await;
+            answer(result, "AddReplica ok", FAILED)
         }
         Err(cause) => Answer::failed(FAILED).because(format!("{cause:#}")),
     }
@@ -113,8 +113,8 @@ async fn del_replica(session: &Session, tid: u32, pid: u32, endpoint: &str) -> A
     const FAILED: &str = "Fail to Del Replica";
     match nameservers(session).await {
         Ok((admin, _)) => {
-            let said = admin.del_replica(table(tid), vec![pid], endpoint).await;
-            answer(said, "DelReplica ok", FAILED)
+            let result = admin.del_replica(table(tid), vec![pid], endpoint).await;
+            answer(result, "DelReplica ok", FAILED)
         }
         Err(cause) => Answer::failed(FAILED).because(format!("{cause:#}")),
     }
@@ -133,8 +133,8 @@ pub(super) async fn setttl(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
-/// Parses `absolute|latest n [index]` or `absandlat|absorlat n n [index]`. Other words are an error; OpenMLDB would
-/// then keep no row.
+/// Parses `absolute|latest n [index]` or `absandlat|absorlat n n [index]`. Any other type is an error, whereas OpenMLDB
+/// would expire every row.
 fn ttl<'a>(words: &[&'a str]) -> Result<(Ttl, Option<&'a str>), &'static str> {
     let number = |text| unsigned(text).ok_or("Invalid args ttl which should be uint64_t");
     let (kind, abs, lat, index) = match *words {
@@ -151,7 +151,7 @@ fn ttl<'a>(words: &[&'a str]) -> Result<(Ttl, Option<&'a str>), &'static str> {
     Ok((Ttl { kind, abs, lat }, index.first().copied()))
 }
 
-/// Sets the time to live of an index, or of all indexes, in the whole table.
+/// Sets the TTL of one index, or of all indexes, for the entire table.
 async fn set_ttl(session: &Session, tid: u32, ttl: Ttl, index: Option<&str>) -> Answer {
     let index = index.unwrap_or_default().to_owned();
     let change = Change::Ttl(ns::SetTtl { ttl: Some(wire::ttl(&ttl)), index });

@@ -23,7 +23,7 @@ pub(super) async fn loadtable(session: &Session, args: &[&str]) -> Answer {
     }
 }
 
-/// Parses the arguments. The time to live and the number of segments are ignored: the definition of the table has them.
+/// Parses the arguments. The TTL and the segment count are ignored, because they come from the table definition.
 fn read(args: &[&str]) -> Result<pb::LoadTableRequest, &'static str> {
     let [name, tid, pid, ttl, segments, rest @ ..] = args else { return Err(LOAD_USAGE) };
     let leader = match rest.first() {

@@ -1,7 +1,7 @@
 //! `client`: the operators' commands for one tablet.
 //!
-//! Each family of commands has a file. The texts are OpenMLDB's. If they have no place for the cause of a failure, it
-//! goes to standard error.
+//! Each family of commands has its own file. The messages are OpenMLDB's. Where a message does not include the cause of
+//! a failure, the cause goes to standard error.
 
 mod commands;
 mod data;
@@ -36,7 +36,7 @@ use crate::{VERSION, fail, say};
 const CONNECT: Duration = Duration::from_millis(1500);
 
 const NO_ZOOKEEPER: &str =
-    "there is no ZooKeeper: a tablet finds the nameservers of its list by itself";
+    "there is no ZooKeeper: a tablet connects to its nameservers automatically";
 
 /// The state that the commands share.
 struct Session {
@@ -46,7 +46,7 @@ struct Session {
 }
 
 impl Session {
-    /// Connects for one command. A connection that stayed open would not answer the tablet's pings between two
+    /// Opens a connection for a single command. A persistent connection would not answer the tablet's pings between
     /// commands.
     async fn connect(&self) -> Result<TabletClient<Channel>> {
         let failed = |e: tonic::transport::Error| {
@@ -66,19 +66,19 @@ impl Session {
         &self,
         call: impl AsyncFnOnce(TabletClient<Channel>) -> Result<tonic::Response<R>, tonic::Status>,
     ) -> Result<R, Refusal> {
-        let silent = |text: String| Refusal::new(Code::RpcFailed, text);
-        let client = self.connect().await.map_err(|e| silent(format!("{e:#}")))?;
+        let rpc_failed = |text: String| Refusal::new(Code::RpcFailed, text);
+        let client = self.connect().await.map_err(|e| rpc_failed(format!("{e:#}")))?;
         let reply = match call(client).await {
             Ok(reply) => reply.into_inner(),
             Err(status) if status.code() == tonic::Code::Unimplemented => {
-                return Err(silent(self.who_answers().await));
+                return Err(rpc_failed(self.who_answers().await));
             }
-            Err(status) => return Err(silent(status.message().to_owned())),
+            Err(status) => return Err(rpc_failed(status.message().to_owned())),
         };
         wire::outcome(reply.status()).map(|()| reply)
     }
 
-    /// Why the server there does not know a tablet's command.
+    /// Explains why the server at the endpoint does not implement a tablet request.
     async fn who_answers(&self) -> String {
         let endpoint = &self.endpoint;
         match Security::of_process().get(endpoint, "/health").await {
@@ -86,14 +86,16 @@ impl Session {
                 "{endpoint} is a nameserver: give the address of a tablet with --endpoint, or use stela ns-client"
             ),
             Ok(health) if health.contains("\"role\":\"tablet\"") => {
-                format!("the tablet {endpoint} has an older version, which does not know this")
+                format!(
+                    "the tablet {endpoint} has an older version, which does not support this command"
+                )
             }
             _ => format!("{endpoint} is not a tablet: another program answers there"),
         }
     }
 }
 
-/// The status that every reply of a tablet has.
+/// A tablet reply, which always carries a status.
 trait Reply {
     fn status(&self) -> Option<&Status>;
 }
@@ -118,14 +120,14 @@ replies!(
     PutReply
 );
 
-/// Parses the table and the partition. An error is the text to print.
+/// Parses a table id and a partition id. The error is the message to print.
 fn partition(tid: &str, pid: &str) -> Result<(u32, u32), &'static str> {
     let tid = unsigned(tid).ok_or("Invalid args, tid should be uint32_t")?;
     let pid = unsigned(pid).ok_or("Invalid args, pid should be uint32_t")?;
     Ok((tid, pid))
 }
 
-/// An answer of one line. The cause of a failure goes to standard error.
+/// Builds a one-line answer. The cause of a failure goes to standard error.
 fn line<R>(outcome: Result<R, Refusal>, done: &str, failed: &str) -> Answer {
     match outcome {
         Ok(_) => Answer::done(done),
@@ -133,7 +135,7 @@ fn line<R>(outcome: Result<R, Refusal>, done: &str, failed: &str) -> Answer {
     }
 }
 
-/// Runs the client. `usage`: the status for wrong flags.
+/// Runs the client. `usage` is the exit status for invalid flags.
 pub(crate) fn main(flags: &Flags, usage: u8) -> ExitCode {
     let options = Options::new(flags);
     if options.command.is_none() && !options.interactive && std::io::stdin().is_terminal() {

@@ -5,7 +5,7 @@ use stela_proto::tablet as pb;
 use super::{Session, line, partition};
 use crate::print::Answer;
 
-/// How much earlier the tablet gives up waiting than the client, in ms. So it can still report how far the follower is.
+/// The tablet stops waiting this much earlier than the client, so that it can still report the follower's progress.
 const BEFORE: u64 = 1000;
 
 pub(super) async fn makesnapshot(session: &Session, args: &[&str]) -> Answer {
@@ -47,14 +47,14 @@ pub(super) async fn sendsnapshot(session: &Session, args: &[&str]) -> Answer {
         Ok(both) => both,
         Err(text) => return Answer::failed(text),
     };
-    let patience = u64::try_from(session.timeout.as_millis()).unwrap_or(u64::MAX);
-    let wait_ms = u32::try_from(patience.saturating_sub(BEFORE).max(1)).unwrap_or(u32::MAX);
+    let timeout_ms = u64::try_from(session.timeout.as_millis()).unwrap_or(u64::MAX);
+    let wait_ms = u32::try_from(timeout_ms.saturating_sub(BEFORE).max(1)).unwrap_or(u32::MAX);
     let request = pb::SendSnapshotRequest { tid, pid, endpoint: (*endpoint).into(), wait_ms };
     let sent = session.ask(async |mut c| c.send_snapshot(request).await).await;
     line(sent, "SendSnapshot ok", "Fail to SendSnapshot")
 }
 
-/// Parses the first two arguments as table and partition.
+/// Parses the first two arguments as a table id and a partition id.
 fn named(args: &[&str], usage: &'static str) -> Result<(u32, u32), &'static str> {
     let [tid, pid, ..] = args else { return Err(usage) };
     partition(tid, pid)

@@ -49,7 +49,7 @@ fn status_table(mut rows: Vec<pb::TableStatusRow>, layout: Layout) -> Table {
             Cell::text(if r.leading { "kTableLeader" } else { "kTableFollower" }),
             Cell { text: state, json: r.state.into() },
             Cell::true_false(r.enable_expire),
-            // That of the first index. OpenMLDB prints a constant here, and in the next column.
+            // The TTL of the first index. OpenMLDB prints a constant in this column and the next.
             Cell::text(if r.ttl.is_empty() { "0min" } else { &r.ttl }),
             Cell::seconds(0),
             Cell::bytes(r.memory),

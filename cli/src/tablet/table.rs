@@ -1,4 +1,5 @@
-//! The table as one replica knows it: `showschema`, and `setexpire`, which turns expiry on or off there.
+//! Commands for one replica's view of its table: `showschema`, and `setexpire`, which turns expiry on or off for that
+//! replica.
 
 use stela_proto::tablet as pb;
 use stela_types::code::Refusal;
@@ -9,7 +10,7 @@ use super::{Session, line, partition};
 use crate::print::Answer;
 use crate::schema;
 
-/// The definition of a table that has a replica on this tablet.
+/// Returns the definition of a table that has a replica on this tablet.
 pub(super) async fn definition(session: &Session, tid: u32, pid: u32) -> Result<Table, Refusal> {
     let request = pb::TableSchemaRequest { tid, pid };
     let reply = session.ask(async |mut c| c.table_schema(request).await).await?;
@@ -35,7 +36,7 @@ pub(super) async fn setexpire(session: &Session, args: &[&str]) -> Answer {
         Ok(both) => both,
         Err(text) => return Answer::failed(text),
     };
-    // OpenMLDB takes any other word for false, so that a typing error turns expiry off.
+    // OpenMLDB treats any other word as false, so a typo would turn expiry off.
     let Ok(on) = word.to_ascii_lowercase().parse() else { return Answer::failed("Bad format") };
     let request = pb::SetExpireRequest { tid, pid, on };
     let set = session.ask(async |mut c| c.set_expire(request).await).await;

@@ -1,4 +1,4 @@
-//! Tests of what each command prints, against a tablet in memory.
+//! Tests of each command's output, against an in-memory tablet.
 
 use stela_proto::nameserver as ns;
 use stela_test_support::ClosedPort;
@@ -28,7 +28,7 @@ async fn say(session: &mut Session, line: &str) -> String {
     told(session, line).await.0
 }
 
-/// Runs a command. Returns what it prints, and the causes for standard error.
+/// Runs a command. Returns its standard output and the causes for standard error.
 async fn told(session: &mut Session, line: &str) -> (String, Vec<String>) {
     let answer = session.command(&Words::new(line), &mut Nobody).await;
     let mut out = Vec::new();
@@ -37,7 +37,7 @@ async fn told(session: &mut Session, line: &str) -> (String, Vec<String>) {
     (String::from_utf8(out).unwrap(), answer.causes)
 }
 
-/// Checks commands with answers of one line, and their causes.
+/// Runs each command and checks its one-line output and its causes.
 async fn each(session: &mut Session, script: &[(&str, &str, &str)]) {
     for (line, want, cause) in script {
         let (text, causes) = told(session, line).await;
@@ -46,7 +46,7 @@ async fn each(session: &mut Session, script: &[(&str, &str, &str)]) {
     }
 }
 
-/// Table 1 with a schema, and table 2 without one.
+/// Creates table 1 with a schema, and table 2 without one.
 fn tables(fake: &Fake) {
     let index = |name: &str, columns: &[&str], deleted| Index {
         ttl: Ttl { kind: TtlKind::Absolute, abs: 60, lat: 0 },
@@ -124,7 +124,7 @@ async fn followers() {
     let follower = |endpoint: &str, offset| pb::FollowerRow { endpoint: endpoint.into(), offset };
     fake.model.lock().followers =
         vec![follower("172.27.128.32:8541", 5_921_707), follower("172.27.128.31:8541", 5_920_714)];
-    // D10 of the reference.
+    // Sample D10 of the reference.
     assert_eq!(
         say(&mut session, "getfollower 4 1").await,
         concat!(
@@ -163,7 +163,7 @@ async fn the_rest() {
     assert_eq!(say(&mut session, "help a b").await.lines().count(), 4);
 }
 
-/// D9 of the reference, with what is not constant here.
+/// Sample D9 of the reference, with the columns that are not constant in Stela.
 #[tokio::test]
 async fn table_status_in_every_state() {
     let (fake, mut session) = session(Layout::Current).await;
@@ -387,7 +387,7 @@ async fn the_schema_without_deleted_indexes() {
     assert_eq!(say(&mut session, "showschema 2 0").await, "No schema for table\n");
 }
 
-/// If no server answers, only three commands have a place for the cause in their texts.
+/// If no server responds, only three commands include the cause in their messages.
 #[tokio::test]
 async fn a_tablet_that_does_not_answer() {
     let (_, mut session) = session(Layout::Current).await;
@@ -432,7 +432,7 @@ async fn help_tells_of_all_or_of_one() {
     );
 }
 
-/// Commands that the nameservers decide go to them; the tablet gives their endpoints.
+/// These commands are forwarded to the nameservers, whose endpoints the tablet provides.
 #[tokio::test]
 async fn what_the_nameservers_decide() {
     let (fake, mut session) = session(Layout::Current).await;

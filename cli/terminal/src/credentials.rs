@@ -1,6 +1,6 @@
-//! How this process proves who it is, and how its connections are encrypted. All commands take these flags.
+//! The authentication and TLS flags, which all commands accept.
 //!
-//! **Invariant**: a password or a token on the command line is removed from the list of processes at once.
+//! **Invariant**: a password or token on the command line is removed from the process list immediately.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use stela_client::secure::{Credentials, Security};
 use stela_common::fs;
 use stela_common::guard::{Files, Guard};
 
-/// The flags for commands; servers have more of them.
+/// The credential flags of commands. Servers have additional ones.
 const NAMES: [&str; 9] = [
     "user",
     "password",
@@ -22,20 +22,22 @@ const NAMES: [&str; 9] = [
     "tls_key",
     SECRETS,
 ];
-/// Whoever can read the secrets of the servers owns the cluster, and can replace a lost password.
+/// The flag for the servers' shared secrets. Anyone who can read them has full control of the cluster, and can reset a
+/// lost password.
 const SECRETS: &str = "peer_secrets";
-/// Those with a secret.
+/// The flags whose values are secret.
 const SECRET: [&str; 2] = ["password", "token"];
 
-/// For the help of commands.
+/// The description of these flags, which is appended to the help of each command.
 pub const HELP: &str = "\
 For a cluster with users: --user NAME --password_file FILE, or --token_file FILE. With TLS: --tls_ca FILE, or system; \
 and --tls_cert FILE --tls_key FILE for a certificate of your own. The environment works too, as STELA_USER.";
 
-/// Reads the flags, and makes them those of the process. `get` returns the value of a flag, empty if it was not given.
+/// Reads the flags and installs them as the credentials of this process. `get` returns the value of a flag, or an empty
+/// string if it was not given.
 ///
 /// # Errors
-/// A file cannot be read, or the flags do not fit together.
+/// Fails if a file cannot be read or the flags are inconsistent.
 pub fn apply(get: impl Fn(&str) -> String) -> Result<()> {
     let credentials = read(&get)?;
     if credentials.tls_ca.is_some()
@@ -68,7 +70,7 @@ fn read(get: &impl Fn(&str) -> String) -> Result<Credentials> {
         let Some(path) = path(get, &file) else { return Ok(get(name)) };
         let text = fs::read_to_string(&path)
             .map_err(|e| anyhow!("cannot read --{file}={}: {e}", path.display()))?;
-        // An editor ends the line, and may begin the file with a byte-order mark.
+        // Editors add a trailing newline, and may add a byte-order mark.
         let text = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
         match text.is_empty() {
             true => Err(anyhow!("--{file}={} is empty", path.display())),
@@ -76,11 +78,11 @@ fn read(get: &impl Fn(&str) -> String) -> Result<Credentials> {
         }
     };
     let (user, password, token) = (get("user"), secret("password")?, secret("token")?);
-    // The first release ignored passwords, so scripts may give one without a user: it is still ignored.
+    // A password without a user is ignored, because the first release ignored passwords and scripts may still pass one.
     let tls_ca = path(get, "tls_ca");
     let mut tls_cert = certificate(get)?;
     if tls_ca.is_none() {
-        // A server may have one without asking others for theirs. Only servers have this flag.
+        // A server may have a certificate without verifying its peers. Only servers have `--db_root_path`.
         tls_cert = tls_cert.filter(|_| path(get, "db_root_path").is_none());
     }
     Ok(Credentials {
@@ -92,10 +94,10 @@ fn read(get: &impl Fn(&str) -> String) -> Result<Credentials> {
     })
 }
 
-/// Whom a server lets in.
+/// Builds a server's authentication settings from the flags.
 ///
 /// # Errors
-/// As for [`apply`].
+/// Fails in the same cases as [`apply`].
 pub fn guard(cluster: &str, get: impl Fn(&str) -> String) -> Result<Guard> {
     let files = Files {
         tls: certificate(&get)?,
@@ -106,10 +108,10 @@ pub fn guard(cluster: &str, get: impl Fn(&str) -> String) -> Result<Guard> {
     Guard::new(cluster, &files).map_err(anyhow::Error::msg)
 }
 
-/// Takes the flags out of the arguments of a command, and applies them with those of the environment.
+/// Removes the credential flags from a command's arguments and applies them, with the environment as a fallback.
 ///
 /// # Errors
-/// As for [`apply`], or a flag has no value.
+/// Fails in the same cases as [`apply`], or if a flag has no value.
 pub fn take(args: &mut Vec<OsString>) -> Result<()> {
     let mut given: Vec<(&str, String)> = Vec::new();
     let mut at = 0;
@@ -142,7 +144,7 @@ pub fn take(args: &mut Vec<OsString>) -> Result<()> {
     apply(|name| {
         let found = given.iter().rev().find(|(given, _)| *given == name);
         let variable = || std::env::var(format!("STELA_{}", name.to_ascii_uppercase()));
-        // The environment of a server does not concern commands.
+        // Environment variables that are meant for a server do not apply to commands.
         let known = NAMES.contains(&name) && name != SECRETS;
         found.map_or_else(
             || variable().ok().filter(|_| known).unwrap_or_default(),
@@ -151,7 +153,7 @@ pub fn take(args: &mut Vec<OsString>) -> Result<()> {
     })
 }
 
-/// Overwrites passwords and tokens among the arguments, which everybody on this machine can read.
+/// Overwrites passwords and tokens in the process's arguments, which every user on this machine can read.
 pub fn hide() {
     let Ok(line) = fs::read("/proc/self/cmdline") else { return };
     let mut at = 0;
@@ -173,11 +175,11 @@ pub fn hide() {
     }
 }
 
-/// Overwrites some bytes of the arguments in the memory where the system reads them.
+/// Overwrites bytes in the memory from which the kernel reads the process's arguments.
 #[allow(unsafe_code)]
 fn overwrite(from: usize, len: usize) {
     let Ok(stat) = fs::read_to_string("/proc/self/stat") else { return };
-    // The fields behind the name, which may have blanks, begin with the third one.
+    // The process name may contain spaces. The fields after it start at number 3.
     let fields: Vec<&str> =
         stat.rsplit_once(") ").map_or("", |(_, rest)| rest).split_whitespace().collect();
     let number = |field: usize| fields.get(field - 3).and_then(|text| text.parse::<usize>().ok());
@@ -185,8 +187,9 @@ fn overwrite(from: usize, len: usize) {
     if begin == 0 || begin + from + len > end {
         return;
     }
-    // SAFETY: the system says that the arguments of this process are there. This memory is writable and belongs to the
-    // process as long as it runs. No other thread runs yet, and the arguments were copied before.
+    // SAFETY: the kernel reports that this range holds the arguments of this process. The memory is writable and
+    // belongs to the process for its entire lifetime. No other thread is running yet, and the arguments were copied
+    // earlier.
     unsafe { std::ptr::write_bytes((begin + from) as *mut u8, b'x', len) };
 }
 

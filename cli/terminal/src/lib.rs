@@ -1,5 +1,5 @@
-//! What all commands of the `stela` binary share: formatted output, credentials, the arguments that name a cluster, and
-//! signals.
+//! Code shared by all commands of the `stela` binary: formatted output, credentials, the arguments that select a
+//! cluster, and signals.
 
 pub mod credentials;
 pub mod of_table;
@@ -13,23 +13,24 @@ pub fn complain(text: &str) {
     let _ = writeln!(std::io::stderr(), "stela: {}", print::escaped(&one_line(text)));
 }
 
-/// Prints a line about what goes on to standard error. A closed standard error is ignored.
+/// Prints a status line to standard error. A closed standard error is ignored.
 pub fn tell(text: &str) {
     let _ = writeln!(std::io::stderr(), "{}", print::escaped(text));
 }
 
-/// Prints a text. A closed standard output is ignored.
+/// Prints text to standard output and flushes it. A closed standard output is ignored.
 pub fn say(text: &str) {
     let mut out = std::io::stdout();
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
 
-/// Joins the lines of a text, so that a service's log has cause and cure in one line.
+/// Joins the lines of a text, so that a service log has the cause and the remedy on one line.
 pub fn one_line(text: &str) -> String {
     text.lines().map(str::trim).filter(|l| !l.is_empty()).collect::<Vec<_>>().join(" ")
 }
 
-/// Whether the reader of the output is gone. Then there is nobody to report to, and the cluster is fine.
+/// Returns whether the error is a broken pipe. The reader of the output is gone, so there is nothing to report, and the
+/// cluster is not at fault.
 pub fn nobody_reads(error: &anyhow::Error) -> bool {
     error
         .downcast_ref::<std::io::Error>()

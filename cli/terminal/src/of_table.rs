@@ -1,11 +1,11 @@
-//! The arguments that name a running cluster, and a table of it.
+//! The arguments that select a running cluster and one of its tables.
 
 use stela_client::Options;
 
-/// A cluster.
+/// The arguments that select a cluster.
 #[derive(clap::Args, Clone, Debug)]
 pub struct OfCluster {
-    /// The cluster's nameservers; one that answers is enough
+    /// The cluster's nameservers; one reachable address is enough
     #[arg(
         long,
         alias = "zk_cluster",
@@ -14,12 +14,12 @@ pub struct OfCluster {
         value_delimiter = ','
     )]
     pub nameservers: Vec<String>,
-    /// The name of the cluster (default: the one that answers)
+    /// The expected cluster name (default: any)
     #[arg(long, alias = "zk_root_path", value_name = "NAME")]
     pub cluster: Option<String>,
 }
 
-/// A table, and the cluster that has it.
+/// The arguments that select a table and its cluster.
 #[derive(clap::Args, Clone, Debug)]
 pub struct OfTable {
     /// The cluster that has the table.
@@ -34,7 +34,7 @@ pub struct OfTable {
 }
 
 impl OfCluster {
-    /// How a client connects to the cluster.
+    /// Returns the client options for connecting to the cluster.
     pub fn options(&self) -> Options {
         let cluster = self.cluster.as_deref().map(|name| name.trim_start_matches('/').to_owned());
         Options { cluster, ..Options::new(self.nameservers.clone()) }
@@ -42,7 +42,7 @@ impl OfCluster {
 }
 
 impl OfTable {
-    /// How a client connects to the cluster.
+    /// Returns the client options for connecting to the cluster.
     pub fn options(&self) -> Options {
         self.at.options()
     }

@@ -1,8 +1,8 @@
-//! Signals that end the command: Ctrl-C, SIGTERM, and the loss of the terminal.
+//! Signals that terminate a command: Ctrl-C, SIGTERM, and the loss of the terminal.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// The signals. They are caught from the moment this is created.
+/// Listeners for the termination signals, which are caught as soon as this value is created.
 pub struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -21,7 +21,7 @@ pub enum Caught {
 }
 
 impl Caught {
-    /// The word for it in messages.
+    /// Returns the description of the signal for messages.
     pub fn name(self) -> &'static str {
         match self {
             Self::Interrupt => "interrupted",
@@ -30,7 +30,7 @@ impl Caught {
         }
     }
 
-    /// The exit status that shells use for this signal.
+    /// Returns the exit status that shells use for this signal.
     pub fn status(self) -> u8 {
         let number = match self {
             Self::Interrupt => 2,

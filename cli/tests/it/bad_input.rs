@@ -1,4 +1,4 @@
-//! Bad input gives one line that names the cause and the remedy, quickly, and changes nothing on disk.
+//! Tests that bad input fails quickly, prints one line with the cause and the remedy, and changes nothing on disk.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use crate::process::{LONGEST_WAIT, Outcome, address, run};
 
-/// One line on standard error, nothing on standard output, and the status.
-fn refused(outcome: &Outcome, status: i32, parts: &[&str]) {
+/// Asserts that a command exited with `status`, printed nothing on stdout, and printed one line with all `fragments` on
+/// stderr.
+fn refused(outcome: &Outcome, status: i32, fragments: &[&str]) {
     assert_eq!((outcome.status, outcome.out.as_str()), (status, ""), "{outcome:?}");
     assert_eq!(outcome.err.lines().count(), 1, "{outcome:?}");
     assert!(outcome.err.starts_with("stela: "), "{outcome:?}");
-    for part in parts {
-        assert!(outcome.err.contains(part), "{part}: {outcome:?}");
+    for fragment in fragments {
+        assert!(outcome.err.contains(fragment), "{fragment}: {outcome:?}");
     }
-    // Two seconds is the promise; this machine may be busy with other tests.
+    // The promised limit is two seconds, but the machine may be busy with other tests.
     assert!(outcome.took < LONGEST_WAIT / 3, "{outcome:?}");
 }
 
@@ -32,7 +33,7 @@ fn flags() {
         2,
         &["unknown flag --endpiont", "did you mean --endpoint"],
     );
-    // As scripts know it from the clients.
+    // The OpenMLDB-compatible clients exit with status 1, as existing scripts expect.
     refused(&run(&["--bogus", "--role=ns_client"]), 1, &["unknown flag --bogus"]);
     refused(
         &run(&["--role=client", "--interactive=maybe"]),
@@ -118,7 +119,7 @@ fn a_port_in_use() {
 #[test]
 fn an_address_of_another_machine() {
     let root = tempfile::tempdir().unwrap();
-    // TEST-NET-1: nobody's.
+    // The address is in TEST-NET-1, which is reserved and not assigned to any machine.
     for role in ["nameserver", "tablet"] {
         let dir = root.path().join(role);
         refused(
@@ -147,13 +148,13 @@ fn a_directory_that_cannot_be_written() {
 fn a_directory_of_another_kind_of_server() {
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
     let endpoint = format!("{ip}:6527");
-    for (role, mark) in [("nameserver", "TABLET"), ("tablet", "NAMESERVER")] {
+    for (role, marker) in [("nameserver", "TABLET"), ("tablet", "NAMESERVER")] {
         let dir = root.path().join(role);
         std::fs::DirBuilder::new().create(&dir).unwrap();
-        stela_common::fs::write(dir.join(mark), b"x").unwrap();
+        stela_common::fs::write(dir.join(marker), b"x").unwrap();
         refused(&server(role, &endpoint, &endpoint, &dir), 1, &[&dir.display().to_string()]);
         let found = stela_common::fs::read_dir(&dir).unwrap();
-        assert_eq!(found, [dir.join(mark)], "{role}");
+        assert_eq!(found, [dir.join(marker)], "{role}");
     }
 }
 
@@ -175,10 +176,10 @@ fn a_directory_that_holds_something_else() {
 
 #[test]
 fn a_cluster_that_is_not_there() {
-    // The compatible roles keep their texts on standard output and their status; the cause goes to standard error.
+    // The OpenMLDB-compatible roles keep OpenMLDB's stdout messages and exit status. The cause goes to stderr.
     let closed = stela_test_support::ClosedPort::reserve();
-    let nowhere = &closed.endpoint;
-    let list = format!("--zk_cluster={nowhere}");
+    let unreachable = &closed.endpoint;
+    let list = format!("--zk_cluster={unreachable}");
     let outcome = run(&["--role=ns_client", &list, "--interactive=false", "--cmd=showtable"]);
     assert_eq!(
         (outcome.status, outcome.out.as_str()),
@@ -186,13 +187,14 @@ fn a_cluster_that_is_not_there() {
         "{outcome:?}"
     );
     assert!(
-        outcome.err.starts_with(&format!("stela: no nameserver of {nowhere} answers")),
+        outcome.err.starts_with(&format!("stela: no nameserver of {unreachable} answers")),
         "{outcome:?}"
     );
     assert!(outcome.took < Duration::from_secs(10));
     let strict = run(&["--role=ns_client", &list, "--cmd=showtable", "--strict-exit"]);
     assert_eq!((strict.status, strict.out.as_str()), (1, "zk client init failed\n"));
-    let direct = run(&["--role=ns_client", &format!("--endpoint={nowhere}"), "--cmd=showtable"]);
+    let direct =
+        run(&["--role=ns_client", &format!("--endpoint={unreachable}"), "--cmd=showtable"]);
     assert_eq!((direct.status, direct.out.as_str()), (0, "client init failed\n"));
     let none = run(&["--role=ns_client", "--cmd=showtable"]);
     assert_eq!(
@@ -203,7 +205,7 @@ fn a_cluster_that_is_not_there() {
     assert_eq!((none.status, none.out.as_str()), (0, "Start failed! not set endpoint\n"));
     let silent = run(&[
         "--role=client",
-        &format!("--endpoint={nowhere}"),
+        &format!("--endpoint={unreachable}"),
         "--interactive=false",
         "--cmd=gettablestatus",
     ]);

@@ -1,11 +1,11 @@
-//! The two clients against a cluster of one nameserver and one tablet.
+//! Tests of `ns_client` and `client` against a cluster of one nameserver and one tablet.
 
 use crate::process::{Outcome, Server, address, pipe, run};
 use crate::servers::{nameserver, tablet, words};
 
 pub struct Cluster {
     pub ip: String,
-    // In the order in which they are ended.
+    // Fields are dropped in this order, so the tablet stops first.
     _tablet: Server,
     nameserver: Option<Server>,
     _root: tempfile::TempDir,
@@ -29,7 +29,7 @@ impl Cluster {
         format!("--zk_cluster={}:6527", self.ip)
     }
 
-    pub fn one(&self, command: &str, more: &[&str]) -> Outcome {
+    pub fn one(&self, command: &str, extra_args: &[&str]) -> Outcome {
         let (list, command) = (self.list(), format!("--cmd={command}"));
         run(&[
             &[
@@ -39,13 +39,13 @@ impl Cluster {
                 "--interactive=false",
                 &command,
             ],
-            more,
+            extra_args,
         ]
         .concat())
     }
 }
 
-/// Words of a line of a table.
+/// Splits a line of a printed table into its cells.
 fn cells(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }
@@ -73,7 +73,8 @@ fn a_session_through_a_pipe_and_commands_one_by_one() {
             "count: 2"
         ]
     );
-    // Nobody sits there, but what is printed is what people get: the classic layout, and questions.
+    // Although the input is a pipe, the output is that of an interactive session: the classic layout and confirmation
+    // prompts.
     assert_eq!(cells(lines[9])[5..8], ["ttl", "is_alive", "compress_type"]);
     assert_eq!(cells(lines[11])[4], "leader");
     assert_eq!(
@@ -100,7 +101,7 @@ fn a_session_through_a_pipe_and_commands_one_by_one() {
     let version = format!("\"version\":\"{}", stela::VERSION);
     assert!(shown.out.contains(&version), "{shown:?}");
 
-    // A failure is a text, and a status only where that was asked for.
+    // A failure prints a message. It changes the exit status only with `--strict-exit`.
     let failed = cluster.one("drop nothing", &["--database=db"]);
     assert_eq!(
         (failed.status, failed.out.lines().nth(1)),
@@ -108,13 +109,13 @@ fn a_session_through_a_pipe_and_commands_one_by_one() {
         "{failed:?}"
     );
     assert_eq!(cluster.one("drop nothing", &["--strict-exit"]).status, 1);
-    // A database that is not there is not selected, and nothing is said.
+    // A database that does not exist is silently ignored.
     assert_eq!(cluster.one("showtable", &["--database=nowhere"]).out.lines().count(), 3);
 
     let other =
         run(&["--role=ns_client", &cluster.list(), "--zk_root_path=/other", "--cmd=showdb"]);
     assert_eq!((other.status, other.out.as_str()), (0, "get children failed\n"), "{other:?}");
-    assert!(other.err.contains("is of cluster 'openmldb', not 'other'"), "{other:?}");
+    assert!(other.err.contains("belongs to cluster 'openmldb', not 'other'"), "{other:?}");
 
     let endpoint = format!("--endpoint={}:9527", cluster.ip);
     let status = run(&["--role=client", &endpoint, "--interactive=false", "--cmd=gettablestatus"]);
@@ -156,8 +157,8 @@ fn a_session_through_a_pipe_and_commands_one_by_one() {
         ("drop TID 2", "Drop table ok"),
     ] {
         let command = format!("--cmd={}", command.replace("TID", tid).replace("PID", &pid));
-        let said = run(&["--role=client", &endpoint, "--interactive=false", &command]);
-        assert_eq!(said.out, format!("{want}\n"), "{said:?}");
+        let outcome = run(&["--role=client", &endpoint, "--interactive=false", &command]);
+        assert_eq!(outcome.out, format!("{want}\n"), "{outcome:?}");
     }
 }
 
@@ -167,7 +168,7 @@ fn each_line_of_a_pipe_is_answered_at_once() {
     let mut client = Server::start(&["--role=ns_client", &cluster.list(), "--interactive=false"]);
     assert!(client.line().starts_with("Welcome "));
     assert!(client.line().starts_with("ns leader: "));
-    // The next line is sent only when the answer is there.
+    // Each line is sent only after the response to the previous one has arrived.
     client.send("createdb db");
     assert_eq!(client.line(), "Create database db ok");
     client.send("use db");
@@ -179,7 +180,7 @@ fn each_line_of_a_pipe_is_answered_at_once() {
     assert!(client.line().starts_with("------"));
     assert_eq!(cells(&client.line())[0], "t");
     client.send("drop t");
-    assert_eq!(client.line(), "drop ok", "nobody is asked");
+    assert_eq!(client.line(), "drop ok", "no confirmation is requested");
 }
 
 #[test]
@@ -187,18 +188,18 @@ fn a_terminal() {
     let cluster = cluster();
     let args = ["--role=ns_client", &cluster.list()];
     let prompt = format!("{}:6527 > ", cluster.ip);
-    for (term, shown, enter) in [("dumb", "showns", "\n"), ("xterm", "shown\t", "\r")] {
+    for (term, typed, enter) in [("dumb", "showns", "\n"), ("xterm", "shown\t", "\r")] {
         let mut terminal = terminal::Terminal::start(&args, term);
         terminal.until(&prompt);
         if enter == "\r" {
             terminal.send("get ");
             terminal.until("table_name key ts");
-            // Ctrl-C gives up the line, and not the session.
+            // Ctrl-C discards the line but keeps the session.
             terminal.send("\x03");
             terminal.until(&prompt);
         }
-        terminal.send(&format!("{shown}{enter}"));
-        // A terminal that is edited in repeats the prompt while keys are typed: what is waited for is the answer.
+        terminal.send(&format!("{typed}{enter}"));
+        // The line editor redraws the prompt while keys are typed, so wait for the command's output first.
         terminal.until("real_endpoint  role");
         terminal.until(&prompt);
         terminal.send(&format!("createdb {term}{enter}"));
@@ -216,7 +217,7 @@ fn a_terminal() {
 }
 
 mod terminal {
-    //! A terminal of its own for a process.
+    //! Runs a process in its own pseudo-terminal.
 
     use std::io::{Read as _, Write as _};
     use std::process::{Child, Stdio};
@@ -273,17 +274,17 @@ mod terminal {
             self.master.write_all(keys.as_bytes()).unwrap();
         }
 
-        /// What was printed up to and with `mark`.
-        pub fn until(&mut self, mark: &str) -> String {
+        /// Waits until `marker` is printed, and returns the output up to and including it.
+        pub fn until(&mut self, marker: &str) -> String {
             let deadline = Instant::now() + LONGEST_WAIT;
             loop {
-                if let Some(at) = self.text.find(mark) {
-                    return self.text.drain(..at + mark.len()).collect();
+                if let Some(at) = self.text.find(marker) {
+                    return self.text.drain(..at + marker.len()).collect();
                 }
                 let left = deadline.saturating_duration_since(Instant::now());
                 match self.seen.recv_timeout(left) {
                     Ok(bytes) => self.text.push_str(&String::from_utf8_lossy(&bytes)),
-                    Err(e) => panic!("no '{mark}' ({e}) in: {}", self.text),
+                    Err(e) => panic!("no '{marker}' ({e}) in: {}", self.text),
                 }
             }
         }
@@ -294,7 +295,7 @@ mod terminal {
                 if let Some(status) = self.child.try_wait().unwrap() {
                     return status.code().unwrap_or(-1);
                 }
-                assert!(Instant::now() < deadline, "it does not end");
+                assert!(Instant::now() < deadline, "the process did not exit");
                 thread::sleep(std::time::Duration::from_millis(5));
             }
         }
@@ -302,7 +303,7 @@ mod terminal {
 
     impl Drop for Terminal {
         fn drop(&mut self) {
-            // It may have ended by itself.
+            // The process may have exited already.
             let _ = self.child.kill();
             let _ = self.child.wait();
         }
@@ -315,14 +316,14 @@ fn rows_are_read_and_written_while_no_nameserver_answers() {
     let mut client = Server::start(&["--role=ns_client", &cluster.list()]);
     client.line();
     client.line();
-    for (command, said) in [
+    for (command, expected) in [
         ("createdb db", "Create database db ok"),
         ("use db", "Use database: db"),
         ("create t 0 1 1", "Create table ok"),
         (r#"put t "New York" 1 "a b""#, "Put ok"),
     ] {
         client.send(command);
-        assert_eq!(client.line(), said);
+        assert_eq!(client.line(), expected);
     }
     cluster.stop_nameserver();
     client.send(r"get t New\ York 0");
@@ -331,7 +332,7 @@ fn rows_are_read_and_written_while_no_nameserver_answers() {
     assert_eq!(client.line(), "Put ok");
 }
 
-/// The two keys of a row are in different partitions, mostly.
+/// For most rows, the two index keys are in different partitions.
 #[test]
 fn a_row_that_is_deleted_by_one_index_is_gone_from_all() {
     let cluster = cluster();

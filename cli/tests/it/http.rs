@@ -1,4 +1,5 @@
-//! HTTP and JSON on the ports of gRPC: the requests of tools, invalid requests, and bytes that are neither.
+//! Tests of HTTP and JSON on the gRPC ports: requests from tools, invalid requests, and bytes that are neither HTTP nor
+//! gRPC.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -7,18 +8,19 @@ use std::time::{Duration, Instant};
 use crate::process::{LONGEST_WAIT, Server, address, run};
 use crate::servers::{nameserver, tablet, words};
 
-/// Sends bytes and reads until the other end closes. Empty: it closed without a word.
+/// Sends bytes and reads until the server closes the connection. Returns an empty string if there was no response.
 fn raw(endpoint: &str, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(endpoint).unwrap();
     stream.set_read_timeout(Some(LONGEST_WAIT)).unwrap();
-    // It may have answered, and closed, before it has everything.
+    // The server may respond and close the connection before it has received everything.
     let _ = stream.write_all(bytes);
     let mut answer = Vec::new();
     let _ = stream.read_to_end(&mut answer);
     String::from_utf8_lossy(&answer).into_owned()
 }
 
-/// The beginning of the answer to some bytes. The connection stays open, as the sender may continue.
+/// Sends bytes and returns the start of the response's status line. The connection is not closed first, as if more data
+/// could follow.
 fn begin(endpoint: &str, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(endpoint).unwrap();
     stream.set_read_timeout(Some(LONGEST_WAIT)).unwrap();
@@ -28,7 +30,7 @@ fn begin(endpoint: &str, bytes: &[u8]) -> String {
     String::from_utf8_lossy(&answer).into_owned()
 }
 
-/// The status and the JSON of an answer.
+/// Sends a request, and returns the status and the JSON body of the response.
 fn ask(endpoint: &str, method: &str, path: &str, body: &str) -> (u16, serde_json::Value) {
     let length = body.len();
     let request = format!(
@@ -77,7 +79,7 @@ fn tools_post_json_to_the_ports_of_grpc() {
             r#"{{"table_meta": {{"name": "{name}", "tid": {tid}, "pid": {pid}, "ttl": 0, "seg_cnt": 8, "storage_mode": "kMemory"}}}}"#
         )
     };
-    // The tablet learns of a new table a moment after the client that created it.
+    // The tablet learns of a new table shortly after the client that created it.
     let deadline = Instant::now() + LONGEST_WAIT;
     let (status, loaded) = loop {
         let (status, loaded) = load(&meta("t", 1));
@@ -98,9 +100,9 @@ fn tools_post_json_to_the_ports_of_grpc() {
         let (status, health) = ask(endpoint, "GET", "/health", "");
         assert_eq!((status, &health["status"], &health["role"]), (200, &"ok".into(), &role.into()));
         for bad in ["", "{", "[]", "{\"db\": 1, \"table_meta\": 1}", &"[".repeat(10_000)] {
-            let (status, why) = ask(endpoint, "POST", path, bad);
-            let told = why["msg"].as_str().is_some_and(|m| m.contains("not as expected"));
-            assert!(status == 400 && why["code"] == 180 && told, "{bad:.40}: {why}");
+            let (status, error) = ask(endpoint, "POST", path, bad);
+            let is_explained = error["msg"].as_str().is_some_and(|m| m.contains("not as expected"));
+            assert!(status == 400 && error["code"] == 180 && is_explained, "{bad:.40}: {error}");
         }
         assert_eq!(ask(endpoint, "GET", path, "").0, 405);
         assert_eq!(ask(endpoint, "POST", "/health", "{}").0, 405);
@@ -118,16 +120,16 @@ fn tools_post_json_to_the_ports_of_grpc() {
             b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nxxxx",
             b"\0",
         ] {
-            // Nobody waits for what would come behind it.
+            // Close the connection without waiting for a response.
             drop(TcpStream::connect(endpoint).unwrap().write_all(junk));
         }
-        // Two requests on one connection.
+        // Send two requests on one connection.
         let one = "GET /health HTTP/1.1\r\nHost: x\r\n";
         let two = format!("{one}\r\n{one}Connection: close\r\n\r\n");
         assert_eq!(raw(endpoint, two.as_bytes()).matches("\"status\":\"ok\"").count(), 2);
     }
 
-    // gRPC is where it was: also what it says of a service that is not there.
+    // gRPC still works on the same port, including its error for an unknown service.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let unknown = runtime.block_on(async {
         use stela_proto::nameserver::{ClusterRequest, nameserver_client::NameserverClient};
@@ -150,14 +152,14 @@ fn one_statement_of_sql() {
     let mut tab = Server::start(&words(&tablet(&ip, root.path())));
     tab.line();
     let list = format!("--zk_cluster={ip}:6527");
-    let ask = |role: &str, cmd: &str, more: &[&str]| {
+    let ask = |role: &str, cmd: &str, extra_args: &[&str]| {
         let (role, cmd) = (format!("--role={role}"), format!("--cmd={cmd}"));
         let args = [&list, "--zk_root_path=/openmldb", role.as_str(), "--interactive=false", &cmd];
-        run(&[&args[..], more].concat())
+        run(&[&args[..], extra_args].concat())
     };
     ask("ns_client", "createdb d", &[]);
     ask("ns_client", "create t 0 2 1", &["--database=d"]);
-    // A partition that nobody serves yet is a warning in the last column.
+    // A partition that is not served yet shows a warning in the last column.
     let deadline = Instant::now() + Duration::from_secs(30);
     let shown = loop {
         let shown = ask("sql_client", "show table status like '%';", &[]);

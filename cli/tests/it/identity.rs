@@ -1,4 +1,4 @@
-//! Clusters with the same name are told apart by their ID.
+//! Tests that clusters with the same name are distinguished by their ID.
 
 use stela_client::{Client, Code, Options};
 

@@ -1,4 +1,5 @@
-//! Files as people have them, each imported by a command that a person would type: see `tests/files/import/shapes.txt`.
+//! Imports realistic files, each with a command line that a user would type. The cases are listed in
+//! `tests/files/import/shapes.txt`.
 
 use std::path::Path;
 use stela_common::fs;
@@ -9,13 +10,13 @@ use serde_json::{Map, Value};
 use crate::clients::cluster;
 use crate::process::run;
 
-/// A time in milliseconds since 1970 as text.
+/// Formats a timestamp given in milliseconds since the Unix epoch.
 fn time(value: &Value) -> String {
     let time = DateTime::from_timestamp_millis(value.as_i64().unwrap()).unwrap();
     time.format("%Y-%m-%d %H:%M:%S%.f").to_string()
 }
 
-/// The rows of a table, each as its columns in the order of their names.
+/// Formats and sorts the rows of a table. The columns of each row are ordered by name.
 fn rows(json: &str) -> Vec<String> {
     let rows: Vec<Map<String, Value>> = serde_json::from_str(json).unwrap();
     let cell = |(name, value): (&String, &Value)| match value {
@@ -45,19 +46,19 @@ fn files_as_people_have_them() {
         let create = lines.next().unwrap();
         let created = cluster.one(create, &["--database=db"]);
         assert!(created.out.contains("Create table ok"), "{name}: {created:?}");
-        // A shell reads the command, as it does for people.
+        // Run the command through a shell, so that quoting works as it does for users.
         let flags = lines.next().unwrap().strip_prefix("import").unwrap();
         let file = files.join(name);
         let line = format!(r#""$0" import {nameservers} --db db --table t {flags} "$1""#);
-        let told = std::process::Command::new("sh")
+        let output = std::process::Command::new("sh")
             .args(["-c", &line, env!("CARGO_BIN_EXE_stela")])
             .arg(&file)
             .output()
             .unwrap();
-        let said = String::from_utf8(told.stdout).unwrap();
-        let errors = String::from_utf8(told.stderr).unwrap();
+        let report = String::from_utf8(output.stdout).unwrap();
+        let errors = String::from_utf8(output.stderr).unwrap();
         let summary = lines.next().unwrap().replace(" stored", " stored in db.t");
-        assert!(said.starts_with(&format!("{summary},")), "{name}: {said}{errors}");
+        assert!(report.starts_with(&format!("{summary},")), "{name}: {report}{errors}");
         let shown = cluster.one("preview t 100", &["--database=db", "--output=json"]);
         let mut want: Vec<&str> = lines.collect();
         want.sort_unstable();

@@ -1,6 +1,6 @@
-//! The built binary, as users start it: its output and its exit status.
+//! End-to-end tests of the `stela` binary: its output and its exit status.
 
-// A helper that fails fails its test.
+// A panic in a helper should fail the test that called it.
 #![allow(clippy::unwrap_used)]
 
 mod bad_input;

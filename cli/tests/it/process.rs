@@ -1,4 +1,4 @@
-//! Processes of the binary; each is killed by its own id when its test ends.
+//! Runs the `stela` binary as child processes. Each one is killed by its PID when its test ends.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::process::{Child, Command, Output, Stdio};
@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
-/// Generous: whatever is waited for takes milliseconds on an idle machine.
+/// The timeout for any wait on a process. It is generous: on an idle machine, each wait takes milliseconds.
 pub const LONGEST_WAIT: Duration = Duration::from_secs(30);
 
-/// The binary, with nothing of the test's own environment that would change what it does.
+/// Returns a command for the binary, isolated from environment variables that would change its behavior.
 pub fn stela(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_stela"));
     isolate(command.args(args));
@@ -26,77 +26,77 @@ pub fn isolate(command: &mut Command) {
     {
         command.env_remove(name);
     }
-    // Terminals keep no history.
+    // Interactive sessions must not write a history file.
     command.env("STELA_LOG", "warn").env("STELA_HISTFILE", "");
 }
 
-/// Runs it to its end.
+/// Runs the binary until it exits.
 pub fn run(args: &[&str]) -> Outcome {
     finish(stela(args).spawn().unwrap(), "")
 }
 
-/// Runs it to its end with these lines as its input.
+/// Runs the binary until it exits, with `lines` as its standard input.
 pub fn pipe(args: &[&str], lines: &str) -> Outcome {
     finish(stela(args).stdin(Stdio::piped()).spawn().unwrap(), lines)
 }
 
-/// How a process ended.
+/// The result of a process that has exited.
 #[derive(Debug)]
 pub struct Outcome {
-    /// Its status.
+    /// The exit status, or -1 if a signal killed the process.
     pub status: i32,
     /// Standard output.
     pub out: String,
     /// Standard error.
     pub err: String,
-    /// How long it ran.
+    /// The running time.
     pub took: Duration,
 }
 
 fn finish(mut child: Child, lines: &str) -> Outcome {
-    let began = Instant::now();
+    let started = Instant::now();
     if let Some(mut input) = child.stdin.take() {
         input.write_all(lines.as_bytes()).unwrap();
     }
     let id = child.id();
     let (done, watched) = channel::<()>();
-    // A process that does not end by itself fails its test, and not the whole run.
-    let watch = thread::spawn(move || {
+    // Kill a process that hangs, so that it fails its test instead of blocking the test run.
+    let watchdog = thread::spawn(move || {
         if watched.recv_timeout(LONGEST_WAIT) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
             signal(id, Signal::KILL);
         }
     });
     let Output { status, stdout, stderr } = child.wait_with_output().unwrap();
     drop(done);
-    watch.join().unwrap();
+    watchdog.join().unwrap();
     Outcome {
         status: status.code().unwrap_or(-1),
         out: String::from_utf8(stdout).unwrap(),
         err: String::from_utf8(stderr).unwrap(),
-        took: began.elapsed(),
+        took: started.elapsed(),
     }
 }
 
 fn signal(id: u32, signal: Signal) {
     let pid = Pid::from_raw(i32::try_from(id).unwrap()).unwrap();
-    // It may have ended in the meantime.
+    // The process may have exited in the meantime.
     let _ = kill_process(pid, signal);
 }
 
-/// An address of this test's own, so that fixed ports never collide.
+/// Returns a random loopback IP address, so that the fixed ports of concurrent tests do not collide.
 pub fn address() -> String {
     let [a, b, c]: [u8; 3] = rand::random();
     format!("127.{}.{b}.{}", a.clamp(1, 254), c.clamp(1, 254))
 }
 
-/// A running process whose lines are read one by one.
+/// A running process whose standard output is read line by line.
 pub struct Server {
     child: Child,
     lines: Receiver<String>,
 }
 
 impl Server {
-    /// Starts one.
+    /// Starts the binary with the given arguments.
     pub fn start(args: &[&str]) -> Self {
         Self::spawn(stela(args))
     }
@@ -112,7 +112,7 @@ impl Server {
         Self { child, lines }
     }
 
-    /// The next line that it prints on standard output.
+    /// Waits for the next line on standard output and returns it.
     pub fn line(&mut self) -> String {
         match self.lines.recv_timeout(LONGEST_WAIT) {
             Ok(line) => line,
@@ -130,13 +130,13 @@ impl Server {
         while !self.line().contains(text) {}
     }
 
-    /// Gives it a line to read.
+    /// Writes a line to standard input.
     pub fn send(&mut self, line: &str) {
         let input = self.child.stdin.as_mut().unwrap();
         input.write_all(line.as_bytes()).and_then(|()| input.write_all(b"\n")).unwrap();
     }
 
-    /// SIGHUP.
+    /// Sends SIGHUP.
     pub fn hang_up(&self) {
         signal(self.child.id(), Signal::HUP);
     }
@@ -161,7 +161,7 @@ impl Server {
         let _ = self.child.wait();
     }
 
-    /// SIGTERM: its status, and what it had to say on standard error.
+    /// Sends SIGTERM, and returns the exit status and the standard error output.
     pub fn stop(mut self) -> (i32, String) {
         signal(self.child.id(), Signal::TERM);
         let deadline = Instant::now() + LONGEST_WAIT;
@@ -169,17 +169,17 @@ impl Server {
             if let Some(status) = self.child.try_wait().unwrap() {
                 break status.code().unwrap_or(-1);
             }
-            assert!(Instant::now() < deadline, "SIGTERM does not stop it");
+            assert!(Instant::now() < deadline, "the server did not exit after SIGTERM");
             thread::sleep(Duration::from_millis(5));
         };
         let mut err = String::new();
-        if let Some(mut said) = self.child.stderr.take() {
-            said.read_to_string(&mut err).unwrap();
+        if let Some(mut stderr_pipe) = self.child.stderr.take() {
+            stderr_pipe.read_to_string(&mut err).unwrap();
         }
         (status, err)
     }
 
-    /// From now on nobody reads its standard error: what it writes there fails.
+    /// Closes the reading end of the process's standard error, so that its writes there fail.
     pub fn unheard(&mut self) {
         self.child.stderr = None;
     }

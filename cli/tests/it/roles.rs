@@ -1,4 +1,4 @@
-//! The commands of a user who has a role in one database only.
+//! Tests the commands of a user who has a role in only one database.
 
 use std::os::unix::fs::PermissionsExt as _;
 

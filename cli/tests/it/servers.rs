@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::process::{LONGEST_WAIT, Server, address, run};
 
-/// The arguments of a nameserver of a cluster of one.
+/// Returns the arguments for the only nameserver of a cluster.
 pub fn nameserver(ip: &str, root: &Path) -> Vec<String> {
     vec![
         "--role=nameserver".into(),
@@ -15,7 +15,7 @@ pub fn nameserver(ip: &str, root: &Path) -> Vec<String> {
     ]
 }
 
-/// The arguments of its tablet.
+/// Returns the arguments for a tablet of that cluster.
 pub fn tablet(ip: &str, root: &Path) -> Vec<String> {
     vec![
         "--role=tablet".into(),
@@ -25,12 +25,12 @@ pub fn tablet(ip: &str, root: &Path) -> Vec<String> {
     ]
 }
 
-/// The same as words.
+/// Borrows arguments as string slices.
 pub fn words(args: &[String]) -> Vec<&str> {
     args.iter().map(String::as_str).collect()
 }
 
-/// After its terminal is closed or its logger ends, a server continues, and it still stops on request.
+/// After its terminal is closed or its log reader exits, a server keeps running and still stops on request.
 #[test]
 fn servers_outlive_whoever_read_their_log() {
     let (root, ip) = (tempfile::tempdir().unwrap(), address());
@@ -41,12 +41,12 @@ fn servers_outlive_whoever_read_their_log() {
     nameserver.unheard();
     tablet.unheard();
     let list = format!("--zk_cluster={ip}:6527");
-    let ask = |cmd: &str| {
+    let run_command = |cmd: &str| {
         run(&["--role=ns_client", &list, "--interactive=false", "--database=d", cmd]).out
     };
-    assert!(ask("--cmd=createdb d").ends_with("ok\n"), "createdb");
-    assert!(ask("--cmd=create t 0 2 1").ends_with("Create table ok\n"), "create");
-    assert!(ask("--cmd=put t k 1 v").ends_with("Put ok\n"), "put");
+    assert!(run_command("--cmd=createdb d").ends_with("ok\n"), "createdb");
+    assert!(run_command("--cmd=create t 0 2 1").ends_with("Create table ok\n"), "create");
+    assert!(run_command("--cmd=put t k 1 v").ends_with("Put ok\n"), "put");
     assert_eq!(tablet.stop().0, 0);
     assert_eq!(nameserver.stop().0, 0);
 }
@@ -82,14 +82,14 @@ fn a_server_says_when_it_is_ready_and_stops_when_it_is_told() {
     let mut tablet = Server::start(&words(&tab));
     assert_eq!(tablet.line(), format!("stela tablet ready at {ip}:9527"));
 
-    // A second one finds the port taken.
+    // A second nameserver fails because the port is in use.
     let second = run(&words(&ns));
     assert!(second.status == 1 && second.err.contains("cannot listen"), "{second:?}");
 
     assert_eq!(tablet.stop().0, 0);
     assert_eq!(nameserver.stop().0, 0);
 
-    // The same from a file, and the flag that founds the group changes nothing now.
+    // Restart with the same flags from a flag file. `--bootstrap` has no effect now that the Raft group exists.
     let file = root.path().join("flags");
     let text: String = ns.iter().map(|flag| format!("{flag}\n")).collect();
     stela_common::fs::write(
@@ -102,14 +102,17 @@ fn a_server_says_when_it_is_ready_and_stops_when_it_is_told() {
     let (status, err) = nameserver.stop();
     assert_eq!((status, err.contains("panicked")), (0, false), "{err}");
 
-    // Its directory is its own: not another cluster's or tablet's.
-    let stranger = run(&[&words(&ns)[..], &["--cluster=other"]].concat());
+    // A server of another cluster cannot use either directory.
+    let other_cluster = run(&[&words(&ns)[..], &["--cluster=other"]].concat());
     assert!(
-        stranger.status == 1
-            && stranger.err.contains("belongs to")
-            && stranger.err.lines().count() == 1,
-        "{stranger:?}"
+        other_cluster.status == 1
+            && other_cluster.err.contains("belongs to")
+            && other_cluster.err.lines().count() == 1,
+        "{other_cluster:?}"
     );
-    let stranger = run(&[&words(&tab)[..], &["--cluster=other"]].concat());
-    assert!(stranger.status == 1 && stranger.err.contains("belongs to"), "{stranger:?}");
+    let other_cluster = run(&[&words(&tab)[..], &["--cluster=other"]].concat());
+    assert!(
+        other_cluster.status == 1 && other_cluster.err.contains("belongs to"),
+        "{other_cluster:?}"
+    );
 }

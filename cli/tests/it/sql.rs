@@ -1,9 +1,10 @@
-//! The SQL shell on a running cluster.
+//! Tests of the SQL shell against a running cluster.
 
 use crate::process::{Outcome, pipe};
 use crate::settings::cluster::Cluster;
 
-/// Definitions in the shapes of OpenMLDB's documentation, and a part of what `SHOW CREATE TABLE` prints for each.
+/// Table definitions in the forms that OpenMLDB documents, each with a fragment of the expected `SHOW CREATE TABLE`
+/// output.
 const DEFINITIONS: [(&str, &str); 20] = [
     (
         "CREATE TABLE t (city STRING)",
@@ -118,7 +119,7 @@ fn statements_show_the_cluster_with_the_headers_of_openmldb() {
         "--database=depot",
         "--cmd=addindex vans by_plate plate",
     ]);
-    for (statement, parts) in [
+    for (statement, fragments) in [
         (
             "show components",
             &[
@@ -136,7 +137,7 @@ fn statements_show_the_cluster_with_the_headers_of_openmldb() {
         ("desc depot.vans", &["# Field Type Null Default", "1 plate Varchar YES", "storage_mode"]),
     ] {
         let out = succeed(&cluster, statement);
-        assert!(parts.iter().all(|part| out.contains(part)), "{statement}: {out}");
+        assert!(fragments.iter().all(|fragment| out.contains(fragment)), "{statement}: {out}");
     }
     assert_eq!(run(&cluster, "use depot;\nuse misspelled;\ndrop table vans;\n").status, 1);
     assert_eq!(run(&cluster, "drop database depot").status, 1);

@@ -7,7 +7,7 @@ use crate::settings::cluster::Cluster;
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// Creates a table. Its index declares `unit`, if there is one.
+/// Creates a table whose index declares `unit` as its time unit, if one is given.
 fn create(cluster: &Cluster, name: &str, unit: Option<&str>, ttl_minutes: u64) {
     let columns = json!([{"name": "k", "type": "string"}, {"name": "ts", "type": "bigint"}]);
     let indexes = json!([{"columns": ["k"], "time": "ts", "time_unit": unit}]);

@@ -1,7 +1,7 @@
-//! Packs what is known of a cluster for somebody who helps.
+//! Writes a support bundle with the collected state of a cluster.
 //!
-//! **Invariant**: it has neither rows nor secrets. Figures have none, and of the metadata only what `showtable` and the
-//! like show goes in.
+//! **Invariant**: the bundle contains no rows and no secrets. Metrics contain neither, and metadata is limited to what
+//! commands such as `showtable` display.
 
 use std::path::Path;
 

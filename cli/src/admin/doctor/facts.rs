@@ -1,4 +1,4 @@
-//! What the servers of a cluster say of themselves.
+//! Collects the metadata and metrics that the servers of a cluster report.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,46 +12,48 @@ use stela_proto::nameserver as pb;
 use super::metrics::{Figures, slow_syncs};
 use super::quoting::quoted;
 
-/// The time between two looks at a disk that seems to be slow.
+/// The delay before a disk that seems slow is sampled again.
 const AGAIN: Duration = Duration::from_secs(2);
 
-/// Asks these servers for their figures.
+/// Fetches the metrics of these servers.
 async fn figures(endpoints: Vec<String>) -> BTreeMap<String, anyhow::Result<Figures>> {
     let security = Security::of_process();
     let figures = join_all(endpoints.iter().map(|endpoint| async {
-        let begun = wall_ms();
+        let started = wall_ms();
         let text = security.get(endpoint, "/metrics").await;
-        let middle = (begun + wall_ms()) as f64 / 2000.0;
+        let middle = (started + wall_ms()) as f64 / 2000.0;
         text.map(|text| Figures::parse(text, middle)).map_err(anyhow::Error::msg)
     }));
     let figures = figures.await;
     endpoints.into_iter().zip(figures).collect()
 }
 
-/// What is known of a cluster.
+/// A snapshot of the state of a cluster.
 #[derive(Default, Debug)]
 pub(super) struct Facts {
     pub(super) members: Vec<pb::MemberRow>,
     pub(super) tablets: Vec<pb::TabletRow>,
     pub(super) tables: Vec<pb::TableRow>,
     pub(super) ops: Vec<pb::OpRow>,
-    /// Why the format level is not raised.
+    /// The reason why the format level cannot be raised, or empty.
     pub(super) level_waits: String,
-    /// The nameservers that vote; if that is not known, those that were given.
+    /// The voting nameservers or, if they are unknown, those from the command line.
     pub(super) nameservers: Vec<String>,
-    /// Figures of the same servers from some seconds before.
+    /// Metrics of the same servers from a few seconds earlier.
     pub(super) earlier: BTreeMap<String, Figures>,
-    /// The figures of each server by its address, or why there are none.
+    /// The metrics of each server by address, or the error from fetching them.
     pub(super) servers: BTreeMap<String, anyhow::Result<Figures>>,
-    /// What the leading nameserver did not tell, and why.
+    /// The requests to the leading nameserver that failed, each with its error.
     pub(super) missing: Vec<String>,
 }
 
 impl Facts {
-    /// Asks all servers. `given`: the nameservers of the command; `before`: what was known some seconds ago.
+    /// Queries all servers. `given` lists the nameservers from the command line, and `before` is the previous snapshot,
+    /// if any.
     ///
     /// # Errors
-    /// The user may not read the state of the cluster, which says nothing about its health.
+    /// Fails if the user is not authorized to read the cluster state. This is not a finding, because it says nothing
+    /// about the cluster's health.
     pub(super) async fn ask(
         client: &Client,
         given: &[String],
@@ -116,7 +118,8 @@ impl Facts {
         Ok(facts)
     }
 
-    /// What a server counts since its start may be over: those with slow disks are asked again.
+    /// Samples servers with slow disks a second time. Their counters are cumulative, so the slowness may be in the
+    /// past.
     async fn look_again(&mut self) {
         let slow = self.servers.iter().filter_map(|(endpoint, figures)| {
             let figures =
@@ -130,19 +133,19 @@ impl Facts {
         }
     }
 
-    /// Whether writes wait for the disk of a follower.
+    /// Returns whether writes are waiting for a follower's disk.
     pub(super) fn has_slow_follower(&self) -> bool {
         let slow = "stela_tablet_slow_follower_seconds{";
         let mut figures = self.servers.values().flatten();
         figures.any(|figures| figures.values.keys().any(|name| name.starts_with(slow)))
     }
 
-    /// A complete `stela` command for this cluster.
+    /// Returns a complete `stela` command line for this cluster.
     pub(super) fn command(&self, words: &str) -> String {
         format!("stela {words} --nameservers {}", quoted(&self.nameservers.join(",")))
     }
 
-    /// The same for a command of `ns_client`.
+    /// Returns a complete command line that runs an `ns_client` command on this cluster.
     pub(super) fn ns_command(&self, words: &str) -> String {
         format!(
             "stela ns-client --nameservers={} --cmd='{words}'",

@@ -1,9 +1,10 @@
-//! Judges what the servers said.
+//! Derives findings from the collected state of a cluster.
 //!
-//! `servers`: one server. `tables`: nameservers, tablets and partitions. `cluster`: what all of them have in common.
+//! `servers` checks individual servers, `tables` checks nameservers, tablets and partitions, and `cluster` checks
+//! cluster-wide state.
 //!
-//! **Invariants**: each finding has a cure, and complete commands where there are some. It names its row in the table of
-//! `docs/operating.md`. The drill `runbook` causes these troubles and runs the commands.
+//! **Invariants**: each finding has a remedy, with complete commands where possible, and names its row in the table in
+//! `docs/operating.md`. The `runbook` drill causes these problems and runs the commands.
 
 mod cluster;
 mod servers;
@@ -16,14 +17,14 @@ use super::metrics::{Figures, slow_syncs};
 use super::quoting::quoted;
 use crate::print::age;
 
-/// How urgent a finding is.
+/// The severity of a finding.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Level {
     /// Rows cannot be read or written, or may be lost soon.
     Bad,
-    /// Less can fail than should.
+    /// Fault tolerance is lower than it should be.
     Warning,
-    /// Worth knowing.
+    /// Informational only.
     Note,
 }
 
@@ -37,18 +38,18 @@ impl Level {
     }
 }
 
-/// Something that is wrong.
+/// A problem that was found in the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Finding {
-    /// Its row in the table of `docs/operating.md`.
+    /// The anchor of the finding's row in `docs/operating.md`.
     pub(super) row: &'static str,
-    /// The server that it is about; empty: none, or several.
+    /// The affected server, or empty if the finding is not about a single server.
     pub(super) server: String,
     pub(super) level: Level,
     pub(super) what: String,
     pub(super) means: String,
     pub(super) cure: String,
-    /// Commands for it. Words in capitals are for the reader to replace.
+    /// Commands that apply the remedy. Words in capitals are placeholders.
     pub(super) commands: Vec<String>,
 }
 
@@ -63,7 +64,7 @@ impl Finding {
     }
 }
 
-/// The rows of the table of `docs/operating.md`.
+/// The anchors of the rows in the table in `docs/operating.md`.
 const ROWS: [&str; 31] = [
     "auto-failover-off",
     "backup-here",
@@ -97,7 +98,7 @@ const ROWS: [&str; 31] = [
     "tablet-unreachable",
     "versions",
 ];
-/// The names that a finding lists.
+/// The maximum number of names that a finding lists.
 const NAMED: usize = 5;
 const DAY: f64 = 86_400.0;
 
@@ -113,7 +114,7 @@ impl Findings {
         means: &str,
         cure: impl Into<String>,
     ) -> &mut Finding {
-        debug_assert!(ROWS.contains(&row), "{row} is no row of the table");
+        debug_assert!(ROWS.contains(&row), "{row} is not a row of the table");
         let (means, cure) = (means.to_owned(), cure.into());
         let (server, commands) = (String::new(), Vec::new());
         self.0.push(Finding { row, server, level, what, means, cure, commands });
@@ -122,7 +123,7 @@ impl Findings {
     }
 }
 
-/// Everything that is wrong, the worst first.
+/// Returns all findings, the most severe first.
 pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     let mut found = Findings::default();
     let are_far = tables::distance(facts, &mut found);
@@ -135,19 +136,19 @@ pub(super) fn findings(facts: &Facts) -> Vec<Finding> {
     found.0
 }
 
-/// A command that starts servers.
+/// Returns the command that starts these servers.
 fn start<'a>(endpoints: impl IntoIterator<Item = &'a str>) -> String {
     let endpoints: Vec<String> = endpoints.into_iter().map(quoted).collect();
     format!("deploy/start-all.sh {}", endpoints.join(" "))
 }
 
-/// How many things have a trouble, and the names of some.
-fn some(names: &[String], one: &str, more: &str, trouble: &str) -> String {
-    let subject = if names.len() == 1 { one } else { more };
-    format!("{} {subject} {trouble}: {}", names.len(), named(names))
+/// Formats how many items have a problem, followed by the first few names.
+fn some(names: &[String], singular: &str, plural: &str, problem: &str) -> String {
+    let subject = if names.len() == 1 { singular } else { plural };
+    format!("{} {subject} {problem}: {}", names.len(), named(names))
 }
 
-/// The first names, and how many there are besides.
+/// Joins the first few names and appends the number of remaining ones.
 fn named(names: &[String]) -> String {
     let first = names.iter().take(NAMED).cloned().collect::<Vec<_>>().join(", ");
     match names.len().saturating_sub(NAMED) {
@@ -156,7 +157,7 @@ fn named(names: &[String]) -> String {
     }
 }
 
-/// Seconds, as people read them.
+/// Formats seconds as a human-readable duration.
 fn duration(seconds: f64) -> String {
     age((seconds * 1000.0) as u64)
 }

@@ -2,36 +2,36 @@
 
 use std::collections::BTreeMap;
 
-/// The figures of one server, as `/metrics` has them.
+/// The metrics of one server, parsed from `/metrics`.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Figures {
-    /// The text.
+    /// The raw response.
     pub(super) text: String,
-    /// Values by name, with their labels.
+    /// The values, keyed by metric name including labels.
     pub(super) values: BTreeMap<String, f64>,
-    /// How far its clock is ahead of the one here, in seconds.
+    /// How far the server's clock is ahead of the local one, in seconds.
     pub(super) ahead: f64,
 }
 
 impl Figures {
-    /// Reads the text. `asked` is the time in the middle of the request, in seconds.
-    pub(super) fn parse(text: String, asked: f64) -> Self {
+    /// Parses the Prometheus text format. `request_time` is the Unix time in seconds halfway through the request.
+    pub(super) fn parse(text: String, request_time: f64) -> Self {
         let line = |line: &str| {
             let (name, value) = line.rsplit_once(' ')?;
             Some((name.to_owned(), value.parse().ok()?))
         };
         let lines = text.lines().filter(|line| !line.starts_with('#'));
         let values: BTreeMap<String, f64> = lines.filter_map(line).collect();
-        let ahead = values.get("stela_clock_seconds").map_or(0.0, |clock| clock - asked);
+        let ahead = values.get("stela_clock_seconds").map_or(0.0, |clock| clock - request_time);
         Self { text, values, ahead }
     }
 
-    /// A value without labels.
+    /// Returns the value of a series. Any labels must be part of `name`.
     pub(super) fn get(&self, name: &str) -> Option<f64> {
         self.values.get(name).copied()
     }
 
-    /// The label of a value that has it.
+    /// Returns the value of `label` in the first series of the metric `name`.
     pub(super) fn label(&self, name: &str, label: &str) -> Option<&str> {
         let found = self.values.keys().find_map(|key| key.strip_prefix(name)?.strip_prefix('{'))?;
         let rest = found.split_once(&format!("{label}=\""))?.1;
@@ -39,12 +39,13 @@ impl Figures {
     }
 }
 
-/// The share of syncs that took longer than 0.1 s: since the earlier figures, or of all.
-pub(super) fn slow_syncs(figures: &Figures, earlier: Option<&Figures>) -> f64 {
+/// Returns the fraction of syncs that took longer than 0.1 s, since `earlier` if given, or else since the server
+/// started.
+pub(super) fn slow_syncs(metrics: &Figures, earlier: Option<&Figures>) -> f64 {
     let share = |name: &str| {
         let since = |name: &str| {
-            let before = earlier.and_then(|figures| figures.get(name)).unwrap_or(0.0);
-            figures.get(name).map(|now| now - before)
+            let before = earlier.and_then(|metrics| metrics.get(name)).unwrap_or(0.0);
+            metrics.get(name).map(|now| now - before)
         };
         let enough = if earlier.is_some() { 1.0 } else { 100.0 };
         let all = since(&format!("{name}_count")).filter(|all| *all >= enough)?;

@@ -1,7 +1,7 @@
-//! `stela doctor`: what is wrong with a cluster, what it means, and the command that cures it.
+//! `stela doctor`: diagnoses a cluster, and prints each problem with its impact and the command that fixes it.
 //!
-//! `facts`: asks all servers. `findings`: judges what they said; pure. `watch`: does so again and again. `bundle`: packs it
-//! for others.
+//! `facts` collects the state of all servers, `findings` evaluates it without I/O, `watch` repeats both, and `bundle`
+//! writes a support archive.
 
 mod bundle;
 mod facts;
@@ -20,7 +20,7 @@ use self::findings::{Finding, Level, findings};
 use super::{Cluster, block_on};
 use crate::print::{Answer, Cell, Table, escaped};
 
-/// Where the table of the findings is.
+/// The manual page that contains the table of findings.
 const PAGE: &str = "docs/operating.md";
 
 /// The arguments.
@@ -30,31 +30,31 @@ The status is 1 if there is a BAD or a WARNING. Commands are printed as they can
 replace.
 
 Examples:
-  stela doctor --nameservers 10.0.0.1:6527           what is wrong now
-  stela doctor --watch --nameservers 10.0.0.1:6527   beside another window, while you work on it
-  stela doctor --wait 60 --nameservers 10.0.0.1:6527 in a script, after the cure")]
+  stela doctor --nameservers 10.0.0.1:6527           list the current problems
+  stela doctor --watch --nameservers 10.0.0.1:6527   follow changes while you fix them
+  stela doctor --wait 60 --nameservers 10.0.0.1:6527 in a script, after a repair")]
 pub(crate) struct Args {
-    /// Go on, and tell what begins and what ends, until Ctrl-C
+    /// Keep running and report findings as they appear and resolve, until Ctrl-C
     #[arg(long, conflicts_with_all = ["wait", "bundle"])]
     watch: bool,
-    /// The same, but end as soon as all is well, or after that many seconds
+    /// Like --watch, but exit once the cluster is healthy or after S seconds
     #[arg(long, value_name = "S", conflicts_with = "bundle")]
     wait: Option<u64>,
-    /// Also pack all figures into this .tar.gz file, for somebody who helps; it has no rows and no secrets
+    /// Also write all metrics to this .tar.gz support bundle; it contains no rows and no secrets
     #[arg(long, value_name = "FILE")]
     bundle: Option<PathBuf>,
     #[command(flatten)]
     cluster: Cluster,
 }
 
-/// A request to a cluster that works takes less, in seconds. Where something is wrong, nobody should wait for the usual
-/// timeout.
+/// The upper limit of the request timeout. A healthy cluster responds faster, and diagnosing a broken one should not
+/// take the full default timeout.
 const REQUEST_SECONDS: u64 = 5;
 
-/// Runs the command. Its status is 1 if something is wrong.
+/// Runs the command. The exit status is 1 if there is a problem.
 ///
 /// # Errors
-/// No nameserver answers, or the archive cannot be written.
+/// Fails if no nameserver responds or the archive cannot be written.
 pub(crate) fn run(mut args: Args) -> Result<ExitCode> {
     args.cluster.timeout = args.cluster.timeout.min(REQUEST_SECONDS);
     block_on(async {
@@ -66,7 +66,7 @@ pub(crate) fn run(mut args: Args) -> Result<ExitCode> {
         let found = findings(&facts);
         if let Some(path) = &args.bundle {
             bundle::write(path, &facts, &found)?;
-            crate::tell(&format!("the figures are in {}", path.display()));
+            crate::tell(&format!("wrote the support bundle to {}", path.display()));
         }
         show(&args.cluster, &found, &facts)?;
         Ok(if is_wrong(&found) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
@@ -77,7 +77,7 @@ fn is_wrong(found: &[Finding]) -> bool {
     found.iter().any(|finding| finding.level != Level::Note)
 }
 
-/// Prints the whole report.
+/// Prints the full report.
 fn show(cluster: &Cluster, found: &[Finding], facts: &Facts) -> Result<()> {
     if cluster.output == "json" {
         cluster.answer(&Answer::table(table(found)))?;
@@ -98,7 +98,7 @@ fn table(found: &[Finding]) -> Table {
     table
 }
 
-/// The report for people.
+/// Formats the report as text.
 fn text(found: &[Finding], facts: &Facts) -> String {
     let mut text = match found.iter().filter(|finding| finding.level != Level::Note).count() {
         0 => format!("{}\n", well(facts)),
@@ -113,10 +113,10 @@ fn well(facts: &Facts) -> String {
     format!("All is well: {} servers, {} tables.", facts.servers.len(), facts.tables.len())
 }
 
-/// One finding for people.
+/// Formats one finding as text.
 fn told(finding: &Finding) -> String {
     let Finding { row, level, what, means, cure, commands, .. } = finding;
-    // Names of users and texts of servers are among them.
+    // These strings can contain user-chosen names and server messages.
     let (what, cure) = (escaped(what), escaped(cure));
     let mut text = format!("{}: {what}\n  {means}\n  -> {cure}\n", level.name());
     commands.iter().for_each(|command| text += &format!("     {}\n", escaped(command)));

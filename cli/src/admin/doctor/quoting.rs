@@ -1,6 +1,6 @@
 //! Shell quoting for the commands that `stela doctor` suggests.
 
-/// A word as a shell takes it: users choose the names of tables, and servers their addresses.
+/// Quotes a word for the shell if necessary. Table names and server addresses are untrusted input.
 pub(super) fn quoted(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._:/,@-".contains(c);
     match !word.is_empty() && word.chars().all(is_plain) {

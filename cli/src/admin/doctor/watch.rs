@@ -1,4 +1,4 @@
-//! `stela doctor --watch` and `--wait`: asks again and again, and tells what has changed.
+//! `stela doctor --watch` and `--wait`: polls the cluster and reports changes.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -14,25 +14,24 @@ use super::{is_wrong, show, told, well};
 use crate::admin::Cluster;
 use crate::print::escaped;
 
-/// The time between two looks.
 const EVERY: Duration = Duration::from_secs(2);
 
-/// A finding is the same as before if it has the same row and is about the same server, whatever its numbers are.
+/// Findings, keyed by manual row and server, so that a finding keeps its identity when only its numbers change.
 type Known = BTreeMap<(&'static str, String), Finding>;
 
-/// Goes on for ever, or until all is well, for at most `wait` seconds.
+/// Polls forever or, if `wait` is given, until the cluster is healthy or that many seconds have passed.
 ///
 /// # Errors
-/// The answer cannot be printed.
+/// Fails if the user is not authorized or the report cannot be printed.
 pub(super) async fn run(cluster: &Cluster, wait: Option<u64>) -> Result<ExitCode> {
-    let begun = Instant::now();
-    let is_over = || wait.is_some_and(|s| begun.elapsed() >= Duration::from_secs(s));
+    let started = Instant::now();
+    let is_over = || wait.is_some_and(|s| started.elapsed() >= Duration::from_secs(s));
     let Some(client) = connect(cluster, is_over).await? else { return Ok(ExitCode::FAILURE) };
     let (mut before, mut known): (Option<Facts>, Option<Known>) = (None, None);
     loop {
         let facts = Facts::ask(&client, &cluster.nameservers, before.as_ref()).await?;
         let found = findings(&facts);
-        let is_well = !is_wrong(&found);
+        let is_healthy = !is_wrong(&found);
         let now: Known = found.iter().map(|f| ((f.row, f.server.clone()), f.clone())).collect();
         match &known {
             None => show(cluster, &found, &facts)?,
@@ -41,12 +40,12 @@ pub(super) async fn run(cluster: &Cluster, wait: Option<u64>) -> Result<ExitCode
             Some(known) => {
                 let time = stela_query::zones::local_now().format("%H:%M:%S");
                 changes(known, &now).iter().for_each(|text| crate::say(&format!("{time} {text}")));
-                if is_well {
+                if is_healthy {
                     crate::say(&format!("{time} {}\n", well(&facts)));
                 }
             }
         }
-        if wait.is_some() && is_well {
+        if wait.is_some() && is_healthy {
             return Ok(ExitCode::SUCCESS);
         }
         if is_over() {
@@ -57,17 +56,17 @@ pub(super) async fn run(cluster: &Cluster, wait: Option<u64>) -> Result<ExitCode
     }
 }
 
-/// Waits until a nameserver answers. `None`: the time is over.
+/// Retries until a nameserver responds. Returns `None` on timeout.
 async fn connect(cluster: &Cluster, is_over: impl Fn() -> bool) -> Result<Option<Client>> {
     let mut last = String::new();
     loop {
-        let why = match cluster.connect().await {
+        let error = match cluster.connect().await {
             Ok(client) => return Ok(Some(client)),
             Err(e) => format!("{e:#}"),
         };
-        if why != last {
-            crate::complain(&why);
-            last = why;
+        if error != last {
+            crate::complain(&error);
+            last = error;
         }
         if is_over() {
             return Ok(None);
@@ -76,11 +75,11 @@ async fn connect(cluster: &Cluster, is_over: impl Fn() -> bool) -> Result<Option
     }
 }
 
-/// What has ended, and what is new.
+/// Formats the findings that were resolved and those that are new.
 fn changes(before: &Known, now: &Known) -> Vec<String> {
     let ended = before.iter().filter(|(key, _)| !now.contains_key(*key));
     let ended = ended.map(|(_, finding)| format!("ended: {}\n", escaped(&finding.what)));
-    // Other commands, or another level, are news, too.
+    // A finding whose level or commands have changed is reported again.
     let is_same = |a: &Finding, b: &Finding| (a.level, &a.commands) == (b.level, &b.commands);
     let new = now.iter().filter(|(key, f)| !before.get(*key).is_some_and(|b| is_same(b, f)));
     ended.chain(new.map(|(_, finding)| told(finding))).collect()

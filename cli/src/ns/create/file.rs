@@ -19,7 +19,7 @@ use crate::ns::text::{self, Message, Value};
 /// OpenMLDB's defaults.
 const PARTITIONS: u32 = 8;
 const REPLICAS: u32 = 3;
-/// The limit of OpenMLDB's skip lists. Stela has none, but refuses the same files.
+/// The height limit of OpenMLDB's skip lists. Stela has no skip lists, but rejects the same files.
 const HEIGHT: u64 = 12;
 
 pub(super) fn read(path: &str) -> Result<Table> {
@@ -37,15 +37,15 @@ fn malformed() -> anyhow::Error {
 }
 
 fn build(message: &Message) -> Result<Table> {
-    let mut made = Table { indexes: vec![], ..Table::new("", PARTITIONS, REPLICAS) };
-    // Older descriptions have one time to live for the whole table, and its limit as a plain number.
-    let (mut of_table, mut limit, mut kind) = (None, None, TtlKind::Absolute);
+    let mut table = Table { indexes: vec![], ..Table::new("", PARTITIONS, REPLICAS) };
+    // Older files have a single TTL for the whole table, with its limit as a plain number.
+    let (mut table_ttl, mut limit, mut kind) = (None, None, TtlKind::Absolute);
     let mut own = Vec::new();
     for (name, value) in message {
         match (name.as_str(), value) {
-            ("name", Value::Word(word)) => made.name.clone_from(word),
-            ("partition_num", Value::Word(word)) => made.partition_num = number(word)?,
-            ("replica_num", Value::Word(word)) => made.replica_num = number(word)?,
+            ("name", Value::Word(word)) => table.name.clone_from(word),
+            ("partition_num", Value::Word(word)) => table.partition_num = number(word)?,
+            ("replica_num", Value::Word(word)) => table.replica_num = number(word)?,
             ("key_entry_max_height", Value::Word(word)) => match number::<u64>(word)? {
                 0 => {
                     bail!("Fail to create table. key_entry_max_height must be greater than 0");
@@ -57,39 +57,39 @@ fn build(message: &Message) -> Result<Table> {
                 _ => {}
             },
             ("column_desc" | "column_desc_v1", Value::Message(message)) => {
-                made.columns.push(column(message)?)
+                table.columns.push(column(message)?)
             }
             ("column_key", Value::Message(message)) => {
-                made.indexes.push(index(message)?);
+                table.indexes.push(index(message)?);
                 own.push(message.iter().any(|(field, _)| field == "ttl"));
             }
-            ("ttl" | "ttl_desc", Value::Message(message)) => of_table = Some(ttl(message)?),
+            ("ttl" | "ttl_desc", Value::Message(message)) => table_ttl = Some(ttl(message)?),
             ("ttl", Value::Word(word)) => limit = Some(number(word)?),
             ("ttl_type", Value::Word(word)) => kind = ttl_kind(word)?,
-            // Of Stela alone.
+            // This field is a Stela extension.
             ("replace", Value::Word(word)) => {
-                made.options.replace = Replace::parse(word).ok_or_else(malformed)?;
+                table.options.replace = Replace::parse(word).ok_or_else(malformed)?;
             }
-            // Fields without a meaning here. The database is that of the session.
+            // These fields are ignored. The database comes from the session.
             ("seg_cnt" | "compress_type" | "storage_mode" | "format_version" | "db", _) => {}
             _ => return Err(malformed()),
         }
     }
-    if made.columns.is_empty() && made.indexes.is_empty() {
-        made.indexes.push(Index::new(Table::KEY, &[]));
+    if table.columns.is_empty() && table.indexes.is_empty() {
+        table.indexes.push(Index::new(Table::KEY, &[]));
         own.push(false);
     }
-    let of_limit = |limit| match kind {
+    let ttl_from_limit = |limit| match kind {
         TtlKind::Absolute => Ok(Ttl { kind, abs: limit, lat: 0 }),
         TtlKind::Latest => Ok(Ttl { kind, abs: 0, lat: limit }),
         TtlKind::AbsAndLat | TtlKind::AbsOrLat => Err(malformed()),
     };
     if let Some(ttl) =
-        of_table.map_or_else(|| limit.map(of_limit).transpose(), |ttl| Ok(Some(ttl)))?
+        table_ttl.map_or_else(|| limit.map(ttl_from_limit).transpose(), |ttl| Ok(Some(ttl)))?
     {
-        made.indexes.iter_mut().zip(own).filter(|(_, own)| !own).for_each(|(i, _)| i.ttl = ttl);
+        table.indexes.iter_mut().zip(own).filter(|(_, own)| !own).for_each(|(i, _)| i.ttl = ttl);
     }
-    Ok(made)
+    Ok(table)
 }
 
 fn number<N: std::str::FromStr>(word: &str) -> Result<N> {
@@ -118,36 +118,36 @@ fn column(message: &Message) -> Result<Column> {
 }
 
 fn index(message: &Message) -> Result<Index> {
-    let mut made = Index::new("", &[]);
+    let mut parsed = Index::new("", &[]);
     for (field, value) in message {
         match (field.as_str(), value) {
-            ("index_name", Value::Word(word)) => made.name.clone_from(word),
-            ("col_name", Value::Word(word)) => made.columns.push(word.clone()),
-            ("ts_name", Value::Word(word)) => made.ts = Some(word.clone()),
-            ("time_unit", Value::Word(word)) => made.time_unit = Some(word.parse()?),
-            ("ttl", Value::Message(message)) => made.ttl = ttl(message)?,
+            ("index_name", Value::Word(word)) => parsed.name.clone_from(word),
+            ("col_name", Value::Word(word)) => parsed.columns.push(word.clone()),
+            ("ts_name", Value::Word(word)) => parsed.ts = Some(word.clone()),
+            ("time_unit", Value::Word(word)) => parsed.time_unit = Some(word.parse()?),
+            ("ttl", Value::Message(message)) => parsed.ttl = ttl(message)?,
             ("flag" | "type", _) => {}
             _ => return Err(malformed()),
         }
     }
-    if made.columns.is_empty() && !made.name.is_empty() {
-        made.columns.push(made.name.clone());
+    if parsed.columns.is_empty() && !parsed.name.is_empty() {
+        parsed.columns.push(parsed.name.clone());
     }
-    Ok(made)
+    Ok(parsed)
 }
 
 fn ttl(message: &Message) -> Result<Ttl> {
-    let mut made = Ttl::default();
+    let mut parsed = Ttl::default();
     for (field, value) in message {
         let Value::Word(word) = value else { return Err(malformed()) };
         match field.as_str() {
-            "ttl_type" => made.kind = ttl_kind(word)?,
-            "abs_ttl" => made.abs = number(word)?,
-            "lat_ttl" => made.lat = number(word)?,
+            "ttl_type" => parsed.kind = ttl_kind(word)?,
+            "abs_ttl" => parsed.abs = number(word)?,
+            "lat_ttl" => parsed.lat = number(word)?,
             _ => return Err(malformed()),
         }
     }
-    Ok(made)
+    Ok(parsed)
 }
 
 fn ttl_kind(word: &str) -> Result<TtlKind> {
@@ -160,7 +160,7 @@ fn ttl_kind(word: &str) -> Result<TtlKind> {
     })
 }
 
-/// Checks that the catalog makes as well, with the texts of OpenMLDB for files.
+/// Runs checks that the catalog also runs, in order to report them with OpenMLDB's messages for files.
 fn check(table: &Table) -> Result<()> {
     for (at, index) in table.indexes.iter().enumerate() {
         if table.has_schema()

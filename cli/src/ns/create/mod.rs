@@ -56,7 +56,8 @@ fn from_words(
     Ok(Table { options, columns, indexes, ..Table::new(name, partitions, replicas) })
 }
 
-/// Parses `10`, `absolute:10`, `latest:3`, `absandlat:10:3`, `absorlat:10:3`, and OpenMLDB's own words for these.
+/// Parses `10`, `absolute:10`, `latest:3`, `absandlat:10:3` or `absorlat:10:3`. OpenMLDB's enum names are accepted as
+/// well.
 pub(super) fn read_ttl(text: &str) -> Result<Ttl> {
     let (word, numbers) = match text.split_once(':') {
         Some((word, numbers)) => (word, numbers),

@@ -1,4 +1,4 @@
-//! `agg`.
+//! `agg`: runs an aggregate query.
 
 use stela_client::{AggregateRows, QuestionText, TableHandle};
 use stela_types::code::{Code, Refusal};
@@ -12,7 +12,7 @@ use crate::shell::unsigned;
 const USAGE: &str =
     "agg format error. eg: agg table_name key=roof every=1h avg=celsius; see help agg";
 
-/// The arguments behind the name of the table.
+/// The arguments after the table name.
 #[derive(Default)]
 struct Arguments<'a> {
     keys: Vec<&'a str>,
@@ -36,17 +36,17 @@ pub(crate) async fn agg(session: &Session, args: &[&str]) -> Answer {
 }
 
 fn read<'a>(words: &[&'a str]) -> Result<Arguments<'a>, Refusal> {
-    let wrong = |text: String| Refusal::new(Code::InvalidParameter, text);
+    let invalid = |text: String| Refusal::new(Code::InvalidParameter, text);
     let mut read = Arguments::default();
     for word in words {
         let (name, value) = word.split_once('=').ok_or_else(|| {
-            wrong(format!(
+            invalid(format!(
                 "'{word}' must be name=value, as in key=roof, count=true or where=\"celsius > 20\""
             ))
         })?;
         let time = || {
             unsigned(value)
-                .ok_or_else(|| wrong(format!("{word} is not a valid time in ms since 1970")))
+                .ok_or_else(|| invalid(format!("{word} is not a valid time in ms since 1970")))
         };
         match name.trim_start_matches("--") {
             "key" => read.keys.push(value),
@@ -60,7 +60,7 @@ fn read<'a>(words: &[&'a str]) -> Result<Arguments<'a>, Refusal> {
 }
 
 async fn ask(session: &Session, table: &TableHandle, words: &[&str]) -> Result<Table, Refusal> {
-    let Arguments { keys, index, start, end, question } = read(words)?;
+    let Arguments { keys, index, start, end, question: query } = read(words)?;
     let mut stored = Vec::new();
     for key in &keys {
         stored.push(key_of(session, table, index_of(table, index)?, key).await?);
@@ -70,7 +70,7 @@ async fn ask(session: &Session, table: &TableHandle, words: &[&str]) -> Result<T
     let request = index.into_iter().fold(request, AggregateRows::index);
     let request = start.into_iter().fold(request, AggregateRows::start);
     let request = end.into_iter().fold(request, AggregateRows::end);
-    let (answer, rows) = request.asking(question).stored().await?;
+    let (answer, rows) = request.asking(query).stored().await?;
     let names = answer.columns.iter().map(|column| column.name.as_str());
     let mut shown = Table::new(&["time"].into_iter().chain(names).collect::<Vec<_>>());
     for (time, bytes) in rows {

@@ -1,4 +1,4 @@
-//! `count`.
+//! `count`: counts the rows of a key.
 
 use anyhow::{Result, anyhow};
 use stela_client::{CountRows, Filter, ReadFrom};
@@ -20,25 +20,25 @@ struct Question<'a> {
 }
 
 pub(crate) async fn count(session: &Session, args: &[&str]) -> Answer {
-    let (args, conditions) = without_conditions(args);
-    let question = match read(&args) {
-        Ok(question) => question,
+    let (args, filters) = without_conditions(args);
+    let request = match read(&args) {
+        Ok(request) => request,
         Err(error) => return Answer::error(&error),
     };
-    // The text says "get" in OpenMLDB as well.
-    let table = match open(session, "get", args[0], question.table).await {
+    // OpenMLDB's message also says "get" for a count.
+    let table = match open(session, "get", args[0], request.table).await {
         Ok(table) => table,
         Err(answer) => return answer,
     };
-    let key = question.key.as_bytes();
+    let key = request.key.as_bytes();
     let count = async {
-        let index = index_of(&table, question.index)?;
-        let key = key_of(session, &table, index, question.key).await?;
-        if !conditions.is_empty() {
-            let count = question.index.into_iter().fold(table.count(key), CountRows::index);
-            return conditions.into_iter().fold(count, CountRows::filter).await;
+        let index = index_of(&table, request.index)?;
+        let key = key_of(session, &table, index, request.key).await?;
+        if !filters.is_empty() {
+            let count = request.index.into_iter().fold(table.count(key), CountRows::index);
+            return filters.into_iter().fold(count, CountRows::filter).await;
         }
-        let filter = question.filter.then(Filter::default);
+        let filter = request.filter.then(Filter::default);
         session.client.count(&table, index, &key, filter, ReadFrom::Leader).await
     };
     match (count.await, nobody_leads(&table, key)) {

@@ -1,4 +1,4 @@
-//! `delete`.
+//! `delete`: deletes the rows of a key.
 
 use stela_client::{Deletion, WriteError};
 

@@ -1,4 +1,4 @@
-//! `get`.
+//! `get`: reads one row.
 
 use anyhow::{Result, anyhow};
 use stela_client::{ReadFrom, TableHandle};
@@ -26,33 +26,33 @@ pub(crate) async fn get(session: &Session, args: &[&str]) -> Answer {
     if let Some(refusal) = super::refuse_condition("get", args) {
         return refusal;
     }
-    let question = match read(args) {
-        Ok(question) => question,
+    let request = match read(args) {
+        Ok(request) => request,
         Err(error) => return Answer::error(&error),
     };
-    let table = match open(session, "get", args[0], question.table).await {
+    let table = match open(session, "get", args[0], request.table).await {
         Ok(table) => table,
         Err(answer) => return answer,
     };
-    let Some(ts) = unsigned::<u64>(question.ts) else {
+    let Some(ts) = unsigned::<u64>(request.ts) else {
         return Answer::failed("Invalid args. ts should be unsigned int");
     };
-    let words = if table.schema().has_schema() {
+    let prefix = if table.schema().has_schema() {
         "Fail to get value! error msg: "
     } else {
         "Get failed. error msg: "
     };
     let find = async {
-        let index = index_of(&table, question.index)?;
-        let key = key_of(session, &table, index, question.key).await?;
+        let index = index_of(&table, request.index)?;
+        let key = key_of(session, &table, index, request.key).await?;
         session.client.get(&table, index, &key, ts, ReadFrom::Leader).await
     };
     match find.await {
         Ok(Some((ts, value))) => {
-            show(&table, ts, &value).unwrap_or_else(|e| Answer::refused(words, &e))
+            show(&table, ts, &value).unwrap_or_else(|e| Answer::refused(prefix, &e))
         }
-        Ok(None) => Answer::refused(words, &Code::KeyNotFound.into()),
-        Err(e) => read_failed(&table, question.key, "get", words, &e),
+        Ok(None) => Answer::refused(prefix, &Code::KeyNotFound.into()),
+        Err(e) => read_failed(&table, request.key, "get", prefix, &e),
     }
 }
 

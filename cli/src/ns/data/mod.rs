@@ -1,5 +1,5 @@
-//! Rows: `put`, `get`, `scan`, `count`, `agg`, `delete`, `preview`. Requests go directly to the tablet that leads the
-//! partition.
+//! Row commands: `put`, `get`, `scan`, `count`, `agg`, `delete`, `preview`. Requests go directly to the tablet that
+//! leads the partition.
 
 mod agg;
 mod count;
@@ -29,11 +29,11 @@ use stela_types::row::{RowError, Value};
 use super::{NO_DATABASE, Session};
 use crate::print::{Answer, Cell, Table};
 
-/// How long a nameserver is waited for if the table is known already.
+/// How long to wait for a nameserver before falling back to a cached table handle.
 const GLANCE: Duration = Duration::from_millis(50);
 
-/// Opens a table of the selected database. `verb` is the command's name in messages, `word` the name of the table on
-/// the line. Rows of a table that is known can be read and written while no nameserver answers.
+/// Opens a table of the selected database. Error messages use `verb` for the command and `word` for the table, as it
+/// was typed. A cached table stays usable while no nameserver responds.
 async fn open(
     session: &Session,
     verb: &str,
@@ -41,16 +41,16 @@ async fn open(
     name: &str,
 ) -> Result<Arc<TableHandle>, Answer> {
     let id = (session.db(), name.to_owned());
-    let known = session.tables.lock().get(&id).cloned();
-    let asked = session.client.table(&id.0, name);
-    let found = match known {
-        None => asked.await,
-        Some(known) => match tokio::time::timeout(GLANCE, asked).await {
+    let cached = session.tables.lock().get(&id).cloned();
+    let lookup = session.client.table(&id.0, name);
+    let found = match cached {
+        None => lookup.await,
+        Some(cached) => match tokio::time::timeout(GLANCE, lookup).await {
             Ok(Err(e)) if matches!(e.code, Code::RpcFailed | Code::NotLeader | Code::Busy) => {
-                Ok(known)
+                Ok(cached)
             }
             Ok(found) => found,
-            Err(_) => Ok(known),
+            Err(_) => Ok(cached),
         },
     };
     match found {
@@ -66,35 +66,37 @@ async fn open(
     }
 }
 
-/// `get` and `scan` with `--watch`. `None`: the flag is not there.
+/// Runs `get` or `scan` as a watch. Returns `None` if `--watch` is not among the arguments.
 async fn watched(session: &Session, args: &[&str]) -> Option<Answer> {
-    let (args, conditions) = without_conditions(args);
+    let (args, filters) = without_conditions(args);
     Some(match watch::Asked::read(&args)? {
-        Ok(asked) => watch::watch(session, asked, conditions).await,
+        Ok(asked) => watch::watch(session, asked, filters).await,
         Err(text) => Answer::failed(text),
     })
 }
 
-/// The arguments without `--where=..`, and those conditions. Where it cannot be a table or a key, `where=..` is one, too.
+/// Splits the arguments into the ordinary ones and the `--where=..` filters. A bare `where=..` also counts as a filter
+/// in positions where it cannot be a table or a key.
 fn without_conditions<'a>(args: &[&'a str]) -> (Vec<&'a str>, Vec<&'a str>) {
     let by_name = args.first().is_some_and(|word| word.starts_with("table_name="));
-    let (mut others, mut conditions) = (Vec::new(), Vec::new());
+    let (mut others, mut filters) = (Vec::new(), Vec::new());
     let mut words = args.iter();
     while let Some(word) = words.next() {
         if *word == "--where" && others.len() >= 2 {
-            conditions.push(words.next().copied().unwrap_or_default());
+            filters.push(words.next().copied().unwrap_or_default());
             continue;
         }
         let bare = word.strip_prefix("where=").filter(|_| by_name || others.len() >= 2);
         match word.strip_prefix("--where=").or(bare) {
-            Some(condition) => conditions.push(condition),
+            Some(condition) => filters.push(condition),
             None => others.push(*word),
         }
     }
-    (others, conditions)
+    (others, filters)
 }
 
-/// The refusal of a command that takes no condition, if it has got one. It ignores other words that it does not know.
+/// Returns an error if a command that does not support filters was given one. Such commands ignore unknown arguments,
+/// so the filter would be dropped silently.
 fn refuse_condition(command: &str, args: &[&str]) -> Option<Answer> {
     let has_one = !without_conditions(args).1.is_empty();
     has_one.then(|| {
@@ -102,7 +104,7 @@ fn refuse_condition(command: &str, args: &[&str]) -> Option<Answer> {
     })
 }
 
-/// The number of the index with this name, or of the default index.
+/// Returns the number of the index with this name, or of the default index.
 fn index_of(table: &TableHandle, name: Option<&str>) -> Result<u32, Refusal> {
     match name {
         None => Ok(table.first_index()),
@@ -114,8 +116,8 @@ fn index_of(table: &TableHandle, name: Option<&str>) -> Result<u32, Refusal> {
     }
 }
 
-/// The key that a word stands for: the way it is stored. Null is shown as `-`, and so is that text. So a `-` stands for the
-/// text if no row has null there.
+/// Converts a key argument to its stored form. Both null and the string `-` are displayed as `-`, so `-` means null if
+/// any row has a null key there, and the string otherwise.
 async fn key_of(
     session: &Session,
     table: &TableHandle,
@@ -133,18 +135,18 @@ async fn key_of(
     Ok(if rows > 0 { null } else { text })
 }
 
-/// The partition of a key, if it has no known leader. Answers to failed requests then name it.
+/// Returns the key's partition if it has no known leader, so that an error message can name it.
 fn nobody_leads(table: &TableHandle, key: &[u8]) -> Option<u32> {
     let pid = table.partition_of(key);
     table.leader(pid).is_none().then_some(pid)
 }
 
-/// The answer to a failed read, with the texts of the command.
+/// Returns the answer to a failed read. `verb` and `prefix` give the command's wording.
 fn read_failed(
     table: &TableHandle,
     key: &str,
     verb: &str,
-    words: &str,
+    prefix: &str,
     refusal: &Refusal,
 ) -> Answer {
     match nobody_leads(table, key.as_bytes()) {
@@ -152,11 +154,11 @@ fn read_failed(
             "failed to {verb}. error msg: cannot find healthy endpoint. pid is {pid}"
         ))
         .because(&refusal.text),
-        None => Answer::refused(words, refusal),
+        None => Answer::refused(prefix, refusal),
     }
 }
 
-/// The cells of a stored row of a table with a schema.
+/// Decodes a stored row of a table with a schema into cells.
 fn cells(table: &TableHandle, value: &[u8]) -> Result<Vec<Cell>, RowError> {
     Ok(table.decode(value)?.into_iter().map(cell).collect())
 }
@@ -175,8 +177,8 @@ fn cell(value: Value) -> Cell {
     }
 }
 
-/// Rows with their keys and times, as a table. If the table has a schema, the key is among its columns, and so is the
-/// time if an index uses a time column.
+/// Formats rows with their keys and times as a table. If the table has a schema, the key is among its columns, and so
+/// is the time if an index uses a time column.
 fn shown<K: AsRef<[u8]>>(
     table: &TableHandle,
     rows: impl IntoIterator<Item = (K, u64, Bytes)>,
@@ -210,7 +212,7 @@ fn shown<K: AsRef<[u8]>>(
     Ok(Answer::table(shown))
 }
 
-/// The names of a table's columns.
+/// Returns the names of a table's columns.
 fn column_names(table: &TableHandle) -> impl Iterator<Item = &str> {
     table.schema().columns.iter().map(|c| c.name.as_str())
 }

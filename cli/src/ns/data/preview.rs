@@ -1,4 +1,4 @@
-//! `preview`.
+//! `preview`: shows the first rows of a table.
 
 use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use super::{open, shown};
 use crate::print::Answer;
 use crate::shell::unsigned;
 
-/// The number of rows of a preview.
+/// The limits on the number of rows in a preview.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Limits {
     /// The default.
@@ -53,7 +53,7 @@ fn limit(limits: Limits, word: Option<&str>) -> Result<u32> {
     }
 }
 
-/// Reads this many rows, partition by partition.
+/// Reads up to `limit` rows, partition by partition.
 async fn some(session: &Session, table: &TableHandle, limit: u32) -> Result<Rows, Answer> {
     let mut rows = Rows::new();
     for pid in 0..table.schema().partition_num {

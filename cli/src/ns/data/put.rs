@@ -1,4 +1,4 @@
-//! `put`.
+//! `put`: writes one row.
 
 use bytes::Bytes;
 use stela_client::{Row, TableHandle};
@@ -40,17 +40,17 @@ pub(crate) async fn put(session: &Session, args: &[&str]) -> Answer {
         (row.time, row.dimensions.first().map(|(_, key)| key.clone()).unwrap_or_default());
     match session.client.put(&table, vec![row]).await {
         Ok(_) if expired => Answer::done("Put ok").because(
-            "the row is older than the table keeps its rows, and cannot be read: a time is in milliseconds since 1970",
+            "the row is older than the table's TTL, and cannot be read: a time is in milliseconds since 1970",
         ),
         Ok(_) => Answer::done("Put ok"),
         Err(error) => failed(&table, &key, time, &error.to_string()),
     }
 }
 
-/// `pk ts value`.
+/// Parses `pk ts value`.
 fn without_schema(table: &TableHandle, values: &[&str]) -> Result<(Row, Vec<Value>), Answer> {
     let [key, time, value] = values else {
-        // More than three words would be a value with blanks, and its end must not be lost silently.
+        // More than three words probably mean a value with spaces, whose end must not be dropped silently.
         return Err(Answer::failed(if values.len() < 3 { USAGE } else { COUNT }));
     };
     let time = read_time(time)?;
@@ -58,7 +58,7 @@ fn without_schema(table: &TableHandle, values: &[&str]) -> Result<(Row, Vec<Valu
     Ok((table.plain(key, value, time), Vec::new()))
 }
 
-/// `[ts] field1 field2 ...`. The time is present if no index takes it from a column.
+/// Parses `[ts] field1 field2 ...`. The time is present if no index takes it from a column.
 fn with_schema(table: &TableHandle, values: &[&str]) -> Result<(Row, Vec<Value>), Answer> {
     let (time, values) = match values {
         [time, values @ ..] if table.schema().time_from_request() => (read_time(time)?, values),
@@ -89,7 +89,7 @@ fn failed(table: &TableHandle, key: &[u8], time: u64, cause: &str) -> Answer {
         Some(pid) => format!("put error. cannot find healthy endpoint. pid is {pid}"),
         None => {
             let endpoint = table.leader(pid).unwrap_or_default();
-            // OpenMLDB has the blank at the end as well.
+            // OpenMLDB's message also has the trailing space.
             format!("put failed. tid {tid} pid {pid} endpoint {endpoint} ts {time} ")
         }
     };

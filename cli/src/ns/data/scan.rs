@@ -1,4 +1,4 @@
-//! `scan`.
+//! `scan`: reads the rows of a key in a time range.
 
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
@@ -14,7 +14,7 @@ const USAGE: &str = "scan format error. eg: scan table_name pk start_time end_ti
 const USAGE_SCHEMA: &str =
     "scan format error. eg: scan table_name key col_name start_time end_time [limit]";
 
-/// The arguments, and the text for a wrong number among them.
+/// The arguments, and the error message to use if one of their numbers is invalid.
 struct Question<'a> {
     key: &'a str,
     index: Option<&'a str>,
@@ -28,7 +28,7 @@ pub(crate) async fn scan(session: &Session, args: &[&str]) -> Answer {
     if let Some(answer) = watched(session, args).await {
         return answer;
     }
-    let (args, conditions) = without_conditions(args);
+    let (args, filters) = without_conditions(args);
     let args = &args[..];
     let pairs = match Pairs::read(args, "table_name").transpose() {
         Ok(pairs) => pairs,
@@ -42,23 +42,23 @@ pub(crate) async fn scan(session: &Session, args: &[&str]) -> Answer {
         Ok(table) => table,
         Err(answer) => return answer,
     };
-    let question = match &pairs {
+    let request = match &pairs {
         Some(pairs) => by_name(pairs),
         None => by_position(args, table.schema().has_schema()),
     };
-    let (question, range) = match question.and_then(|q| range(&q).map(|r| (q, r))) {
+    let (request, range) = match request.and_then(|q| range(&q).map(|r| (q, r))) {
         Ok(both) => both,
         Err(error) => return Answer::error(&error),
     };
-    let words = "Fail to scan table. error msg: ";
+    let prefix = "Fail to scan table. error msg: ";
     let rows = async {
-        let index = index_of(&table, question.index)?;
-        let key = key_of(session, &table, index, question.key).await?;
-        if conditions.is_empty() {
+        let index = index_of(&table, request.index)?;
+        let key = key_of(session, &table, index, request.key).await?;
+        if filters.is_empty() {
             return all(session, &table, index, &key, range).await;
         }
-        let scan = question.index.into_iter().fold(table.scan::<()>(key), ScanRows::index);
-        let mut scan = conditions.into_iter().fold(scan, ScanRows::filter).after(range.et);
+        let scan = request.index.into_iter().fold(table.scan::<()>(key), ScanRows::index);
+        let mut scan = filters.into_iter().fold(scan, ScanRows::filter).after(range.et);
         if range.st != 0 {
             scan = scan.until(range.st);
         }
@@ -67,10 +67,10 @@ pub(crate) async fn scan(session: &Session, args: &[&str]) -> Answer {
         }
         scan.stored().await
     };
-    let of_key = |(ts, value)| (question.key, ts, value);
+    let of_key = |(ts, value)| (request.key, ts, value);
     match rows.await.and_then(|rows| shown(&table, rows.into_iter().map(of_key))) {
         Ok(answer) => answer,
-        Err(e) => read_failed(&table, question.key, "scan", words, &e),
+        Err(e) => read_failed(&table, request.key, "scan", prefix, &e),
     }
 }
 
@@ -91,24 +91,40 @@ fn by_name<'a>(pairs: &Pairs<'a>) -> Result<Question<'a>> {
 fn by_position<'a>(args: &[&'a str], schema: bool) -> Result<Question<'a>> {
     match *args {
         [_, key, index, st, et, ref rest @ ..] if schema => {
-            let wrong = "Invalid args. st and et should be uint64_t, limit should be uint32_t";
-            Ok(Question { key, index: Some(index), st, et, limit: rest.first().copied(), wrong })
+            let number_error =
+                "Invalid args. st and et should be uint64_t, limit should be uint32_t";
+            Ok(Question {
+                key,
+                index: Some(index),
+                st,
+                et,
+                limit: rest.first().copied(),
+                wrong: number_error,
+            })
         }
         _ if schema => Err(anyhow!(USAGE_SCHEMA)),
         [_, key, st, et, ref rest @ ..] => {
-            let wrong = "Invalid args. st and et shouldbe uint64_t, limit should be uint32_t";
-            Ok(Question { key, index: None, st, et, limit: rest.first().copied(), wrong })
+            let number_error =
+                "Invalid args. st and et shouldbe uint64_t, limit should be uint32_t";
+            Ok(Question {
+                key,
+                index: None,
+                st,
+                et,
+                limit: rest.first().copied(),
+                wrong: number_error,
+            })
         }
         _ => Err(anyhow!(USAGE)),
     }
 }
 
 fn range(q: &Question) -> Result<Range> {
-    let wrong = || anyhow!(q.wrong);
-    let limit = q.limit.map_or(Some(0), unsigned).ok_or_else(wrong)?;
+    let invalid = || anyhow!(q.wrong);
+    let limit = q.limit.map_or(Some(0), unsigned).ok_or_else(invalid)?;
     Ok(Range {
-        st: unsigned(q.st).ok_or_else(wrong)?,
-        et: unsigned(q.et).ok_or_else(wrong)?,
+        st: unsigned(q.st).ok_or_else(invalid)?,
+        et: unsigned(q.et).ok_or_else(invalid)?,
         limit,
         ..Range::default()
     })
@@ -139,30 +155,31 @@ async fn all(
         }
         if rows.len() == before {
             let text =
-                "more rows have the same time than one reply takes: ask for fewer with a limit";
+                "too many rows share one timestamp to fit in a reply; set a limit to read fewer";
             return Err(Refusal::new(Code::TooLarge, text));
         }
     }
 }
 
-/// The range of the next request after `rows`. It begins with the last time again, since more rows may have it.
+/// Returns the range of the request that follows `rows`. It starts at the last timestamp again, because more rows may
+/// share it.
 fn next(range: Range, rows: &Rows) -> Range {
     let Some((last, _)) = rows.last() else { return range };
-    let again = rows.iter().rev().take_while(|(ts, _)| ts == last).count();
+    let overlap = rows.iter().rev().take_while(|(ts, _)| ts == last).count();
     let limit = match range.limit {
         0 => 0,
-        limit => u32::try_from(limit as usize - rows.len() + again).unwrap_or(u32::MAX),
+        limit => u32::try_from(limit as usize - rows.len() + overlap).unwrap_or(u32::MAX),
     };
     Range { limit, ..range }.newest(*last)
 }
 
-/// Appends a page without the rows of the last time that are already in the result.
+/// Appends a page, skipping the rows at the last timestamp that are already in the result.
 fn append(rows: &mut Rows, page: Rows) {
     let last = rows.last().map(|(ts, _)| *ts);
-    let mut again = rows.iter().rev().take_while(|(ts, _)| Some(*ts) == last).count();
+    let mut overlap = rows.iter().rev().take_while(|(ts, _)| Some(*ts) == last).count();
     rows.extend(page.into_iter().filter(|(ts, _)| {
-        let known = again > 0 && Some(*ts) == last;
-        again -= usize::from(known);
+        let known = overlap > 0 && Some(*ts) == last;
+        overlap -= usize::from(known);
         !known
     }));
 }
@@ -185,7 +202,7 @@ mod tests {
         let mut rows = Rows::new();
         assert_eq!(next(whole, &rows), whole);
         append(&mut rows, vec![row(9, "a"), row(7, "b"), row(7, "c")]);
-        // Two rows of time 7 are there; four are wanted beyond them in all.
+        // The two rows at time 7 are read again, in addition to the three that are still missing.
         assert_eq!(next(whole, &rows), of(7, 5));
         append(&mut rows, vec![row(7, "b"), row(7, "c"), row(7, "d"), row(5, "e")]);
         assert_eq!(rows, [row(9, "a"), row(7, "b"), row(7, "c"), row(7, "d"), row(5, "e")]);

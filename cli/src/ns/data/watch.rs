@@ -1,4 +1,4 @@
-//! `get` and `scan` with `--watch`: new rows, as they are committed, until Ctrl-C.
+//! `get` and `scan` with `--watch`: prints new rows as they are committed, until Ctrl-C.
 
 use std::fmt;
 use std::sync::OnceLock;
@@ -19,7 +19,7 @@ use crate::{complain, say};
 const USAGE: &str =
     "watch format error. eg: get table_name [key [index_name]] --watch [--after=token]";
 
-/// What a command with `--watch` asks for. Times in it have no effect.
+/// The arguments of a command with `--watch`. Timestamps among them are ignored.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Asked<'a> {
     table: &'a str,
@@ -29,7 +29,7 @@ pub(super) struct Asked<'a> {
 }
 
 impl<'a> Asked<'a> {
-    /// `None`: the command has no `--watch`.
+    /// Parses the arguments. Returns `None` if they do not include `--watch`.
     pub(super) fn read(args: &[&'a str]) -> Option<Result<Self, &'static str>> {
         let (mut watch, mut after, mut words) = (false, None, Vec::new());
         for word in args {
@@ -50,7 +50,7 @@ impl<'a> Asked<'a> {
     }
 }
 
-/// A value as it is printed, and as JSON.
+/// A value, both as display text and as JSON.
 #[derive(PartialEq, Debug)]
 struct Text(String, Value);
 
@@ -75,7 +75,7 @@ impl<'de> Deserialize<'de> for Text {
 
             fn visit_f64<E>(self, number: f64) -> Result<Text, E> {
                 let text = number.to_string();
-                // JSON has no number that is not finite.
+                // JSON cannot represent infinity or NaN as a number.
                 let json = if number.is_finite() { number.into() } else { text.clone().into() };
                 Ok(Text(text, json))
             }
@@ -92,28 +92,29 @@ impl<'de> Deserialize<'de> for Text {
     }
 }
 
-/// Prints new rows until Ctrl-C, and then how to go on behind them.
-pub(super) async fn watch(session: &Session, asked: Asked<'_>, conditions: Vec<&str>) -> Answer {
-    let table = match open(session, "watch", asked.table, asked.table).await {
+/// Prints new rows until Ctrl-C, and then the token for resuming the watch.
+pub(super) async fn watch(session: &Session, request: Asked<'_>, filters: Vec<&str>) -> Answer {
+    let table = match open(session, "watch", request.table, request.table).await {
         Ok(table) => table,
         Err(answer) => return answer,
     };
-    let mut watch = conditions.into_iter().fold(table.watch::<Vec<Text>>(), WatchRows::filter);
-    if let Some(key) = asked.key {
-        // As the other commands take it: the way it is stored. A `-` may be null or that text.
-        let index = index_of(&table, asked.index).ok();
+    let mut watch = filters.into_iter().fold(table.watch::<Vec<Text>>(), WatchRows::filter);
+    if let Some(key) = request.key {
+        // As in the other commands, the key is given in its stored form. A `-` may mean null or that string, so both
+        // are watched.
+        let index = index_of(&table, request.index).ok();
         let index = index.and_then(|at| table.schema().indexes.get(at as usize));
         if let Some(text) = index.and_then(|index| index.with_dashes(key.as_bytes())) {
             watch = watch.key(text);
         }
-        // The empty key is stored with an escape, which a key given as text gets.
+        // The empty key is stored escaped, and only a key that is passed as a string gets escaped.
         watch = if key.is_empty() { watch.key(key) } else { watch.key(key.as_bytes()) };
     }
-    if let Some(index) = asked.index {
+    if let Some(index) = request.index {
         watch = watch.index(index);
     }
     let failed = |e: &Refusal| Answer::refused("failed to watch. error msg: ", e);
-    match asked.after.map(str::parse::<WatchToken>).transpose() {
+    match request.after.map(str::parse::<WatchToken>).transpose() {
         Ok(after) => watch = after.into_iter().fold(watch, WatchRows::after),
         Err(e) => return failed(&e),
     }
@@ -130,15 +131,15 @@ pub(super) async fn watch(session: &Session, asked: Asked<'_>, conditions: Vec<&
     let answer = loop {
         let next = tokio::select! {
             () = interrupts.pressed.notified() => {
-                let said = format!("to go on behind these rows: --watch --after={}", watch.token());
-                break Answer::done(said);
+                let message = format!("to go on behind these rows: --watch --after={}", watch.token());
+                break Answer::done(message);
             }
             next = watch.next() => next,
         };
         match next {
             Some(Ok(new)) if session.json => say(&object(&fields, &new.row)),
             Some(Ok(new)) => line(new.row.iter().map(|Text(text, _)| text.as_str())),
-            // The partition has no leader at the moment: its rows come later.
+            // The partition currently has no leader. Its rows will arrive later.
             Some(Err(e)) => complain(&e.text),
             None => break Answer::failed("the watch has ended"),
         }
@@ -152,13 +153,13 @@ fn line<'a>(texts: impl Iterator<Item = &'a str>) {
     say(&format!("{}\n", texts.join("  ")));
 }
 
-/// A row as a line of JSON, with its fields in their order.
+/// Formats a row as one line of JSON, keeping the order of the fields.
 fn object(fields: &[&str], row: &[Text]) -> String {
     let field = |(name, Text(_, json)): (&&str, &Text)| format!("{}:{json}", Value::from(*name));
     format!("{{{}}}\n", fields.iter().zip(row).map(field).collect::<Vec<_>>().join(","))
 }
 
-/// Ctrl-C ends a watch. Without one it ends the program, as before.
+/// The state of the Ctrl-C handler. Ctrl-C stops the running watch, or exits the process if there is none.
 struct Interrupts {
     watching: AtomicBool,
     pressed: Notify,

@@ -1,4 +1,4 @@
-//! Databases and tables.
+//! Tests of the database and table commands.
 
 use super::*;
 

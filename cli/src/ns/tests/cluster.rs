@@ -1,4 +1,4 @@
-//! The cluster as a whole: auto_failover, the servers, refusals, and the session.
+//! Tests of cluster-wide commands: auto_failover, servers, errors, and the session.
 
 use stela_types::code::{Code, Refusal};
 
@@ -125,7 +125,7 @@ async fn nameservers_and_operations() {
     let lines = bench.lines("showns").await;
     assert_eq!(lines[2].split_whitespace().collect::<Vec<_>>(), ["NS", "-", "leader"]);
     assert!(lines[3].trim_start().starts_with("0.0.0.0:") && lines[3].contains("  -  "));
-    assert!(lines[3].trim_end().ends_with("standby"), "who is away or only follows is no standby");
+    assert!(lines[3].trim_end().ends_with("standby"), "only reachable voters are standbys");
     assert_eq!(lines.len(), 4, "{lines:?}");
     bench.session.by_list = false;
     bench.each(&[("showns", "Show nameserver failed. zk_cluster is empty")]).await;

@@ -1,4 +1,4 @@
-//! Tests of what each command prints, against a cluster in memory.
+//! Tests of each command's output, against an in-memory cluster.
 
 mod catalog;
 mod cluster;
@@ -65,12 +65,12 @@ impl Bench {
         self.fake.mask(&String::from_utf8(out).unwrap())
     }
 
-    /// The lines of an answer without trailing blanks.
+    /// Runs a command and returns its output lines without trailing spaces.
     async fn lines(&mut self, line: &str) -> Vec<String> {
         self.say(line).await.lines().map(|l| l.trim_end().to_owned()).collect()
     }
 
-    /// Checks commands with answers of one line.
+    /// Runs each command and checks its one-line output.
     async fn each(&mut self, script: &[(&str, &str)]) {
         for (line, want) in script {
             assert_eq!(self.say(line).await, format!("{want}\n"), "{line}");

@@ -1,4 +1,4 @@
-//! Rows.
+//! Tests of the row commands.
 
 use stela_types::code::Code;
 
@@ -93,7 +93,7 @@ async fn rows_with_a_schema() {
     );
 }
 
-/// Both are shown as `-`, and released scripts read both with it.
+/// Both null and the string `-` are displayed as `-`, and released scripts use `-` to read either.
 #[tokio::test]
 async fn a_dash_is_null_or_else_that_text() {
     let mut bench = bench(Layout::Current).await;

@@ -1,4 +1,4 @@
-//! The answer of a command.
+//! The result of a command, before it is formatted.
 
 use stela_types::code::{Code, Refusal};
 
@@ -9,7 +9,7 @@ use super::Table;
 pub enum Part {
     /// A line of text.
     Line(String),
-    /// The text of a user behind a label.
+    /// A label followed by user data.
     Value(&'static str, String),
     /// A table in the format of most commands.
     Plain(Table),
@@ -24,41 +24,42 @@ pub struct Answer {
     pub parts: Vec<Part>,
     /// Whether the command failed.
     pub failed: bool,
-    /// Causes for standard error, if the texts on standard output have no place for them.
+    /// Causes and notes for standard error, which the messages on standard output do not include.
     pub causes: Vec<String>,
     /// Whether the session ends.
     pub end: bool,
 }
 
 impl Answer {
-    /// A successful answer of one line.
+    /// Creates a successful one-line answer.
     pub fn done(line: impl Into<String>) -> Self {
         Self { parts: vec![Part::Line(line.into())], ..Self::default() }
     }
 
-    /// A failed answer of one line.
+    /// Creates a failed one-line answer.
     pub fn failed(line: impl Into<String>) -> Self {
         Self { failed: true, ..Self::done(line) }
     }
 
-    /// A failed answer whose line is the error, followed by its causes.
+    /// Creates a failed answer whose line is the error, followed by its causes.
     pub fn error(error: &anyhow::Error) -> Self {
         Self::failed(format!("{error:#}"))
     }
 
-    /// A table.
+    /// Creates a successful answer with one table.
     pub fn table(table: Table) -> Self {
         Self { parts: vec![Part::Plain(table)], ..Self::default() }
     }
 
-    /// A failed answer: the text of the command, followed by that of the server.
+    /// Creates a failed answer that consists of `prefix` and the server's error message.
     ///
-    /// If no server answered, the texts of `ns_client` end after `error msg: `, and the cause goes to standard error.
-    pub fn refused(words: &str, refusal: &Refusal) -> Self {
+    /// If no server responded, the line ends after the prefix, as in OpenMLDB's `ns_client`, and the cause goes to
+    /// standard error.
+    pub fn refused(prefix: &str, refusal: &Refusal) -> Self {
         if refusal.code == Code::RpcFailed {
-            return Self::failed(words).because(&refusal.text);
+            return Self::failed(prefix).because(&refusal.text);
         }
-        Self::failed(format!("{words}{}", refusal.text))
+        Self::failed(format!("{prefix}{}", refusal.text))
     }
 
     /// Adds a cause for standard error.
@@ -74,8 +75,8 @@ mod tests {
 
     #[test]
     fn what_no_server_said_goes_to_standard_error() {
-        let said = Answer::refused("failed to drop. error msg: ", &Code::TableNotFound.into());
-        assert_eq!(said, Answer::failed("failed to drop. error msg: table does not exist"));
+        let rejected = Answer::refused("failed to drop. error msg: ", &Code::TableNotFound.into());
+        assert_eq!(rejected, Answer::failed("failed to drop. error msg: table does not exist"));
         let silent = Answer::refused(
             "failed to drop. error msg: ",
             &Refusal::new(Code::RpcFailed, "no answer"),

@@ -1,4 +1,4 @@
-//! Tables as values.
+//! Tables and their cells, independent of the output format.
 
 use serde_json::Value;
 
@@ -14,7 +14,7 @@ pub struct Cell {
 }
 
 impl Cell {
-    /// A text. An empty one counts as no value.
+    /// Creates a string cell. An empty string counts as no value.
     pub fn text(text: impl Into<String>) -> Self {
         let text = text.into();
         let json = if text.is_empty() { Value::Null } else { Value::from(text.clone()) };
@@ -32,7 +32,7 @@ impl Cell {
         Self { text: number.to_string(), json: number.into() }
     }
 
-    /// A decimal number. JSON has no infinity and no `NaN`: there they are texts.
+    /// A floating-point number. JSON cannot represent infinity or `NaN`, so they become strings there.
     pub fn decimal(text: String, number: f64) -> Self {
         let json = match number {
             f64::INFINITY => "Infinity".into(),
@@ -68,12 +68,12 @@ impl Cell {
         Self { text: units::age(ms), json: ms.into() }
     }
 
-    /// A duration in seconds, always in seconds.
+    /// A duration that is always displayed in seconds.
     pub fn seconds(seconds: u64) -> Self {
         Self { text: format!("{seconds}s"), json: seconds.into() }
     }
 
-    /// A time (seconds since 1970) in the local time zone, as `20180824163316`.
+    /// A Unix time in seconds, displayed in the local time zone as `20180824163316`.
     pub fn moment(seconds: u64) -> Self {
         Self { text: units::moment(seconds), json: seconds.into() }
     }
@@ -84,7 +84,8 @@ impl Cell {
 pub struct Table {
     /// The names of the columns.
     pub columns: Vec<String>,
-    /// The number of columns at the end that only JSON has, since scripts that read the text count columns.
+    /// The number of trailing columns that appear only in JSON. The text output cannot gain columns, because scripts
+    /// count them.
     pub details: usize,
     /// The rows, each with one cell per column.
     pub rows: Vec<Vec<Cell>>,
@@ -100,13 +101,13 @@ impl Table {
         }
     }
 
-    /// The names of the columns in the text.
+    /// Returns the names of the columns that appear in the text output.
     pub fn shown(&self) -> Vec<&str> {
         let shown = self.columns.len() - self.details;
         self.columns[..shown].iter().map(String::as_str).collect()
     }
 
-    /// Adds columns that only JSON has.
+    /// Adds columns that appear only in JSON.
     pub fn with_details(mut self, columns: &[&str]) -> Self {
         self.columns.extend(columns.iter().map(|c| (*c).to_owned()));
         self.details += columns.len();

@@ -1,18 +1,18 @@
-//! Shows text of users as text: control characters appear escaped, as the commands take them in double quotes.
+//! Escapes control characters in user data, using the syntax that the shells accept in double quotes.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-/// The most characters of a text in a message.
+/// The maximum number of characters of user data that a message quotes.
 pub const QUOTED: usize = 200;
 
-/// Whether a terminal would act on the character, or show the text around it in another order.
+/// Returns whether a terminal would interpret the character, or reorder the text around it.
 fn acts(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// The text with its control characters escaped: `\n`, `\x1b`, `\u{202e}`.
+/// Returns the text with its control characters escaped: `\n`, `\x1b`, `\u{202e}`.
 pub fn escaped(text: &str) -> Cow<'_, str> {
     if !text.contains(acts) {
         return text.into();
@@ -32,9 +32,9 @@ pub fn escaped(text: &str) -> Cow<'_, str> {
     shown.into()
 }
 
-/// The text for a message: its first `longest` characters, escaped.
-pub fn quoted(text: &str, longest: usize) -> String {
-    match text.char_indices().nth(longest) {
+/// Prepares text for a message: truncates it to `max_chars` characters and escapes it.
+pub fn quoted(text: &str, max_chars: usize) -> String {
+    match text.char_indices().nth(max_chars) {
         None => escaped(text).into_owned(),
         Some((end, _)) => format!("{}...", escaped(&text[..end])),
     }

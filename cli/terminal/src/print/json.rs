@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{Answer, Part, Table};
 
-/// The lines of an answer.
+/// Formats an answer as lines of JSON.
 pub(super) fn answer(answer: &Answer) -> String {
     let tables: Vec<&Table> = answer
         .parts

@@ -19,10 +19,10 @@ pub use units::age;
 
 use std::io::{self, IsTerminal as _, Write};
 
-/// The columns and words of tables.
+/// The set of columns and state names that tables use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Layout {
-    /// The layout of the operators' document: states such as `kTabletHealthy`, a `ttl` column, no `diskused`.
+    /// The layout of the operators' manual: states such as `kTabletHealthy`, a `ttl` column, and no `diskused`.
     Classic,
     /// The layout of OpenMLDB 0.9, which scripts read by position.
     Current,
@@ -33,21 +33,21 @@ pub enum Layout {
 pub struct Style {
     /// Print tables as JSON.
     pub json: bool,
-    /// The longest cell of a plain table, in bytes.
+    /// The maximum length of a cell in a plain table, in bytes.
     pub longest_cell: usize,
-    /// The terminal. `None`: a pipe or a file.
+    /// The terminal, or `None` if the output is a pipe or a file.
     pub screen: Option<Screen>,
 }
 
 /// A terminal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Screen {
-    /// The columns that tables have to fit. `None`: they stay as they are.
+    /// The width that tables must fit, or `None` to leave them unchanged.
     pub width: Option<usize>,
 }
 
 impl Screen {
-    /// The terminal that standard output is.
+    /// Returns the terminal on standard output, if there is one.
     pub fn of_stdout() -> Option<Self> {
         let out = io::stdout();
         let size = || rustix::termios::tcgetwinsize(&out).ok();
@@ -57,7 +57,7 @@ impl Screen {
 }
 
 impl Style {
-    /// The style for whole answers on standard output.
+    /// Returns the style for standard output that does not truncate cells.
     pub fn whole(json: bool) -> Self {
         Self { json, longest_cell: usize::MAX, screen: Screen::of_stdout() }
     }
@@ -83,7 +83,7 @@ fn text(answer: &Answer, style: Style) -> String {
             }
             Part::Value(label, value) => {
                 text.push_str(label);
-                // Scripts get the value itself.
+                // Scripts get the unescaped value.
                 text.push_str(&if style.screen.is_some() { escaped(value) } else { value.into() });
                 text.push('\n');
             }
@@ -112,7 +112,7 @@ mod tests {
         let style = Style { json: false, longest_cell: 256, screen: None };
         let mut out = Vec::new();
         write(&mut out, &answer, style).unwrap();
-        // D12 of the reference.
+        // Sample D12 of the reference.
         assert_eq!(
             String::from_utf8(out).unwrap(),
             "ok\n  #  name   \n--------------\n  1  demo_db\n"

@@ -1,18 +1,18 @@
-//! The plain table: two blanks before each cell, a line of dashes that is two characters longer than a row, and padded
-//! cells.
+//! The plain table format: padded cells with two spaces before each, and a line of dashes that is two characters longer
+//! than a row.
 
 use std::borrow::Cow;
 
 use super::{Table, escaped};
 
-/// The texts of a table as they are printed.
+/// The header and cells of a table, as they are printed.
 pub(super) struct Cells<'a> {
     pub(super) header: Vec<&'a str>,
     pub(super) rows: Vec<Vec<Cow<'a, str>>>,
 }
 
 impl<'a> Cells<'a> {
-    /// An empty cell is `-`, and a cell longer than `longest` bytes is cut.
+    /// Prepares the cells. An empty cell becomes `-`, and a cell longer than `longest` bytes is truncated.
     pub(super) fn new(table: &'a Table, longest: usize) -> Self {
         let header = table.shown();
         let row = |row: &'a Vec<super::Cell>| {
@@ -29,17 +29,17 @@ impl<'a> Cells<'a> {
     }
 }
 
-/// The text of a table. Widths are in bytes, as in OpenMLDB.
+/// Formats a table. Widths are measured in bytes, as in OpenMLDB.
 pub(super) fn table(table: &Table, longest: usize) -> String {
     text(&Cells::new(table, longest), str::len)
 }
 
-/// The length of the longest line, which is the one of dashes.
+/// Returns the length of the longest line, which is the line of dashes.
 pub(super) fn width(cells: &Cells<'_>, measure: fn(&str) -> usize) -> usize {
     cells.widths(measure).iter().map(|w| w + 2).sum::<usize>() + 2
 }
 
-/// The text of a table, with another measure for the width of a cell.
+/// Formats a table, using `measure` for the width of a cell.
 pub(super) fn text(cells: &Cells<'_>, measure: fn(&str) -> usize) -> String {
     let widths = cells.widths(measure);
     let line = |cells: &mut dyn Iterator<Item = &str>| {
@@ -71,7 +71,7 @@ mod tests {
     use super::super::Cell;
     use super::*;
 
-    /// A table from a sample: columns are separated by two blanks or more.
+    /// Parses a table from a sample whose columns are separated by two or more spaces.
     fn read(sample: &str) -> Table {
         let cells = |line: &str| -> Vec<String> {
             line.trim()
@@ -95,7 +95,7 @@ mod tests {
         table
     }
 
-    /// The documented samples have lost their trailing blanks, and nothing else.
+    /// Asserts that a documented sample is reproduced exactly, except for the trailing spaces that it has lost.
     fn same(sample: &str) {
         let text = table(&read(sample), 256);
         let stripped: String = text.lines().map(|l| format!("{}\n", l.trim_end())).collect();

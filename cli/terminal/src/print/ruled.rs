@@ -1,8 +1,8 @@
-//! The table with rulers: a blank follows each cell and ruler, and an empty cell stays empty.
+//! The ruled table format: a space follows each cell and ruler, and an empty cell stays empty.
 
 use super::Table;
 
-/// The text of a table.
+/// Formats a table with rulers.
 pub(super) fn table(table: &Table) -> String {
     let header = table.shown();
     let text = |row: &Vec<super::Cell>| {

@@ -1,5 +1,5 @@
-//! Tables on a terminal. One that is wider than the terminal names what several rows have in common once, above them, or
-//! is shown as one block per row.
+//! Fits tables to a terminal. If a table is too wide, the values that several rows share are printed once above them.
+//! If it still does not fit, each row is printed as a block.
 
 use std::borrow::Cow;
 
@@ -8,13 +8,13 @@ use unicode_width::UnicodeWidthStr;
 use super::plain::{self, Cells};
 use super::{Table, escaped};
 
-/// The text of a table, for a terminal with this number of columns.
+/// Formats a table for a terminal that is `width` columns wide.
 pub(super) fn table(table: &Table, longest: usize, width: usize) -> String {
     let cells = Cells::new(table, longest);
     if cells.rows.is_empty() || plain::width(&cells, screen_width) <= width {
         return plain::text(&cells, screen_width);
     }
-    // Rows of the same first column belong together, as those of a table do in `showtable`.
+    // Rows with the same first cell form a group, such as the rows of one table in `showtable`.
     let groups: Vec<&[Vec<_>]> = cells.rows.chunk_by(|a, b| a[0] == b[0]).collect();
     let groups =
         if groups.iter().all(|rows| rows.len() == 1) { vec![&cells.rows[..]] } else { groups };
@@ -23,7 +23,8 @@ pub(super) fn table(table: &Table, longest: usize, width: usize) -> String {
     texts.unwrap_or_else(|| blocks(table))
 }
 
-/// Rows without the columns that are the same in all of them, which stand above. `None`: they do not fit.
+/// Formats a group of rows, with the columns that are equal in all of them moved to a heading. Returns `None` if the
+/// rest is still too wide.
 fn group<'a>(header: &[&'a str], rows: &[Vec<Cow<'a, str>>], width: usize) -> Option<String> {
     let same = |at: &usize| rows.len() > 1 && rows.iter().all(|row| row[*at] == rows[0][*at]);
     let (same, other): (Vec<usize>, Vec<usize>) = (0..header.len()).partition(same);
@@ -56,7 +57,7 @@ fn screen_width(text: &str) -> usize {
     text.width()
 }
 
-/// One line per cell, with a line between rows.
+/// Formats each row as a block with one line per cell, and a separator between blocks.
 fn blocks(table: &Table) -> String {
     let header = table.shown();
     let longest = header.iter().map(|name| name.width()).max().unwrap_or(0);
@@ -68,8 +69,8 @@ fn blocks(table: &Table) -> String {
         }
         for (name, cell) in header.iter().zip(row) {
             let value = if cell.text.is_empty() { "-".into() } else { escaped(&cell.text) };
-            let blanks = " ".repeat(longest - name.width());
-            text.push_str(&format!("  {name}{blanks}  {value}\n"));
+            let padding = " ".repeat(longest - name.width());
+            text.push_str(&format!("  {name}{padding}  {value}\n"));
         }
     }
     text

@@ -2,7 +2,7 @@
 
 use stela_query::zones::local_time;
 
-/// Bytes with three decimals and a unit of 1024: `498.000`, `8.646 K`.
+/// Formats a byte count with three decimals and a binary unit: `498.000`, `8.646 K`.
 pub(super) fn bytes(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["", " K", " M", " G", " T", " P", " E"];
     let (mut value, mut rest, mut unit) = (bytes as f64, bytes >> 10, 0);
@@ -14,7 +14,7 @@ pub(super) fn bytes(bytes: u64) -> String {
     format!("{value:.3}{}", UNITS[unit])
 }
 
-/// A duration in the largest unit that fits, rounded down: `600ms`, `6s`, `1m`, `6h`, `5d`.
+/// Formats a duration in the largest unit that fits, rounded down: `600ms`, `6s`, `1m`, `6h`, `5d`.
 pub fn age(ms: u64) -> String {
     let (mut value, mut unit) = (ms, "ms");
     for (size, larger) in [(1000, "s"), (60, "m"), (60, "h"), (24, "d")] {
@@ -27,11 +27,11 @@ pub fn age(ms: u64) -> String {
     format!("{value}{unit}")
 }
 
-/// A time in the local time zone.
+/// Formats a Unix time in the local time zone.
 pub(super) fn moment(seconds: u64) -> String {
-    let moment =
+    let time =
         i64::try_from(seconds).ok().and_then(|seconds| local_time(seconds.checked_mul(1000)?));
-    moment.map(|m| m.format("%Y%m%d%H%M%S").to_string()).unwrap_or_default()
+    time.map(|m| m.format("%Y%m%d%H%M%S").to_string()).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The effects of the `confset` keys of backups.
+//! Tests the effects of the `confset` keys for backups.
 
 use serde_json::{Value, json};
 use stela_common::clock::wall_ms;
@@ -38,7 +38,7 @@ fn doctor_reports(cluster: &Cluster, finding: &str) -> bool {
     rows(&cluster.try_stela(&["doctor"])).iter().any(|found| found["row"] == finding)
 }
 
-/// The nameserver makes a backup that can be restored once there is a schedule.
+/// Once there is a schedule, the nameserver creates a backup that can be restored.
 pub fn backup_schedule() {
     let (cluster, location) = cluster_with_location();
     assert!(complete_backups(&location).is_empty());
@@ -81,7 +81,7 @@ pub fn backup_id() {
     );
 }
 
-/// The record of the newest backup decides whether `stela doctor` warns about its age or its location.
+/// The record of the latest backup determines whether `stela doctor` warns about the backup's age or location.
 pub fn backup_made() {
     let (cluster, _) = cluster_with_location();
     let warnings = || ["no-backup", "backup-here"].map(|finding| doctor_reports(&cluster, finding));
@@ -95,7 +95,8 @@ pub fn backup_made() {
     }
 }
 
-/// The record of the last test restore ends the note of `stela doctor`, and the next one is due one interval after it.
+/// The record of the last test restore clears the finding of `stela doctor`, and the next test restore is due one
+/// interval later.
 pub fn backup_proven() {
     let (cluster, location) = cluster_with_location();
     cluster.stela(&["backup", "create", "--to", &location]);

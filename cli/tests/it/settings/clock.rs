@@ -32,7 +32,7 @@ pub fn start_nameserver(test: &str, ip: &str, root: &Path) -> Server {
     Server::spawn(command)
 }
 
-/// Advances the steady clock of a nameserver from [`start_nameserver`] by at least this duration.
+/// Advances the monotonic clock of a nameserver from [`start_nameserver`] by at least `duration`.
 pub fn advance(nameserver: &mut Server, duration: Duration) {
     nameserver.send(&duration.as_millis().to_string());
     nameserver.wait_for_line(ADVANCED);

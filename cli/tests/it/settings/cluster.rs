@@ -25,13 +25,13 @@ pub fn wait_until(condition: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// The rows that a command printed with `--output=json`.
+/// Parses the rows that a command printed with `--output=json`.
 #[track_caller]
 pub fn rows(outcome: &Outcome) -> Vec<Value> {
     serde_json::from_str(&outcome.out).unwrap_or_else(|error| panic!("{error}: {outcome:?}"))
 }
 
-/// The servers run with the longest timeouts, so that a busy machine causes no failover.
+/// A running cluster. Its servers use the longest timeouts, so that a busy machine causes no failover.
 pub struct Cluster {
     /// The tablets, in the order in which they were started.
     pub tablets: Vec<Server>,
@@ -50,7 +50,7 @@ impl Cluster {
         })
     }
 
-    /// Starts a cluster whose nameserver is started by a function, which receives the IP address and the directory.
+    /// Starts a cluster with a custom nameserver. `start_nameserver` receives the IP address and the root directory.
     pub fn start_with(
         tablets: usize,
         start_nameserver: impl FnOnce(&str, &Path) -> Server,
@@ -90,27 +90,27 @@ impl Cluster {
         });
     }
 
-    /// A directory that is deleted with the cluster.
+    /// Returns the root directory, which is deleted with the cluster.
     pub fn root(&self) -> &Path {
         self.root.path()
     }
 
-    /// The address of the nameserver.
+    /// Returns the address of the nameserver.
     pub fn nameserver_endpoint(&self) -> String {
         format!("{}:6527", self.ip)
     }
 
-    /// The address of a tablet.
+    /// Returns the address of a tablet.
     pub fn tablet_endpoint(&self, number: usize) -> String {
         format!("{}:{}", self.ip, 9527 + number)
     }
 
-    /// A metric of the nameserver, or `None` if it is not reported.
+    /// Returns a metric of the nameserver, or `None` if it is not reported.
     pub fn nameserver_metric(&self, name: &str) -> Option<f64> {
         metric(&self.nameserver_endpoint(), name)
     }
 
-    /// A metric of a tablet.
+    /// Returns a metric of a tablet, and panics if it is not reported.
     pub fn tablet_metric(&self, number: usize, name: &str) -> f64 {
         metric(&self.tablet_endpoint(number), name).unwrap_or_else(|| panic!("no metric {name}"))
     }
@@ -156,7 +156,7 @@ impl Cluster {
         self.command(&format!("confset {key} '{value}'"));
     }
 
-    /// The endpoint of each replica of a table, and whether the replica is a live leader.
+    /// Returns the endpoint of each replica of a table, and whether the replica is a live leader.
     pub fn replicas(&self, table: &str) -> Vec<(String, bool)> {
         let replica = |row: &Value| {
             let leads = row["role"] == "leader" && row["is_alive"] == true;
@@ -165,13 +165,13 @@ impl Cluster {
         rows(&self.command(&format!("showtable {table}"))).iter().map(replica).collect()
     }
 
-    /// The number of partitions of a table that a tablet leads.
+    /// Returns the number of partitions of a table that a tablet leads.
     pub fn led_by(&self, number: usize, table: &str) -> usize {
         let leader = (self.tablet_endpoint(number), true);
         self.replicas(table).iter().filter(|replica| **replica == leader).count()
     }
 
-    /// The values that a scan returns for a key, newest first.
+    /// Scans a key and returns its values, newest first.
     pub fn scan(&self, table: &str, key: &str) -> Vec<String> {
         let found = rows(&self.command(&format!("scan {table} {key} 0 0")));
         found.iter().map(|row| row["data"].as_str().unwrap().to_owned()).collect()

@@ -20,7 +20,7 @@ const SOURCES: [&str; 5] = [
 /// The values with which each possible key is tried. Other values come from the examples in the manual.
 const VALUES: [&str; 2] = ["true", "1"];
 
-/// The text of a file, or of all files under a directory.
+/// Returns the contents of a file, or of all files under a directory.
 fn read_all(path: &Path) -> String {
     if path.is_dir() {
         fs::read_dir(path).unwrap().iter().map(|entry| read_all(entry)).collect()
@@ -34,7 +34,8 @@ fn is_identifier(word: &str) -> bool {
         && word.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
 }
 
-/// Pairs of a possible key and a value: the one-word string literals of the sources, and the manual's examples.
+/// Returns candidate pairs of key and value, taken from the one-word string literals in the sources and from the
+/// manual's examples.
 fn candidates() -> BTreeSet<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let code: String = SOURCES.iter().map(|path| read_all(&root.join(path))).collect();
@@ -63,7 +64,7 @@ fn assert_all_tested(accepted: &BTreeSet<&str>, tested: &[&str], list: &str) {
     );
 }
 
-/// No command lists all keys, so a nameserver is offered every word that could be one.
+/// No command lists all keys, so this test tries every candidate against a nameserver.
 #[test]
 fn every_confset_key_has_an_effect_test() {
     let cluster = Cluster::start(0);

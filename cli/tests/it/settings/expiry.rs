@@ -4,7 +4,7 @@ use stela_common::clock::wall_ms;
 
 use super::cluster::{Cluster, wait_until};
 
-/// The key, the age in minutes and the value of each row. The value says which limits the row exceeds.
+/// The key, the age in minutes and the value of each row. The value names the limits that the row exceeds.
 const ROWS: [(&str, u64, &str); 6] = [
     ("a", 1, "neither"),
     ("a", 2, "neither"),

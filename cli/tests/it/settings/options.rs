@@ -44,7 +44,7 @@ fn get(cluster: &Cluster, table: &str) -> Request {
     )
 }
 
-/// The number of tables whose in-sync set lacks the follower.
+/// Returns the number of tables whose in-sync set lacks the follower.
 fn under_replicated(cluster: &Cluster) -> f64 {
     cluster.tablet_metric(LEADER, "stela_tablet_under_replicated")
 }
@@ -52,8 +52,8 @@ fn under_replicated(cluster: &Cluster) -> f64 {
 /// Pauses the follower and calls `observe`, which returns requests that must wait for the follower. Checks that they are
 /// outstanding, and that they succeed when the follower resumes.
 ///
-/// The leader removes a silent follower from the in-sync set after 4 s, and then nothing waits for it. A pause that a busy
-/// machine has stretched that far shows nothing, nor does one for which `observe` returns `None`, so another pause follows.
+/// The leader removes an unresponsive follower from the in-sync set after 4 s, and requests then stop waiting for it.
+/// The check is therefore retried if a busy machine stretches the pause that far, or if `observe` returns `None`.
 fn check_waits_for_follower(
     cluster: &Cluster,
     condition: &str,
@@ -114,7 +114,7 @@ pub fn sync() {
     let count = syncs_for_writes(CONTROL);
     assert!(count >= f64::from(WRITES - 1), "{count} syncs for {WRITES} writes with sync=commit");
 
-    // A short interval syncs each write soon, although no later write asks for it.
+    // With a short interval, each write is synced soon even if no other write follows.
     cluster.command("create short 0 1 1 sync=interval:20");
     for _ in 0..3 {
         let before = syncs();
@@ -148,7 +148,8 @@ pub fn read() {
     let cluster = cluster_with("read=confirm", 2);
     check_waits_for_follower(&cluster, "read=permit answers without the follower", || {
         let waiting = CONFIGURED.map(|table| get(&cluster, table));
-        // Reading until the permit expires gives the requests above all the time in which it could have served them.
+        // Read until the permit expires. If the requests above were wrongly served with the permit, they would complete
+        // in that time.
         let mut served = false;
         while under_replicated(&cluster) == 0.0 {
             let request = get(&cluster, CONTROL);

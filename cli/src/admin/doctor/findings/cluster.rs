@@ -1,13 +1,13 @@
-//! What concerns the whole cluster: settings, backups, operations, and entries that were set aside.
+//! Cluster-wide checks: settings, backups, operations, and entries in lost+found.
 
 use stela_proto::nameserver::OpRow;
 
 use super::{DAY, Facts, Findings, Level, duration};
 
-/// A backup that was restored for a test is proven for that time, in seconds.
+/// How long a test restore counts as recent.
 const PROVEN: f64 = 30.0 * DAY;
 
-/// The highest and the lowest value of a figure. All nameservers have the same metadata, but one may be behind.
+/// Aggregates a metric over all servers. The nameservers share the same metadata, but one may lag.
 struct Figure<'a>(&'a Facts);
 
 impl Figure<'_> {
@@ -33,8 +33,8 @@ pub(super) fn cluster(facts: &Facts, found: &mut Findings) {
                 "level-held",
                 Level::Note,
                 format!("the format level is not raised: {}", facts.level_waits),
-                "Newer features wait until every server knows them. Until then there may be no backups, no changes of users, and no undrop: a dropped table is gone.",
-                "look which server it waits for, or whether it is held",
+                "Newer features wait until every server supports them. Until then there may be no backups, no changes of users, and no undrop: a dropped table is gone.",
+                "check which server blocks it, or whether it is held",
             )
             .run(facts.command("cluster level"));
     }
@@ -44,8 +44,8 @@ pub(super) fn cluster(facts: &Facts, found: &mut Findings) {
                 "auto-failover-off",
                 Level::Warning,
                 "auto_failover is off".into(),
-                "If a tablet fails, its partitions stay without a leader until somebody acts.",
-                "turn it on when the work by hand is done",
+                "If a tablet fails, its partitions stay without a leader until an operator intervenes.",
+                "turn it on when the manual work is done",
             )
             .run(facts.ns_command("confset auto_failover true"));
     }
@@ -63,16 +63,16 @@ pub(super) fn cluster(facts: &Facts, found: &mut Findings) {
     }
 }
 
-/// Operations that failed, unless the same was done since.
+/// Reports failed operations that have not been retried successfully.
 fn failures(facts: &Facts, found: &mut Findings) {
     let same = |a: &OpRow, b: &OpRow| {
         (&a.r#type, &a.db, &a.name, a.pid) == (&b.r#type, &b.db, &b.name, b.pid)
     };
-    let repeated = |failed: &&OpRow| {
+    let was_retried = |failed: &&OpRow| {
         facts.ops.iter().any(|op| op.id > failed.id && op.status == "kDone" && same(op, failed))
     };
     let failed = facts.ops.iter().filter(|op| op.status == "kFailed");
-    let failed: Vec<&OpRow> = failed.filter(|op| !repeated(op)).collect();
+    let failed: Vec<&OpRow> = failed.filter(|op| !was_retried(op)).collect();
     let Some(last) = failed.last() else { return };
     let finding = found.add(
         "failed-operations",
@@ -83,14 +83,14 @@ fn failures(facts: &Facts, found: &mut Findings) {
             last.r#type,
             last.why
         ),
-        "None of them was repeated with success.",
-        "repeat what is still needed (showopstatus lists them), then remove them from the list",
+        "None of them was retried successfully.",
+        "retry those that are still needed (showopstatus lists them), then remove them from the list",
     );
     finding.run(facts.ns_command("showopstatus"));
     finding.run(facts.ns_command("deleteop failed"));
 }
 
-/// Entries that replicas saved before they removed them.
+/// Reports entries that replicas saved to lost+found before truncating them.
 fn set_aside(facts: &Facts, found: &mut Findings) {
     let files = facts.servers.iter().filter_map(|(endpoint, figures)| {
         let files = figures.as_ref().ok()?.get("stela_tablet_lost_files").filter(|n| *n > 0.0)?;
@@ -104,7 +104,7 @@ fn set_aside(facts: &Facts, found: &mut Findings) {
     let (level, means) = match was_unclean {
         true => (
             Level::Warning,
-            "A leader was elected by hand that lacked them. Rows that were acknowledged may be among them.",
+            "An unclean election chose a leader that lacked them. They may include acknowledged rows.",
         ),
         false => (
             Level::Note,
@@ -115,14 +115,14 @@ fn set_aside(facts: &Facts, found: &mut Findings) {
         .add(
             "lost-found",
             level,
-            format!("files with entries that were taken back: {}", super::named(&files)),
+            format!("files with entries in lost+found: {}", super::named(&files)),
             means,
-            "look at them; write back what is missed (stela lost insert), and remove the files (stela lost remove)",
+            "inspect them, reinsert the rows you need (stela lost insert), and remove the files (stela lost remove)",
         )
         .run(facts.command("lost list"));
 }
 
-/// How the cluster could be brought back.
+/// Checks that a recent, tested backup exists on separate storage.
 fn backups(facts: &Facts, figure: &Figure<'_>, found: &mut Findings) {
     let newest = figure.least("stela_backup_newest_age_seconds");
     let interval = figure.most("stela_backup_interval_seconds");
@@ -134,13 +134,13 @@ fn backups(facts: &Facts, figure: &Figure<'_>, found: &mut Findings) {
                     "backup-late",
                     Level::Warning,
                     format!("the last backup is {} old", duration(age)),
-                    "The schedule asks for more.",
-                    "look why the last one failed",
+                    "The schedule requires more frequent backups.",
+                    "check why the last one failed",
                 )
                 .run(facts.command("backup schedule"));
             return;
         }
-        // Older versions do not say what there is.
+        // Versions before format level 3 do not report which backups exist.
         (Some(_), _)
             if figure.most("stela_format_level") >= Some(3.0) && !facts.tables.is_empty() =>
         {
@@ -150,8 +150,8 @@ fn backups(facts: &Facts, figure: &Figure<'_>, found: &mut Findings) {
                         "no-backup",
                         Level::Warning,
                         "there is no backup of the cluster".into(),
-                        "A wrong delete is final, and so is the loss of all machines.",
-                        "make one, and let the cluster make them: stela backup schedule --help",
+                        "Data cannot be recovered after an accidental delete or the loss of all machines.",
+                        "create a backup and schedule regular ones: stela backup schedule --help",
                     )
                     .run(create()),
                 Some(age) if age > DAY => found
@@ -159,8 +159,8 @@ fn backups(facts: &Facts, figure: &Figure<'_>, found: &mut Findings) {
                         "no-backup",
                         Level::Warning,
                         format!("the newest backup of the cluster is {} old", duration(age)),
-                        "What was written since is in no backup.",
-                        "make one, and let the cluster make them: stela backup schedule --help",
+                        "Later writes are not backed up.",
+                        "create a backup and schedule regular ones: stela backup schedule --help",
                     )
                     .run(create()),
                 Some(_) if figure.most("stela_backup_elsewhere") == Some(0.0) => found
@@ -168,7 +168,7 @@ fn backups(facts: &Facts, figure: &Figure<'_>, found: &mut Findings) {
                         "backup-here",
                         Level::Warning,
                         "the newest backup is on a disk of the servers".into(),
-                        "It is lost together with them.",
+                        "It would be lost together with them.",
                         "save to a bucket, or to a directory of another machine: docs/backup.md",
                     )
                     .run(create()),
@@ -180,7 +180,7 @@ fn backups(facts: &Facts, figure: &Figure<'_>, found: &mut Findings) {
                 "no-backup",
                 Level::Note,
                 "no backups are scheduled".into(),
-                "A wrong delete is final.",
+                "An accidental delete cannot be undone.",
                 "stela backup schedule --help",
             );
         }
@@ -193,7 +193,7 @@ fn backups(facts: &Facts, figure: &Figure<'_>, found: &mut Findings) {
                 "backup-unproven",
                 Level::Note,
                 "no backup of the last 30 days was restored for a test".into(),
-                "Whether it has everything is not known.",
+                "The backups may be incomplete.",
                 "stela backup verify --restore",
             )
             .run(facts.command("backup verify --restore --from PLACE"));

@@ -1,20 +1,20 @@
-//! One server, by its figures.
+//! Checks of individual servers, based on their metrics.
 
 use std::collections::BTreeMap;
 
 use super::{DAY, Facts, Figures, Findings, Level, duration, named, quoted, slow_syncs};
 
-/// The difference of two clocks that is no trouble, in seconds.
+/// The largest clock offset that is not reported.
 const CLOCKS: f64 = 0.5;
-/// A disk with less free space than this share is nearly full.
+/// A disk with a smaller fraction of free space is reported as nearly full.
 const FREE: f64 = 0.15;
 /// The limit of open files that a busy server needs.
 const FILES: f64 = 4096.0;
-/// Rules about users that are older than this are reported, in seconds.
+/// An access policy that is older than this is reported as stale.
 const RULES: f64 = 60.0;
-/// A certificate that ends sooner is found, in seconds.
+/// A certificate that expires within this time is reported.
 const CERTIFICATE: f64 = 30.0 * DAY;
-/// How long writes wait for a slow follower, by its address.
+/// The prefix of the metric for how long writes wait for a slow follower. The follower's address comes next.
 const SLOW_FOLLOWER: &str = "stela_tablet_slow_follower_seconds{follower=\"";
 
 pub(super) fn servers(facts: &Facts, found: &mut Findings) {
@@ -30,16 +30,16 @@ pub(super) fn servers(facts: &Facts, found: &mut Findings) {
                     finding.at(endpoint);
                 }
             }
-            // It is named with its version.
+            // The version finding already lists this server.
             Err(why) if versions.len() > 1 && is_first_release(why) => {}
             Err(why) => {
                 found
                     .add(
                         "no-figures",
                         Level::Warning,
-                        format!("{endpoint} does not tell its figures: {why}"),
-                        "Nothing more can be said of this server.",
-                        "look at its log; if it does not run, start it",
+                        format!("{endpoint} does not report its metrics: {why}"),
+                        "This server cannot be checked any further.",
+                        "check its log, and start it if it is not running",
                     )
                     .at(endpoint);
             }
@@ -48,18 +48,18 @@ pub(super) fn servers(facts: &Facts, found: &mut Findings) {
     differing(&versions, found);
 }
 
-/// Disk and memory.
+/// Checks disk space and memory.
 fn space(endpoint: &str, figures: &Figures, found: &mut Findings) {
     let get = |name: &str| figures.get(name).unwrap_or(0.0);
     for (role, means, cure) in [
         (
             "tablet",
-            "Puts are refused below --disk_reserve_mb.",
+            "Puts are rejected below --disk_reserve_mb.",
             "add space or a tablet, which takes its share of the replicas, or shorten the ttl of tables",
         ),
         (
             "nameserver",
-            "A nameserver with a full disk ends with an error.",
+            "A nameserver with a full disk exits with an error.",
             "free some space, or give it another disk: docs/operating.md",
         ),
     ] {
@@ -76,7 +76,7 @@ fn space(endpoint: &str, figures: &Figures, found: &mut Findings) {
             "disk-full",
             "stela_tablet_refuses_for_disk",
             "disk space",
-            "free some space: it goes on by itself",
+            "free some space: writes resume automatically",
         ),
         (
             "memory-full",
@@ -97,14 +97,14 @@ fn space(endpoint: &str, figures: &Figures, found: &mut Findings) {
                 "copy-damaged",
                 Level::Warning,
                 format!("{damaged} replicas at {endpoint} are damaged"),
-                "They are rebuilt from their leaders, where these are others.",
-                "check the disk if it stays so, and restore a table that has no other copy: docs/backup.md",
+                "They are rebuilt from their leaders, if those are on other tablets.",
+                "check the disk if this persists, and restore any table that has no other replica: docs/backup.md",
             )
             .run(format!("stela client --endpoint={} --cmd=gettablestatus", quoted(endpoint)));
     }
 }
 
-/// Clock, open files, rules about users, and the certificate.
+/// Checks the clock, the open file limit, the age of the access policy, and the certificate.
 fn limits(endpoint: &str, figures: &Figures, found: &mut Findings) {
     if figures.ahead.abs() > CLOCKS {
         found.add(
@@ -131,35 +131,35 @@ fn limits(endpoint: &str, figures: &Figures, found: &mut Findings) {
         found.add(
             "old-rules",
             Level::Warning,
-            format!("{endpoint} has not heard for {} who may do what", duration(age)),
+            format!("{endpoint} has not refreshed its access policy for {}", duration(age)),
             "Users who were removed since can still log in there.",
-            "look why it does not reach the nameservers, or start it with --access_policy_max_age",
+            "check why it cannot reach the nameservers, or start it with --access_policy_max_age",
         );
     }
     if let Some(left) = figures.get("stela_certificate_left_seconds")
         && left < CERTIFICATE
     {
         let (when, means) = match left > 0.0 {
-            true => (format!("ends in {}", duration(left)), "Then nobody can connect to it."),
-            false => ("has ended".into(), "Nobody can connect to it with TLS."),
+            true => (format!("expires in {}", duration(left)), "Connections to it will then fail."),
+            false => ("has expired".into(), "TLS connections to it fail."),
         };
         found.add(
             "certificate",
             if left <= DAY { Level::Bad } else { Level::Warning },
             format!("the certificate of {endpoint} {when}"),
             means,
-            "make a new one (stela cert server) in the place of the old: no restart is needed",
+            "replace it with a new one (stela cert server); no restart is needed",
         );
     }
 }
 
-/// A disk for which writes wait.
+/// Checks whether the server's disk delays writes.
 fn slowness(facts: &Facts, endpoint: &str, figures: &Figures, found: &mut Findings) {
     let others = facts.servers.values().filter_map(|figures| figures.as_ref().ok());
     let waits = others.filter_map(|f| f.get(&format!("{SLOW_FOLLOWER}{endpoint}\"}}")));
     let waits = waits.fold(0.0, f64::max);
     let slow = slow_syncs(figures, facts.earlier.get(endpoint));
-    let cure = "look what else uses this disk, or take a faster one";
+    let cure = "check what else uses this disk, or switch to a faster one";
     if waits > 0.0 {
         found.add(
             "slow-disk",
@@ -179,12 +179,12 @@ fn slowness(facts: &Facts, endpoint: &str, figures: &Figures, found: &mut Findin
     }
 }
 
-/// Whether a server has no figures because its version is the first one.
+/// Returns whether the error indicates a server of the first release, which has no metrics endpoint.
 fn is_first_release(why: &anyhow::Error) -> bool {
     why.to_string().starts_with("404 ")
 }
 
-/// The servers with each version.
+/// Groups the servers by version.
 fn versions(facts: &Facts) -> BTreeMap<String, Vec<String>> {
     let version = |figures: &anyhow::Result<Figures>| match figures {
         Ok(figures) => {
@@ -216,7 +216,7 @@ fn differing(versions: &BTreeMap<String, Vec<String>>, found: &mut Findings) {
         "versions",
         Level::Note,
         format!("the servers run different versions: {names}"),
-        "That is for the time of an upgrade only.",
+        "Mixed versions should run only during an upgrade.",
         "upgrade the others: docs/upgrade.md",
     );
 }

@@ -1,4 +1,4 @@
-//! Nameservers, tablets and partitions.
+//! Checks of nameservers, tablets and partitions.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +7,10 @@ use stela_proto::nameserver::{PartitionRow, ReplicaRow};
 
 use super::{Facts, Findings, Level, named, quoted, some, start};
 
-/// A replica that lacks more entries is found.
+/// A replica that lags by more entries than this is reported.
 const BEHIND: u64 = 10_000;
 
-/// Returns whether nameservers are too far apart for the time that their messages have.
+/// Reports nameservers whose round-trip time is too long for the Raft message deadline. Returns whether there are any.
 pub(super) fn distance(facts: &Facts, found: &mut Findings) -> bool {
     let far = facts.servers.iter().filter_map(|(endpoint, figures)| {
         let figures = figures.as_ref().ok()?;
@@ -25,8 +25,8 @@ pub(super) fn distance(facts: &Facts, found: &mut Findings) -> bool {
         "nameservers-apart",
         Level::Bad,
         format!("nameservers are {ms} ms away from each other: {}", named(&endpoints)),
-        "Messages between them may come too late. Then no leader can decide anything.",
-        format!("look what delays the network, or {}", RaftConfig::cure_for(ms)),
+        "Messages between them may time out, which prevents the leader from committing changes.",
+        format!("check what delays the network, or {}", RaftConfig::cure_for(ms)),
     );
     true
 }
@@ -51,7 +51,7 @@ pub(super) fn nameservers(facts: &Facts, are_far: bool, found: &mut Findings) {
                     "nameserver-without-vote",
                     Level::Note,
                     format!("nameserver {endpoint} has no vote"),
-                    "It follows the others, and does not count for their majority.",
+                    "It is a learner and does not count towards the quorum.",
                     "give it a vote",
                 )
                 .at(endpoint)
@@ -113,23 +113,23 @@ pub(super) fn tablets(facts: &Facts, found: &mut Findings) {
     }
 }
 
-/// Partitions with the same trouble.
+/// Partitions, grouped by problem.
 #[derive(Default)]
 struct Troubled {
     leaderless: Vec<String>,
     short: Vec<String>,
     behind: Vec<String>,
     aside: Vec<String>,
-    /// The tablets that are offline and have replicas of the first ones.
+    /// The offline tablets that host replicas of the leaderless partitions.
     wanted: BTreeSet<String>,
-    /// Tablets that are away and have other copies of the last ones.
+    /// The unreachable tablets that host replicas of the diverged partitions.
     away: BTreeSet<String>,
-    /// A copy that was set aside and could lead, for each of the last ones.
+    /// For each diverged partition, the `ops elect` arguments for its best candidate.
     elections: Vec<String>,
 }
 
 pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
-    let mut troubled = Troubled::default();
+    let mut problems = Troubled::default();
     for row in &facts.tables {
         let table = row.table.clone().unwrap_or_default();
         let title = if table.db.is_empty() {
@@ -138,10 +138,10 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
             format!("{}/{}", table.db, table.name)
         };
         for partition in &row.partitions {
-            judge(facts, &title, table.replica_num, partition, &mut troubled);
+            judge(facts, &title, table.replica_num, partition, &mut problems);
         }
     }
-    let Troubled { leaderless, short, behind, aside, wanted, away, elections } = troubled;
+    let Troubled { leaderless, short, behind, aside, wanted, away, elections } = problems;
     if !leaderless.is_empty() {
         let finding = found.add(
             "partition-not-served",
@@ -149,7 +149,7 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
             some(&leaderless, "partition is", "partitions are", "not served"),
             "Their rows can be neither read nor written.",
             match wanted.is_empty() {
-                true => "wait some seconds: another replica is elected, or it turns out which tablet is away",
+                true => "wait some seconds: another replica is elected, or it turns out which tablet is down",
                 false => "start their tablets; if they are gone for good: stela ops elect --help",
             },
         );
@@ -161,11 +161,11 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
         let finding = found.add(
             "copies-set-aside",
             Level::Bad,
-            some(&aside, "partition has", "partitions have", "copies that were set aside"),
-            "Their leader lacks entries that these copies know as committed: its disk may be an older one. They are whole, serve nothing, and are not rebuilt.",
+            some(&aside, "partition has", "partitions have", "diverged replicas"),
+            "Their leader lacks entries that these replicas know to be committed; its disk may be stale. The diverged replicas are intact, but serve no requests and are not rebuilt.",
             match away.is_empty() {
                 true => "let one of them lead: stela ops elect --unclean TABLE PARTITION ENDPOINT",
-                false => "start the tablets that are away first, since they may have more; then let one copy lead: stela ops elect --unclean",
+                false => "start the tablets that are down first, since they may have more entries; then elect one replica: stela ops elect --unclean",
             },
         );
         if !away.is_empty() {
@@ -179,7 +179,7 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
         let is_away = facts.tablets.iter().any(|tablet| !tablet.healthy && !tablet.leaving);
         let is_slow = facts.has_slow_follower();
         let cure = match (is_away, is_slow) {
-            (true, _) => "start the tablets that are offline: the replicas come back by themselves",
+            (true, _) => "start the tablets that are offline: the replicas rejoin automatically",
             (_, true) => "see the slow disk: the replicas come back when it is fast",
             _ => "wait if a tablet was started just now; if it stays so, bring them back",
         };
@@ -200,17 +200,17 @@ pub(super) fn partitions(facts: &Facts, found: &mut Findings) {
             Level::Warning,
             some(&behind, "partition has", "partitions have", "a replica that lags"),
             "A replica lacks more than 10,000 entries.",
-            "look for a slow disk or network among the findings, and at getfollower",
+            "check the other findings for a slow disk or network, and run getfollower",
         );
     }
 }
 
-fn judge(facts: &Facts, title: &str, wanted: u32, p: &PartitionRow, troubled: &mut Troubled) {
+fn judge(facts: &Facts, title: &str, wanted: u32, p: &PartitionRow, problems: &mut Troubled) {
     let name = format!("{title} {}", p.pid);
     let newest = p.replicas.iter().map(|r| r.offset).max().unwrap_or(0);
     if p.replicas.iter().any(|r| r.set_aside) {
         let copies = p.replicas.iter().map(copy).collect::<Vec<_>>().join("; ");
-        troubled.aside.push(format!("{name} ({copies})"));
+        problems.aside.push(format!("{name} ({copies})"));
         let able = p.replicas.iter().filter(|r| r.set_aside && r.known);
         let longest = able.max_by_key(|r| (r.last_epoch, r.offset));
         let away = p.replicas.iter().filter(|r| !r.known).map(|r| r.endpoint.clone());
@@ -218,32 +218,32 @@ fn judge(facts: &Facts, title: &str, wanted: u32, p: &PartitionRow, troubled: &m
         if away.is_empty() {
             let elect =
                 |r: &ReplicaRow| format!("{} {} {}", quoted(title), p.pid, quoted(&r.endpoint));
-            troubled.elections.extend(longest.map(elect));
+            problems.elections.extend(longest.map(elect));
         }
-        // One that is away may have more.
-        troubled.away.extend(away);
+        // An unreachable replica may have a longer log.
+        problems.away.extend(away);
     } else if !p.serving {
         let is_offline = |endpoint: &String| {
             facts.tablets.iter().any(|tablet| tablet.endpoint == *endpoint && !tablet.healthy)
         };
         let replicas = p.replicas.iter().map(|r| r.endpoint.clone());
-        troubled.wanted.extend(replicas.filter(is_offline));
-        troubled.leaderless.push(match p.waits.as_str() {
+        problems.wanted.extend(replicas.filter(is_offline));
+        problems.leaderless.push(match p.waits.as_str() {
             "" => name,
             waits => format!("{name} ({waits})"),
         });
     } else if p.replicas.iter().filter(|r| r.in_sync).count() < wanted as usize {
-        troubled.short.push(name);
+        problems.short.push(name);
     } else if p.replicas.iter().any(|r| r.known && newest - r.offset > BEHIND) {
-        troubled.behind.push(name);
+        problems.behind.push(name);
     }
 }
 
-/// What a replica has.
+/// Describes a replica's role and log position.
 fn copy(replica: &ReplicaRow) -> String {
     let ReplicaRow { endpoint, last_epoch, offset, commit, .. } = replica;
     let role = match (replica.set_aside, replica.leader && replica.alive) {
-        (true, _) => " set aside",
+        (true, _) => " diverged",
         (_, true) => " leads",
         _ => "",
     };

@@ -111,7 +111,7 @@ fn a_healthy_cluster_has_none_and_each_trouble_is_found() {
     assert_eq!(
         found(&facts),
         [
-            "1 partition has copies that were set aside: d/t 0 (a:1 leads: epoch 2, offset 7, commit 5; b:1 set aside: epoch 2, offset 9, commit 5)"
+            "1 partition has diverged replicas: d/t 0 (a:1 leads: epoch 2, offset 7, commit 5; b:1 diverged: epoch 2, offset 9, commit 5)"
         ]
     );
 }
@@ -172,7 +172,7 @@ fn a_disk_is_slow_as_long_as_it_is() {
     assert_eq!(slow_syncs(&figures(1000, 900), Some(&figures(1000, 900))), 0.0);
 }
 
-/// Users choose the names of tables. Somebody copies the command into a shell.
+/// Table names are chosen by users, and operators paste the suggested commands into a shell.
 #[test]
 fn a_name_is_one_word_for_a_shell() {
     assert_eq!(quoted("db1/t.1"), "db1/t.1");
