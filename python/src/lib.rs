@@ -1,5 +1,5 @@
-//! The part of the Python package that is written in Rust. Programs use the classes in `stela/__init__.py` and
-//! `stela/aio.py`, which call this; each method takes whether the caller blocks.
+//! The native module of the Python package. Applications use the classes in `stela/__init__.py` and `stela/aio.py`,
+//! which call into it. Each method has a `blocking` argument that selects between returning a result and an awaitable.
 
 mod run;
 mod selection;
@@ -43,16 +43,17 @@ create_exception!(
     stela,
     RowError,
     NotStoredError,
-    "A row does not fit the table. `number` is its place among those of the call, from 1, and `row` has its values."
+    "A row does not fit the table. `number` is its 1-based position in the call, and `row` has its values."
 );
 
-/// An exception of type `E` with a `code`. Any thread can call this, because the object is created when it is raised.
+/// Creates an exception of type `E` with a `code` attribute. Any thread can call this, because the Python object is
+/// created only when it is raised.
 fn numbered<E: PyTypeInfo + 'static>(text: String, code: Code) -> PyErr {
     struct Arguments(fn(String) -> PyErr, String, Code);
     impl PyErrArguments for Arguments {
         fn arguments(self, py: Python<'_>) -> Py<PyAny> {
             let exception = self.0(self.1).into_value(py);
-            // An exception always takes attributes.
+            // Setting an attribute on an exception cannot fail.
             let _ = exception.setattr(py, "code", self.2 as i32);
             exception.into_any()
         }
@@ -74,7 +75,7 @@ fn not_written(error: WriteError) -> PyErr {
     }
 }
 
-/// The error of a write. If a row does not fit, `row` returns it by its place, from 0.
+/// Converts a write error, raising `RowError` if a row is invalid. `row` returns a row by its 0-based index.
 fn not_fitting<'py>(
     py: Python<'py>,
     error: WriteError,
@@ -85,27 +86,27 @@ fn not_fitting<'py>(
     if !codes.contains(code) {
         return not_written(error);
     }
-    // With several rows, the text begins with the number.
+    // If there are several rows, the message starts with the row number.
     let number = text.strip_prefix("row ").and_then(|rest| rest.split_once(':')?.0.parse().ok());
     let number: usize = number.unwrap_or(1);
-    let refused = numbered::<RowError>(text.clone(), *code);
-    let object = refused.value(py);
-    // An exception always takes attributes.
+    let exception = numbered::<RowError>(text.clone(), *code);
+    let object = exception.value(py);
+    // Setting an attribute on an exception cannot fail.
     let _ = object.setattr("number", number);
     let _ = object.setattr("row", row(number.saturating_sub(1)));
-    refused
+    exception
 }
 
 fn column_type(name: &str, kind: &str) -> PyResult<ColumnType> {
     ColumnType::parse(kind).ok_or_else(|| {
         let known = "bool, smallint, int, bigint, float, double, string, date, timestamp";
         pyo3::exceptions::PyValueError::new_err(format!(
-            "column {name}: no type '{kind}': there are {known}"
+            "column {name}: unknown type '{kind}'; supported types: {known}"
         ))
     })
 }
 
-/// A client, and whether it can be used.
+/// A client and its open or closed state.
 #[pyclass(frozen)]
 struct Connection {
     client: Client,
@@ -119,14 +120,14 @@ impl Connection {
     }
 }
 
-/// The process that made a client, and whether the client was closed. Its tables share this.
+/// The process that created a client, and whether the client has been closed. The client's tables share this state.
 struct Life {
     process: u32,
     is_closed: AtomicBool,
 }
 
 impl Life {
-    /// Refuses what can no longer be used. Threads do not live on in a process that was forked.
+    /// Fails if the client is closed or is used after a fork, which its threads do not survive.
     fn check(&self) -> PyResult<()> {
         let text = if self.is_closed.load(Ordering::Relaxed) {
             "this connection is closed: connect again"
@@ -139,7 +140,7 @@ impl Life {
     }
 }
 
-/// The name of a user, its password, a token, and the files with the authority, the certificate and its key.
+/// The user name, password and token, and the paths of the CA certificate, client certificate and private key.
 type Login = [Option<String>; 6];
 
 /// Connects to a cluster.
@@ -175,13 +176,13 @@ fn connect(
             .map_err(|e: ConnectError| numbered::<Error>(e.to_string(), Code::RpcFailed))
     };
     run(py, blocking, connect, |py, client| {
-        let life = Life { process: std::process::id(), is_closed: AtomicBool::new(false) };
-        Ok(Py::new(py, Connection { client, life: Arc::new(life) })?.into_any())
+        let state = Life { process: std::process::id(), is_closed: AtomicBool::new(false) };
+        Ok(Py::new(py, Connection { client, life: Arc::new(state) })?.into_any())
     })
 }
 
-/// The definition of a table: columns with their types and whether they may be null, and indexes with their columns and
-/// the column and unit of the time.
+/// The parts of a table definition. A column has a name, a type and a not-null flag. An index has a name, key columns,
+/// a time column and a time unit.
 type Columns = Vec<(String, String, bool)>;
 type Indexes = Vec<(String, Vec<String>, Option<String>, Option<String>)>;
 
@@ -192,7 +193,7 @@ impl Connection {
         self.client.cluster()
     }
 
-    /// Refuses all further requests, also those on tables.
+    /// Closes the connection. All further requests fail, including those on open tables.
     fn close(&self) {
         self.life.is_closed.store(true, Ordering::Relaxed);
     }
@@ -285,7 +286,7 @@ impl Connection {
         run(py, blocking, async move { client.databases().await.map_err(refused) }, object)
     }
 
-    /// The names of the tables of a database.
+    /// Returns the names of the tables in a database.
     fn tables<'py>(
         &self,
         py: Python<'py>,
@@ -307,10 +308,10 @@ impl Connection {
         name: String,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (client, life) = (self.client()?, self.life.clone());
+        let (client, state) = (self.client()?, self.life.clone());
         let open = async move { client.table(&db, &name).await.map_err(refused) };
         run(py, blocking, open, move |py, table| {
-            Ok(Py::new(py, Table::new(py, Arc::clone(&table), life))?.into_any())
+            Ok(Py::new(py, Table::new(py, Arc::clone(&table), state))?.into_any())
         })
     }
 }

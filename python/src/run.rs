@@ -1,4 +1,4 @@
-//! Runs requests for callers that block, and for those that await.
+//! Runs requests for both blocking and async callers.
 //!
 //! **Invariant**: a runtime thread never attaches to Python, because the process would abort if the interpreter is
 //! finalizing. Results are converted on the caller's thread, which an event loop wakes through a socket.
@@ -20,35 +20,36 @@ use tokio::task::AbortHandle;
 
 use crate::threads::threads;
 
-/// How often a blocked caller looks for signals, such as that of Ctrl-C.
+/// How often a blocked caller checks for signals such as Ctrl-C.
 const SIGNALS: Duration = Duration::from_millis(100);
 
-/// Returns the result of `work`, or an awaitable of it. `done` converts it to a Python object.
+/// Returns the result of `work` if `blocking` is set, and otherwise an awaitable. `convert` turns the result into a
+/// Python object.
 pub(crate) fn run<'py, T: Send + 'static>(
     py: Python<'py>,
     blocking: bool,
     work: impl Future<Output = PyResult<T>> + Send + 'static,
-    done: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
+    convert: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
 ) -> PyResult<Bound<'py, PyAny>> {
     if !blocking {
         static WAIT: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
         let work = async move {
             let result = work.await;
-            let conversion: Conversion = Box::new(move |py| done(py, result?));
+            let conversion: Conversion = Box::new(move |py| convert(py, result?));
             conversion
         };
         let request = Request { work: Mutex::new(Some(Box::pin(work))), ..Request::default() };
         return WAIT.import(py, "stela._event_loop", "wait")?.call1((request,));
     }
-    let (answer, mut answered) = sync_channel(1);
+    let (sender, mut receiver) = sync_channel(1);
     let task = threads(py)?.spawn(async move {
-        // If nobody waits, the caller was interrupted.
-        let _ = answer.send(work.await);
+        // The receiver is gone if the caller was interrupted.
+        let _ = sender.send(work.await);
     });
     loop {
-        let waiting = &mut answered;
+        let waiting = &mut receiver;
         match py.detach(move || waiting.recv_timeout(SIGNALS)) {
-            Ok(result) => return Ok(done(py, result?)?.into_bound(py)),
+            Ok(result) => return Ok(convert(py, result?)?.into_bound(py)),
             Err(RecvTimeoutError::Timeout) => py.check_signals().inspect_err(|_| task.abort())?,
             Err(RecvTimeoutError::Disconnected) => return Err(no_result()),
         }
@@ -73,7 +74,7 @@ pub(crate) struct Request {
 
 #[pymethods]
 impl Request {
-    /// Starts the request. When it ends, `id` is added to the completions.
+    /// Starts the request. When it finishes, `id` is added to `completions`.
     fn start(&self, py: Python<'_>, completions: &Completions, id: u64) -> PyResult<()> {
         let work = self.work.lock().take().ok_or_else(no_result)?;
         let (result, notice) = (self.result.clone(), Notice { queue: completions.0.clone(), id });

@@ -25,7 +25,8 @@ pub(crate) struct Which<'py> {
     condition: Option<String>,
 }
 
-/// A selection whose bounds have the type `T`: [`Time`] as the program gave them, or `u64` in the unit of the index.
+/// A selection whose bounds have the type `T`: [`Time`] as the application gave them, or `u64` in the unit of the
+/// index.
 pub(crate) struct Selection<T> {
     pub(crate) key: GivenKey,
     pub(crate) index: Option<String>,
@@ -56,7 +57,7 @@ impl Time {
                 Err(PyValueError::new_err("no row has a time before 1970"))
             }
             Some(_) => Err(PyValueError::new_err(
-                "a time is a datetime, or an integer in the unit of the index (by default ms since 1970)",
+                "a time must be a datetime, or an integer in the unit of the index (by default ms since 1970)",
             )),
         }
     }
@@ -81,7 +82,7 @@ impl Selection<Time> {
         Ok(self.in_unit(unit))
     }
 
-    /// The unit that the bounds need for these keys, or for the whole table if there are none.
+    /// Returns the unit that the bounds must have for these keys, or for the whole table if `keys` is empty.
     pub(crate) async fn unit(
         &self,
         table: &TableHandle,

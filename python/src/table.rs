@@ -23,9 +23,8 @@ use super::time::{Instant, Rounding, parse_unit};
 use super::value::{Given, Kind, ReadRow, Value, key, within};
 use super::{Life, column_type, none, not_fitting, not_written, object, refused};
 
-/// How many rows an iterator receives at a time, and how many such batches wait for the program.
+/// The maximum number of rows that an iterator receives at a time.
 const BATCH: usize = 1000;
-/// How many keys are read at a time.
 const AT_ONCE: usize = 16;
 const WAITING: usize = 2;
 /// After this time without a row, a watch reports that its token has moved past rows that its filter skipped.
@@ -34,8 +33,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The names and the kinds of the fields of a row.
 pub(crate) type Fields = Arc<Vec<(Py<PyString>, Kind)>>;
 
-/// The values of a row in the order of the fields. Of a row that was read before columns were added, those are `None`; the
-/// last field may be the time, which is no column.
+/// Returns the values of a row in field order. Columns added after the row was read are `None`. The last field may be
+/// the row's time, which is not a column.
 fn values<'a>(fields: &Fields, row: &'a ReadRow) -> impl Iterator<Item = Option<&'a Value>> {
     let added = fields.len().saturating_sub(row.0.len());
     let timed = fields.last().is_some_and(|(_, kind)| *kind == Kind::RowTime);
@@ -44,7 +43,7 @@ fn values<'a>(fields: &Fields, row: &'a ReadRow) -> impl Iterator<Item = Option<
     columns.iter().map(Some).chain(missing).chain(time.iter().map(Some))
 }
 
-/// The fields of the rows of a table. There are more once a column was added.
+/// A cache of a table's fields, which is rebuilt when a column is added.
 struct Names {
     table: Arc<TableHandle>,
     known: StdMutex<Fields>,
@@ -69,7 +68,7 @@ impl Names {
         Arc::new(table.fields().into_iter().map(field).collect())
     }
 
-    /// The fields as they are now.
+    /// Returns the current fields.
     fn now(&self, py: Python<'_>) -> Fields {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if known.len() != self.table.fields().len() {
@@ -79,7 +78,7 @@ impl Names {
     }
 }
 
-/// The fields of an answer with these columns.
+/// Returns the fields of an aggregate result with these columns.
 fn of_answer<'a>(py: Python<'_>, columns: impl Iterator<Item = (&'a str, ColumnType)>) -> Fields {
     let kind = |kind| match kind {
         ColumnType::Timestamp => Kind::Time,
@@ -105,9 +104,9 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    pub(crate) fn new(py: Python<'_>, table: Arc<TableHandle>, life: Arc<Life>) -> Self {
+    pub(crate) fn new(py: Python<'_>, table: Arc<TableHandle>, state: Arc<Life>) -> Self {
         let names = Names::new(py, Arc::clone(&table));
-        Self { table, names, life, is_unit_checked: Arc::default() }
+        Self { table, names, life: state, is_unit_checked: Arc::default() }
     }
 
     fn open(&self) -> PyResult<Arc<TableHandle>> {
@@ -130,7 +129,7 @@ fn dicts(py: Python<'_>, fields: &Fields, rows: &[ReadRow]) -> PyResult<Py<PyAny
     Ok(list.into_any().unbind())
 }
 
-/// One list for each field, with times in ms and days as text: what Arrow builds its columns of.
+/// Returns a dict with one list per field, with times in ms and dates as strings, from which Arrow builds its columns.
 fn columns(py: Python<'_>, fields: &Fields, rows: &[ReadRow]) -> PyResult<Py<PyAny>> {
     let columns: Vec<_> = fields.iter().map(|_| PyList::empty(py)).collect();
     for row in rows {
@@ -172,7 +171,7 @@ impl Table {
         fields.iter().zip(names).map(|((name, _), text)| (name.clone_ref(py), kind(text))).collect()
     }
 
-    /// Stores rows, and returns how many they are.
+    /// Stores rows and returns their number.
     fn put<'py>(
         &self,
         py: Python<'py>,
@@ -185,7 +184,7 @@ impl Table {
         self.send(py, given, if_absent, once, blocking)
     }
 
-    /// Stores the rows of a table that has these columns. A column with a unit holds points in time.
+    /// Stores rows that are given as columns. A column with a unit holds points in time.
     fn put_columns<'py>(
         &self,
         py: Python<'py>,
@@ -201,8 +200,9 @@ impl Table {
         for (name, (column, unit)) in names.iter().zip(&columns) {
             let unit = parse_unit(unit.as_deref())?;
             for (at, (row, value)) in given.iter_mut().zip(column.iter()).enumerate() {
-                let place = || format!("row {}: column {name}", at + 1);
-                let value = match (Value::of(&value).map_err(|e| within(py, &place(), &e))?, unit) {
+                let context = || format!("row {}: column {name}", at + 1);
+                let value = match (Value::of(&value).map_err(|e| within(py, &context(), &e))?, unit)
+                {
                     (Value::Int(count), Some(unit)) => {
                         Value::Instant(Instant::of_count(count, unit))
                     }
@@ -232,7 +232,7 @@ impl Table {
         run(py, blocking, put, object)
     }
 
-    /// The newest row of a key, or the one at a time.
+    /// Returns the newest row of a key, or the row at a given time.
     fn get<'py>(
         &self,
         py: Python<'py>,
@@ -240,21 +240,21 @@ impl Table {
         at: Option<Bound<'py, PyAny>>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (place, table, names) = (which.selection()?, self.open()?, self.names.clone());
-        let place = Selection { at: Time::of(at)?, ..place };
+        let (selection, table, names) = (which.selection()?, self.open()?, self.names.clone());
+        let selection = Selection { at: Time::of(at)?, ..selection };
         let get = async move {
-            let place = place.resolve(&table).await.map_err(refused)?;
-            let mut get = table.get::<ReadRow>(place.key);
-            if let Some(index) = &place.index {
+            let selection = selection.resolve(&table).await.map_err(refused)?;
+            let mut get = table.get::<ReadRow>(selection.key);
+            if let Some(index) = &selection.index {
                 get = get.index(index);
             }
-            if let Some(end) = place.end {
+            if let Some(end) = selection.end {
                 get = get.end(end);
             }
-            if let Some(until) = place.until {
+            if let Some(until) = selection.until {
                 get = get.until(until);
             }
-            if let Some(at) = place.at {
+            if let Some(at) = selection.at {
                 get = get.at(at);
             }
             get.await.map_err(refused)
@@ -286,7 +286,7 @@ impl Table {
         })
     }
 
-    /// The rows of a key: a list of dicts, or with `as_columns` a dict of lists.
+    /// Returns the rows of a key as a list of dicts, or with `as_columns` as a dict of lists.
     fn scan<'py>(
         &self,
         py: Python<'py>,
@@ -296,10 +296,10 @@ impl Table {
         as_columns: bool,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (place, table, names) = (which.selection()?, self.open()?, self.names.clone());
+        let (selection, table, names) = (which.selection()?, self.open()?, self.names.clone());
         let scan = async move {
-            let place = place.resolve(&table).await.map_err(refused)?;
-            place.scan(&table, limit, oldest_first).await.map_err(refused)
+            let selection = selection.resolve(&table).await.map_err(refused)?;
+            selection.scan(&table, limit, oldest_first).await.map_err(refused)
         };
         run(py, blocking, scan, move |py, rows| {
             let fields = names.now(py);
@@ -307,7 +307,7 @@ impl Table {
         })
     }
 
-    /// Aggregates of the rows of some keys, or of the whole table. Returns the rows of the answer, and the types of their
+    /// Aggregates the rows of the given keys, or of the whole table. Returns the result rows and the types of their
     /// fields.
     fn aggregate<'py>(
         &self,
@@ -317,22 +317,24 @@ impl Table {
         words: Vec<(String, String)>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (place, table) = (which.selection()?, self.open()?);
+        let (selection, table) = (which.selection()?, self.open()?);
         let keys =
             keys.map(|keys| keys.iter().map(key).collect::<PyResult<Vec<_>>>()).transpose()?;
         let mut text = QuestionText::default();
         words.iter().try_for_each(|(word, value)| text.set(word, value)).map_err(refused)?;
-        let ask = async move {
-            let unit =
-                place.unit(&table, keys.as_deref().unwrap_or_default()).await.map_err(refused)?;
-            let place = place.in_unit(unit);
-            let question = match keys {
+        let execute = async move {
+            let unit = selection
+                .unit(&table, keys.as_deref().unwrap_or_default())
+                .await
+                .map_err(refused)?;
+            let selection = selection.in_unit(unit);
+            let query = match keys {
                 Some(keys) => table.aggregate_keys::<ReadRow>(keys),
                 None => table.aggregate_all(),
             };
-            restrict!(question, place).asking(text).with_columns().await.map_err(refused)
+            restrict!(query, selection).asking(text).with_columns().await.map_err(refused)
         };
-        run(py, blocking, ask, |py, (table, rows)| {
+        run(py, blocking, execute, |py, (table, rows)| {
             let columns = table.columns.iter().map(|column| (&*column.name, column.kind));
             let fields = columns.clone().chain([("time", ColumnType::Timestamp)]);
             let types: Vec<_> = fields.map(|(name, kind)| (name, type_name(kind))).collect();
@@ -347,11 +349,11 @@ impl Table {
         which: Which<'py>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (place, table) = (which.selection()?, self.open()?);
+        let (selection, table) = (which.selection()?, self.open()?);
         let count = async move {
-            let place = place.resolve(&table).await.map_err(refused)?;
-            let count = restrict!(table.count(place.key), place);
-            place.condition.into_iter().fold(count, CountRows::filter).await.map_err(refused)
+            let selection = selection.resolve(&table).await.map_err(refused)?;
+            let count = restrict!(table.count(selection.key), selection);
+            selection.condition.into_iter().fold(count, CountRows::filter).await.map_err(refused)
         };
         run(py, blocking, count, object)
     }
@@ -362,15 +364,15 @@ impl Table {
         which: Which<'py>,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let (place, table) = (which.selection()?, self.open()?);
+        let (selection, table) = (which.selection()?, self.open()?);
         let delete = async move {
-            let place = place.resolve(&table).await.map_err(not_sent)?;
-            restrict!(table.delete(place.key), place).await.map(drop).map_err(not_written)
+            let selection = selection.resolve(&table).await.map_err(not_sent)?;
+            restrict!(table.delete(selection.key), selection).await.map(drop).map_err(not_written)
         };
         run(py, blocking, delete, none)
     }
 
-    /// The rows of several keys: a list for each.
+    /// Returns a list of rows for each of several keys.
     fn scan_all<'py>(
         &self,
         py: Python<'py>,
@@ -379,14 +381,16 @@ impl Table {
         oldest_first: bool,
         blocking: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let places = whiches.into_iter().map(Which::selection).collect::<PyResult<Vec<_>>>()?;
+        let selections = whiches.into_iter().map(Which::selection).collect::<PyResult<Vec<_>>>()?;
         let (table, names) = (self.open()?, self.names.clone());
         let scan = async move {
-            let each = places
+            let each = selections
                 .into_iter()
-                .map(|place| {
-                    async { place.resolve(&table).await?.scan(&table, limit, oldest_first).await }
-                        .boxed()
+                .map(|selection| {
+                    async {
+                        selection.resolve(&table).await?.scan(&table, limit, oldest_first).await
+                    }
+                    .boxed()
                 })
                 .collect::<Vec<_>>();
             stream::iter(each).buffered(AT_ONCE).try_collect::<Vec<_>>().await.map_err(refused)
@@ -398,7 +402,7 @@ impl Table {
         })
     }
 
-    /// An iterator over the rows of a key.
+    /// Returns an iterator over the rows of a key.
     fn stream(
         &self,
         py: Python<'_>,
@@ -406,11 +410,13 @@ impl Table {
         limit: Option<usize>,
         oldest_first: bool,
     ) -> PyResult<Rows> {
-        let (place, table) = (which.selection()?, self.open()?);
+        let (selection, table) = (which.selection()?, self.open()?);
         let (rows, ready) = mpsc::channel(WAITING);
         threads(py)?.spawn(async move {
-            match place.resolve(&table).await {
-                Ok(place) => send(place.scan(&table, limit, oldest_first).stream(), rows).await,
+            match selection.resolve(&table).await {
+                Ok(selection) => {
+                    send(selection.scan(&table, limit, oldest_first).stream(), rows).await
+                }
                 Err(refusal) => send(stream::iter([Err(refusal)]).boxed(), rows).await,
             }
         });
@@ -471,7 +477,7 @@ impl Table {
         run(py, blocking, set, none)
     }
 
-    /// An iterator over all rows, or over the newest row of each key.
+    /// Returns an iterator over all rows, or over the newest row of each key.
     fn rows(
         &self,
         py: Python<'_>,
@@ -493,7 +499,7 @@ impl Table {
         Ok(Rows { ready: Ready::new(ready), names: self.names.clone(), as_columns })
     }
 
-    /// An iterator over new rows.
+    /// Returns an iterator over new rows.
     fn watch<'py>(
         &self,
         py: Python<'py>,
@@ -507,7 +513,7 @@ impl Table {
         let after = after.map(|token| token.parse::<WatchToken>()).transpose().map_err(refused)?;
         let (table, names) = (self.open()?, self.names.clone());
         let (rows, ready) = mpsc::channel(WAITING);
-        let (began, begins) = tokio::sync::oneshot::channel();
+        let (started_tx, started) = tokio::sync::oneshot::channel();
         threads(py)?.spawn(async move {
             let gone = rows.clone();
             let watch = async {
@@ -524,14 +530,15 @@ impl Table {
                 }
                 let watch = match watch.await {
                     Ok(watch) => watch,
-                    Err(e) => return drop(began.send(Err(e))),
+                    Err(e) => return drop(started_tx.send(Err(e))),
                 };
-                let _ = began.send(Ok(watch.token().to_string()));
+                let _ = started_tx.send(Ok(watch.token().to_string()));
                 let (mut batches, mut ended) = (watch.ready_chunks(BATCH), None);
                 let mut reported = batches.get_ref().token().clone();
                 loop {
                     let Ok(batch) = timeout(PROGRESS_INTERVAL, batches.next()).await else {
-                        // Progress is skipped while the program does not read, so that the watch keeps up with the log.
+                        // Skip progress reports while the application is not reading, so that the watch keeps up with
+                        // the log.
                         let token = batches.get_ref().token();
                         if *token != reported && rows.capacity() == WAITING {
                             let _ = rows.try_send(vec![Ok((None, Some(token.to_string())))]);
@@ -544,7 +551,8 @@ impl Table {
                     for new in batch {
                         match new {
                             Ok(new) => ready.push(Ok((Some(new.row), Some(new.token.to_string())))),
-                            // It is the last one, or passes, as when a partition has a leader again.
+                            // The error either ends the stream or is retryable, as when a partition has no leader.
+                            // Report it only if the stream ends.
                             Err(e) => ended = Some(e),
                         }
                     }
@@ -552,7 +560,7 @@ impl Table {
                         return;
                     }
                 }
-                // If the program is gone, it needs no reason.
+                // Sending fails if the application has dropped the iterator, in which case it does not need the error.
                 let _ = rows.send(ended.into_iter().map(Err).collect()).await;
             };
             tokio::select! {
@@ -560,11 +568,11 @@ impl Table {
                 () = watch => {}
             }
         });
-        let begins = async move {
+        let started = async move {
             let closed = |_| Err(Refusal::from(stela_client::Code::RpcFailed));
-            begins.await.unwrap_or_else(closed).map_err(refused)
+            started.await.unwrap_or_else(closed).map_err(refused)
         };
-        run(py, blocking, begins, move |py, token| {
+        run(py, blocking, started, move |py, token| {
             let rows = Rows { ready: Ready::new(ready), names, as_columns: false };
             Ok((rows, token).into_pyobject(py)?.into_any().unbind())
         })
@@ -610,7 +618,7 @@ impl Table {
     }
 }
 
-/// The error of a write that failed before it was sent.
+/// Converts the error of a write that failed before it was sent.
 fn not_sent(refusal: Refusal) -> PyErr {
     not_written(WriteError::Refused(refusal))
 }
@@ -647,7 +655,7 @@ async fn convert_instants(
     Ok(())
 }
 
-/// Gives rows to an iterator, until the program drops it.
+/// Sends rows to an iterator until the application drops it.
 async fn send(found: BoxStream<'_, Result<ReadRow, Refusal>>, rows: mpsc::Sender<Batch>) {
     let mut batches = found.ready_chunks(BATCH);
     while let Some(batch) = batches.next().await {
@@ -660,7 +668,8 @@ async fn send(found: BoxStream<'_, Result<ReadRow, Refusal>>, rows: mpsc::Sender
 /// Rows, each with the token of a watch after it. A token without a row reports the progress of a quiet watch.
 type Batch = Vec<Result<(Option<ReadRow>, Option<String>), Refusal>>;
 
-/// Batches of rows. The next one is taken in two steps, so that none is lost if the program stops waiting in between.
+/// Receives batches of rows. Waiting and taking are separate steps, so that no batch is lost if the application cancels
+/// the wait.
 struct Ready {
     batches: Mutex<mpsc::Receiver<Batch>>,
     next: StdMutex<Option<Batch>>,
@@ -675,7 +684,7 @@ impl Ready {
         self.next.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until there is a batch. `false`: there will be none.
+    /// Waits until a batch is available. Returns `false` at the end of the stream.
     async fn wait(&self) -> bool {
         let mut batches = self.batches.lock().await;
         if self.next().is_none() {
@@ -696,13 +705,13 @@ pub(crate) struct Rows {
 
 #[pymethods]
 impl Rows {
-    /// Waits for the next rows. `False`: there are no more.
+    /// Waits for the next rows. Returns `False` if there are no more.
     fn wait<'py>(&self, py: Python<'py>, blocking: bool) -> PyResult<Bound<'py, PyAny>> {
         let ready = self.ready.clone();
         run(py, blocking, async move { Ok(ready.wait().await) }, object)
     }
 
-    /// Takes the rows that were waited for: a list of pairs of a row and a token, or a dict of columns.
+    /// Returns the rows that `wait` received: a list of `(row, token)` pairs, or a dict of columns.
     fn take(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let batch = self.ready.next().take().unwrap_or_default();
         let fields = self.names.now(py);
@@ -719,7 +728,7 @@ impl Rows {
                 Ok((row, token)) => {
                     list.append((row.map(|row| dict(py, &fields, &row)).transpose()?, token))?
                 }
-                // Rows before an error are not lost: the error takes the place of a row.
+                // Return the error in place of a row, so that the rows before it are not lost.
                 Err(e) => list.append((py.None(), refused(e).into_value(py)))?,
             }
         }

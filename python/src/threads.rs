@@ -1,7 +1,7 @@
-//! The threads on which requests run. Threads do not live on in a process that was forked, so each process has its own.
+//! The runtime on which requests run. Threads do not survive a fork, so each process has its own runtime.
 //!
-//! **Invariant**: the lock is only held by a thread that is attached to Python. Python forks on such a thread, so the
-//! lock is free in the new process.
+//! **Invariant**: the lock is held only by a thread that is attached to Python. Python forks on such a thread, so the
+//! lock is free in the child process.
 
 use std::io;
 
@@ -9,18 +9,19 @@ use parking_lot::Mutex;
 use pyo3::prelude::*;
 use tokio::runtime;
 
-/// The number of the process that made them, and its threads. Those of an earlier process cannot be ended.
+/// The runtime and the id of the process that created it. A parent's runtime cannot be shut down in the child, so it is
+/// leaked.
 static MADE: Mutex<Option<(u32, &'static runtime::Runtime)>> = Mutex::new(None);
 
-/// The threads of this process.
+/// Returns the runtime of this process, creating it if necessary.
 pub(crate) fn threads(_attached: Python<'_>) -> io::Result<&'static runtime::Runtime> {
-    let (mut made, process) = (MADE.lock(), std::process::id());
-    match *made {
-        Some((by, threads)) if by == process => Ok(threads),
+    let (mut current, process) = (MADE.lock(), std::process::id());
+    match *current {
+        Some((owner, threads)) if owner == process => Ok(threads),
         _ => {
             let threads = runtime::Builder::new_multi_thread().enable_all().build()?;
             let threads: &'static runtime::Runtime = Box::leak(Box::new(threads));
-            *made = Some((process, threads));
+            *current = Some((process, threads));
             Ok(threads)
         }
     }

@@ -1,4 +1,4 @@
-//! Points in time that a program gives as a `datetime`, and their conversion to the unit of a time column.
+//! Points in time that an application passes as a `datetime`, and their conversion to the unit of a time column.
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -25,11 +25,11 @@ impl Instant {
     pub(crate) fn of_datetime(time: &Bound<'_, PyDateTime>) -> PyResult<Self> {
         if time.getattr("tzinfo")?.is_none() {
             return Err(PyValueError::new_err(
-                "a datetime without a time zone could mean any moment: use datetime.now(timezone.utc), or .astimezone()",
+                "a datetime without a time zone is ambiguous: use datetime.now(timezone.utc), or .astimezone()",
             ));
         }
         let seconds: f64 = time.call_method0("timestamp")?.extract()?;
-        // The subclass of pandas has its nanoseconds in `value`.
+        // The pandas subclass has its nanoseconds in `value`.
         let exact = (!time.is_exact_instance_of::<PyDateTime>())
             .then(|| time.getattr("value").ok()?.extract::<i64>().ok());
         let nanos =

@@ -1,6 +1,6 @@
-//! Values of Python programs and those of rows.
+//! Conversion between Python objects and row values.
 //!
-//! A time is a `datetime` with a time zone, or an integer in ms since 1970; a day is a `date`.
+//! A time is a `datetime` with a time zone, or an integer in ms since 1970. A date is a `date`.
 
 use std::fmt;
 
@@ -29,9 +29,9 @@ pub(crate) enum Value {
     Bytes(Vec<u8>),
 }
 
-/// A row of the program.
+/// A row passed by the application.
 pub(crate) enum Given {
-    /// A mapping by the names of the columns.
+    /// A mapping from column names to values.
     Named(Vec<(String, Value)>),
     /// A sequence with a value for each column.
     Listed(Vec<Value>),
@@ -67,7 +67,7 @@ impl Value {
         if let Ok(bytes) = object.extract::<Vec<u8>>() {
             return Ok(Self::Bytes(bytes));
         }
-        // Scalars of numpy.
+        // Handle numpy scalars.
         if object.get_type().name()? == "datetime64" {
             return Instant::of_numpy(object).map(Self::Instant);
         }
@@ -80,7 +80,7 @@ impl Value {
         Err(PyTypeError::new_err(format!("no column takes a value of type {kind}")))
     }
 
-    /// The text of a value in a key; `None`: null.
+    /// Formats a value for use in a key. Returns `None` for null.
     fn key(self) -> PyResult<Option<String>> {
         match self {
             Self::Null => Ok(None),
@@ -88,13 +88,13 @@ impl Value {
             Self::Int(number) => Ok(Some(number.to_string())),
             Self::Instant(time) => Ok(Some(time.millis.to_string())),
             Self::Text(text) => Ok(Some(text)),
-            Self::Float(_) | Self::Bytes(_) => {
-                Err(PyTypeError::new_err("a key is text, an integer, a bool, a time or a day"))
-            }
+            Self::Float(_) | Self::Bytes(_) => Err(PyTypeError::new_err(
+                "a key must be a string, an integer, a bool, a datetime or a date",
+            )),
         }
     }
 
-    /// The Python object for a value of a column of that kind.
+    /// Converts the value to a Python object, for a field of the given kind.
     pub(crate) fn object<'py>(&self, py: Python<'py>, kind: Kind) -> PyResult<Bound<'py, PyAny>> {
         Ok(match self {
             Self::Null => py.None().into_bound(py),
@@ -113,22 +113,22 @@ impl Value {
     }
 }
 
-/// What a column has.
+/// Determines how a field is converted to Python.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
     /// A time in ms.
     Time,
-    /// The same, of a row whose time is in no column.
+    /// The time of a row, in ms, if it is not stored in a column.
     RowTime,
-    /// A day.
+    /// A date.
     Day,
-    /// Any bytes.
+    /// Arbitrary bytes.
     Bytes,
     /// Anything else.
     Plain,
 }
 
-/// A `datetime` in UTC; an integer if no `datetime` is that far.
+/// Returns a `datetime` in UTC, or an integer if the time is outside the range of `datetime`.
 fn time(py: Python<'_>, ms: i64) -> PyResult<Bound<'_, PyAny>> {
     let utc = PyTzInfo::utc(py)?;
     #[allow(clippy::cast_precision_loss)] // exact for all years that a datetime has
@@ -157,13 +157,13 @@ impl Given {
         let values = row.try_iter().ok().filter(|_| !row.is_instance_of::<PyString>());
         let Some(values) = values else {
             let kind = row.get_type().name()?;
-            let text = format!("a row is a dict, a dataclass or a tuple, and no {kind}");
+            let text = format!("a row must be a dict, a dataclass or a tuple, not {kind}");
             return Err(PyTypeError::new_err(text));
         };
         values.map(|value| Value::of(&value?)).collect::<PyResult<_>>().map(Self::Listed)
     }
 
-    /// The value of a column, which has this name and position.
+    /// Returns the value of the column with this name and position.
     pub(crate) fn value_mut(&mut self, name: &str, position: usize) -> Option<&mut Value> {
         match self {
             Self::Named(values) => {
@@ -173,7 +173,7 @@ impl Given {
         }
     }
 
-    /// The row as a dict, with times as datetimes.
+    /// Converts the row to a dict, with times as datetimes.
     pub(crate) fn object<'py>(
         &self,
         py: Python<'py>,
@@ -199,7 +199,7 @@ impl Given {
         Ok(dict.into_any())
     }
 
-    /// Converts the rows of a request. If one of several cannot be converted, the error says which.
+    /// Converts the rows of a request. If there are several, the error names the invalid row.
     pub(crate) fn all(rows: &Bound<'_, PyAny>) -> PyResult<Vec<Self>> {
         let (mut rows, mut done) = (rows.try_iter()?, Vec::new());
         while let Some(row) = rows.next() {
@@ -222,12 +222,13 @@ fn named((name, value): (Bound<'_, PyAny>, Bound<'_, PyAny>)) -> PyResult<(Strin
     }
 }
 
-/// The same error, with the row or the column that it is about.
-pub(crate) fn within(py: Python<'_>, place: &str, error: &PyErr) -> PyErr {
-    PyErr::from_type(error.get_type(py), format!("{place}: {}", error.value(py)))
+/// Prefixes an error's message with the row or column that it refers to.
+pub(crate) fn within(py: Python<'_>, context: &str, error: &PyErr) -> PyErr {
+    PyErr::from_type(error.get_type(py), format!("{context}: {}", error.value(py)))
 }
 
-/// A key: one value, or a tuple with one for each column of the index. Bytes are a key as it is stored.
+/// Converts a key: a single value, or a tuple with one value per index column. Bytes are treated as an already encoded
+/// key.
 pub(crate) fn key(object: &Bound<'_, PyAny>) -> PyResult<GivenKey> {
     if let Ok(bytes) = object.cast::<PyBytes>() {
         return Ok(bytes.as_bytes().given());
