@@ -1,6 +1,6 @@
-//! Clients. Writers repeat a write with its request id until it is acknowledged. Readers ask the leader, or a tablet
-//! that may no longer be the leader. Both also read from followers, where they must see at least what they have seen
-//! before (R35). A client mostly uses one partition, and sometimes another one.
+//! Simulated clients. A writer retries each write with the same request id until it is acknowledged. A reader queries
+//! the leader, or a tablet that may have lost its leadership. Both also read from followers, where they must never see
+//! less than they have already seen (R35). Each client mostly uses its home partition, and occasionally a random one.
 
 use std::collections::BTreeMap;
 
@@ -14,88 +14,98 @@ use super::disk::Id;
 use super::fault::Fault;
 use super::random::Random;
 
-/// What a client requests.
+/// An operation that a client requests.
 #[derive(Clone, Copy, Debug)]
 pub enum Ask {
-    /// Store a value; acknowledged as this level requires, or the table.
+    /// Writes a value with the given ack level, or with the table's level if `None`.
     Put(Id, Option<Ack>),
-    /// Read everything from the leader.
+    /// Reads the whole partition from its leader.
     Get,
-    /// Read everything from any replica, which must show at least this much (R35).
+    /// Reads the whole partition from any replica, which must have reached the given position (R35).
     Follow(ReadPosition),
 }
 
 /// A request as it arrives at a tablet.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
-    /// The client.
+    /// The index of the client.
     pub client: usize,
     /// The number of the client's attempt.
     pub attempt: u64,
-    /// The partition.
+    /// The target partition.
     pub key: PartitionKey,
-    /// The operation.
+    /// The requested operation.
     pub ask: Ask,
 }
 
-/// How an attempt ended.
+/// The result of one attempt.
 #[derive(Clone, Copy, Debug)]
 pub enum Outcome {
-    /// Acknowledged, or read up to there.
+    /// The write was acknowledged at this position, or the read returned the entries up to it.
     Done(ReadPosition),
-    /// Refused, with the tablet to ask instead, if known.
+    /// The request was rejected. Carries a leader hint if the tablet knows the leader.
     Refused(Option<usize>),
-    /// The write may have been applied before: the leader does not remember the session.
+    /// The write may already have been applied, but the leader no longer remembers the client's session.
     Unknown,
 }
 
 /// The reply to a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Reply {
-    /// The request.
+    /// The request that this reply answers.
     pub request: Request,
-    /// Its outcome.
+    /// The result of the request.
     pub outcome: Outcome,
 }
 
-/// What a client does next.
+/// A timer event of a client.
 #[derive(Clone, Copy, Debug)]
 pub enum ClientEvent {
     /// Sends the next request.
     Go,
-    /// Sends the request again, to the tablet that the reply to this attempt named.
+    /// Resends the request to the leader that the reply to the given attempt named.
     Follow(u64),
-    /// Sends the request again, to any tablet, if this attempt has no reply.
+    /// Retries the request at a random tablet, unless the given attempt has completed or been superseded.
     Again(u64),
 }
 
-/// A client.
+/// A simulated writer or reader, with at most one request in flight.
 pub struct Client {
     at: usize,
     writes: bool,
     home: PartitionKey,
     key: PartitionKey,
-    /// Its last write in each partition.
+    /// The id of the client's last write to each partition.
     last: BTreeMap<PartitionKey, Id>,
-    /// The request that is not answered yet.
+    /// The operation in flight, if any.
     pub asking: Option<Ask>,
     attempt: u64,
     target: usize,
-    /// What the client has seen of each partition.
+    /// The highest position that the client has observed in each partition.
     seen: BTreeMap<PartitionKey, ReadPosition>,
 }
 
 impl Client {
-    /// A client of a partition.
-    pub fn new(at: usize, writes: bool, key: PartitionKey) -> Self {
+    /// Creates a client whose home partition is `key`.
+    pub fn new(index: usize, is_writer: bool, key: PartitionKey) -> Self {
         let (last, seen) = (BTreeMap::new(), BTreeMap::new());
-        Self { at, writes, home: key, key, last, asking: None, attempt: 0, target: 0, seen }
+        Self {
+            at: index,
+            writes: is_writer,
+            home: key,
+            key,
+            last,
+            asking: None,
+            attempt: 0,
+            target: 0,
+            seen,
+        }
     }
 
-    /// Handles an event of the client.
+    /// Handles a timer event.
     pub fn go_on(&mut self, event: ClientEvent, context: &mut Context) {
         if self.asking.is_some() && !context.live.contains(&self.key) {
-            // Its table was dropped.
+            // The table was dropped, so the request is abandoned.
             return self.done(context);
         }
         match event {
@@ -104,12 +114,12 @@ impl Client {
                 if context.random.chance(150) {
                     self.key = context.random.pick(&context.live).copied().unwrap_or(self.home);
                 }
-                let follows = context.random.chance(if self.writes { 100 } else { 350 });
-                self.asking = Some(if follows {
+                let follower_read = context.random.chance(if self.writes { 100 } else { 350 });
+                self.asking = Some(if follower_read {
                     Ask::Follow(self.seen.get(&self.key).copied().unwrap_or_default())
                 } else if self.writes {
-                    let first = || Id { session: context.number(), seq: 0 };
-                    let id = self.last.entry(self.key).or_insert_with(first);
+                    let new_session = || Id { session: context.number(), seq: 0 };
+                    let id = self.last.entry(self.key).or_insert_with(new_session);
                     id.seq += 1;
                     let id = *id;
                     let level = match context.random.below(1000) {
@@ -135,14 +145,14 @@ impl Client {
     }
 
     fn send(&mut self, context: &mut Context) {
-        let Some(ask) = self.asking else { return };
+        let Some(op) = self.asking else { return };
         self.attempt += 1;
-        let anywhere =
-            matches!(ask, Ask::Follow(_)) || (!self.writes && context.random.chance(400));
-        if anywhere {
+        let random_target =
+            matches!(op, Ask::Follow(_)) || (!self.writes && context.random.chance(400));
+        if random_target {
             self.target = context.random.index(context.profile.tablets);
         }
-        let request = Request { client: self.at, attempt: self.attempt, key: self.key, ask };
+        let request = Request { client: self.at, attempt: self.attempt, key: self.key, ask: op };
         let target = self.target;
         if !context.befalls(Fault::LoseRequest, target, self.key) {
             let delay = context.latency();
@@ -152,16 +162,16 @@ impl Client {
             let delay = context.random.between(MS, 1500 * MS);
             context.after(delay, Event::Asked(target, request));
         }
-        let patience = if self.writes { context.random.between(100, 800) } else { 1200 };
-        context.after(patience * MS, Event::Client(self.at, ClientEvent::Again(self.attempt)));
+        let timeout_ms = if self.writes { context.random.between(100, 800) } else { 1200 };
+        context.after(timeout_ms * MS, Event::Client(self.at, ClientEvent::Again(self.attempt)));
     }
 
-    /// Handles a reply.
+    /// Handles a tablet's reply.
     pub fn answered(&mut self, reply: Reply, context: &mut Context) {
         let request = reply.request;
         match (self.asking, reply.outcome) {
-            // A late reply to an earlier attempt of the same write counts, too.
-            (Some(Ask::Put(id, _)), Outcome::Done(position)) if matches!(request.ask, Ask::Put(of, _) if of == id) =>
+            // A late reply to an earlier attempt also completes the write.
+            (Some(Ask::Put(id, _)), Outcome::Done(position)) if matches!(request.ask, Ask::Put(write_id, _) if write_id == id) =>
             {
                 self.has_seen(request.key, position);
                 self.done(context)
@@ -173,7 +183,7 @@ impl Client {
                 self.done(context)
             }
             (Some(_), Outcome::Unknown) if request.attempt == self.attempt => {
-                // The next write begins another session.
+                // The next write starts a new session.
                 self.last.remove(&request.key);
                 self.done(context);
             }
@@ -204,7 +214,7 @@ impl Client {
     }
 }
 
-/// The pause between two requests.
+/// Returns a random think time between two requests, in microseconds.
 fn pause(random: &mut Random) -> u64 {
     if random.chance(500) { random.between(0, MS) } else { random.between(MS, 40 * MS) }
 }

@@ -1,39 +1,39 @@
-//! The simulation's own clock, in microseconds, and one clock for each machine, with its own offset and rate.
+//! Simulated time, and the per-machine clocks, each of which has its own offset and rate.
 //!
-//! The rates of any two machines differ by less than 5 % (R38).
+//! The rates of any two clocks differ by less than 5 %, which is the drift that leases must tolerate (R38).
 
 use stela_common::clock::Millis;
 
 use super::random::Random;
 
-/// A time of the simulation, in microseconds.
+/// A point in simulated time, in microseconds since the start of the run.
 pub type Moment = u64;
 
-/// One millisecond.
+/// One millisecond in units of simulated time.
 pub const MS: u64 = 1000;
 
 /// The clock of one machine.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    /// The time that it showed at `since`, in microseconds.
+    /// The clock's reading at `since`, in microseconds.
     shown: u64,
     since: Moment,
-    /// Its rate, in millionths.
+    /// The clock's rate relative to simulated time, in parts per million.
     rate: u64,
 }
 
 impl Clock {
-    /// A clock with a random offset and rate.
+    /// Creates a clock with a random offset and rate.
     pub fn draw(random: &mut Random) -> Self {
         Self { shown: random.between(10_000, 100_000) * MS, since: 0, rate: draw_rate(random) }
     }
 
-    /// The time that it shows.
+    /// Returns the clock's reading at the simulated time `now`.
     pub fn at(self, now: Moment) -> Millis {
         Millis(self.shows(now) / MS)
     }
 
-    /// Changes its rate from now on.
+    /// Switches to a new random rate without a jump in the reading.
     pub fn drift(&mut self, now: Moment, random: &mut Random) {
         *self = Self { shown: self.shows(now), since: now, rate: draw_rate(random) };
     }
@@ -59,8 +59,8 @@ mod tests {
         let fast = Clock { shown: 0, since: 0, rate: 1_024_000 };
         let asked = slow.at(0);
         let granted = fast.at(0);
-        let over_at_grantor =
+        let expiry_at_grantor =
             (0..1_000_000).step_by(100).find(|t| fast.at(*t).since(granted) >= ms(330)).unwrap();
-        assert!(slow.at(over_at_grantor).since(asked) >= ms(300));
+        assert!(slow.at(expiry_at_grantor).since(asked) >= ms(300));
     }
 }

@@ -1,4 +1,4 @@
-//! The commands that operators give with `ns_client` and `stela ops`, about any tablet and at any moment.
+//! Operator commands from `ns_client` and `stela ops`, issued against random tablets at random times.
 
 use stela_meta_state::command::Command;
 use stela_meta_state::job::JobKind;
@@ -14,14 +14,14 @@ use super::operator::auto_failover;
 use super::tablet::id_of;
 
 impl Nameserver {
-    /// Gives a command about a tablet. Many commands are only accepted while `auto_failover` is off: the operator turns
-    /// it off before them, and on again later.
-    pub fn command(&mut self, fault: Fault, at: usize, context: &mut Context) {
+    /// Issues the operator command that `fault` stands for against a tablet. Many commands are only accepted while
+    /// `auto_failover` is off, so the operator disables it first and enables it again later.
+    pub fn command(&mut self, fault: Fault, node: usize, context: &mut Context) {
         if fault == Fault::ElectUnclean {
-            return self.elect_unclean(id_of(at), context);
+            return self.elect_unclean(id_of(node), context);
         }
-        let Some(order) = self.order_about(fault, id_of(at), context) else { return };
-        let at_any_time = matches!(
+        let Some(order) = self.order_about(fault, id_of(node), context) else { return };
+        let allowed_with_failover = matches!(
             fault,
             Fault::AddReplica
                 | Fault::DelReplica
@@ -29,17 +29,19 @@ impl Nameserver {
                 | Fault::Upgrade
                 | Fault::RecoverData
         );
-        let by_hand = !at_any_time || context.random.chance(300);
+        let disable_failover = !allowed_with_failover || context.random.chance(300);
         let mut commands = Vec::new();
-        if by_hand && self.state.auto_failover() {
+        if disable_failover && self.state.auto_failover() {
             commands.push(auto_failover(false));
-            let length = context.random.between(200, 3000);
-            context.after(length * MS, Event::Heal(Healing::AutoFailover));
+            let duration_ms = context.random.between(200, 3000);
+            context.after(duration_ms * MS, Event::Heal(Healing::AutoFailover));
         }
         commands.push(Command::Order(order));
         self.propose(commands, Origin::Operator, 0, context);
     }
 
+    /// Builds the operator command for `fault` with random arguments. Returns `None` if the command has no possible
+    /// target.
     fn order_about(&self, fault: Fault, tablet: TabletId, context: &mut Context) -> Option<Order> {
         let endpoint = self.state.endpoint(tablet);
         let key = self.partition_for(fault, tablet, context)?;
@@ -118,14 +120,14 @@ impl Nameserver {
         Order::StartJob { kind, endpoints, allow_single_replica: true }
     }
 
-    /// Selects a partition for a command about a tablet: one for which it makes sense, if there is any.
+    /// Picks a random partition to which the command applies on this tablet, or else the first partition.
     fn partition_for(
         &self,
         fault: Fault,
         tablet: TabletId,
         context: &mut Context,
     ) -> Option<PartitionKey> {
-        let fits = |partition: &Partition| match fault {
+        let applies = |partition: &Partition| match fault {
             Fault::AddReplica => partition.replica(tablet).is_none(),
             Fault::DelReplica | Fault::Migrate => {
                 partition.replica(tablet).is_some() && partition.leader != tablet
@@ -133,8 +135,9 @@ impl Nameserver {
             _ => partition.replica(tablet).is_some(),
         };
         let all = &self.state.partitions;
-        let fit: Vec<_> = all.iter().filter(|(_, p)| fits(p)).map(|(key, _)| *key).collect();
+        let candidates: Vec<_> =
+            all.iter().filter(|(_, p)| applies(p)).map(|(key, _)| *key).collect();
         let any = || all.keys().next().copied();
-        context.random.pick(&fit).copied().or_else(any)
+        context.random.pick(&candidates).copied().or_else(any)
     }
 }

@@ -1,8 +1,8 @@
-//! What all parts of a run share: virtual time with its event queue, the random numbers, the network between tablets,
-//! and the observers (oracle, coverage, trace).
+//! The state that all components of a run share: simulated time and its event queue, the random number generator, the
+//! network between tablets, and the observers (oracle, coverage and trace).
 //!
-//! Invariants: all events come out of one queue, ordered by time and then by insertion. All random numbers come from
-//! one generator. A seed and a profile therefore determine a run.
+//! All events come from one queue, ordered by time and then by insertion, and all random numbers come from one
+//! generator. A seed and a profile therefore determine a run.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -28,86 +28,90 @@ use super::profile::Profile;
 use super::random::Random;
 use super::wire::{Frame, Link, Parcel};
 
-/// Stands for the nameservers in network routes.
+/// The pseudo node index that represents the nameservers in network routes.
 pub const NAMESERVER: usize = usize::MAX;
 
-/// What a tablet's process does next. It waits while the process is paused, and is dropped when the process has died.
+/// A scheduled action of a tablet process. The action is deferred while the process is paused, and dropped if the
+/// process has exited.
 #[derive(Clone, Debug)]
 pub enum Doing {
-    /// Advances the time of its cores.
+    /// Advances the timers of the replica cores.
     Tick,
-    /// Handles the writes that have arrived.
+    /// Admits the queued writes as one batch.
     Drain,
-    /// Its log is synced up to there.
+    /// Handles a completed sync of the log up to the given position.
     Synced(usize),
-    /// Sends the collected messages to a follower.
+    /// Sends the queued messages to a follower.
     SendDown(Conn),
-    /// Sends the collected messages to a leader.
+    /// Sends the queued messages to a leader.
     SendUp(Conn),
-    /// Requests the next permit.
+    /// Requests the next read permit from a follower.
     KeepAlive(Conn),
-    /// Sends commit offsets that have waited for records to go with.
+    /// Releases the commit offsets that were held back to be piggybacked on records.
     Ride(Conn),
-    /// Checks which followers need a connection.
+    /// Connects to the followers that have no stream yet.
     Peers,
-    /// Opens a stream to that tablet, if one is still needed.
+    /// Opens a stream to the given tablet, if the stream is still needed.
     Dial(usize),
-    /// The attempt to open a stream to that tablet failed.
+    /// Handles a failed attempt to open a stream to the given tablet.
     Undialed(usize),
-    /// Replaces a damaged copy by what its leader has.
+    /// Replaces a corrupt replica with an empty one, which the leader then refills.
     Replace(PartitionKey),
-    /// Registers, if it has not yet.
+    /// Sends the registration, unless the process is already registered.
     Register,
-    /// It is registered.
+    /// Handles an accepted registration.
     Registered,
-    /// The registration is refused permanently.
+    /// Handles a permanently rejected registration.
     Outcast,
     /// Opens a heartbeat stream, if there is none.
     Attach,
     /// Sends a heartbeat.
     Beat,
-    /// The heartbeat stream of that number has ended.
+    /// Handles the end of the given heartbeat stream.
     Detached(u64),
-    /// The reply to a proposal.
+    /// Handles the reply to an in-sync set proposal: the partition, the expected version, the proposed members, and
+    /// whether the proposal was applied.
     Verdict(PartitionKey, Version, Vec<Member>, bool),
-    /// Checks the waiting reads again.
+    /// Retries the reads that are waiting for a permit.
     Unpark,
-    /// Applies what has taken too long before.
+    /// Applies the committed entries that an earlier critical section had no time for.
     CatchUp,
 }
 
 /// An event of the simulation.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// A tablet's process acts: the tablet, the number of its process, and the action.
+    /// A tablet process performs an action. The fields are the node, the process generation and the action.
     Tablet(usize, u64, Doing),
-    /// A disk has finished a sync that covers everything up to there.
+    /// A disk completes a sync. The fields are the node, the process generation and the synced position.
     DiskSynced(usize, u64, usize),
     /// A message arrives at the follower's end of a connection.
     Down(Conn),
     /// A message arrives at the leader's end of a connection.
     Up(Conn),
-    /// A stream is requested: by which process, at which tablet, and for which incarnation.
+    /// A connection attempt arrives. The fields are the dialing process (node and generation), the target node, and the
+    /// incarnation that is expected there.
     Dialed((usize, u64), usize, Incarnation),
     /// A client's request arrives at a tablet.
     Asked(usize, Request),
     /// A reply arrives at a client.
     Answered(usize, Reply),
-    /// A client acts.
+    /// A client's timer fires.
     Client(usize, ClientEvent),
-    /// A message arrives at a tablet on a heartbeat stream.
+    /// A controller message arrives at a tablet on the given heartbeat stream.
     Told(u64),
     /// An event at the nameservers.
     Meta(MetaEvent),
-    /// A process starts on that tablet.
+    /// A new process starts on the given node.
     Start(usize),
-    /// The next random fault.
+    /// The next random fault is injected.
     NextFault,
-    /// A fault hits a tablet, perhaps because the tablet has reached that point.
+    /// A fault hits the given node. The protocol point is set if the fault hits immediately after the node has reached
+    /// it.
     Strike(Fault, usize, Option<Point>),
     /// A fault ends.
     Heal(Healing),
-    /// An old message of a nameserver arrives again at that process of a tablet.
+    /// A duplicate of an old controller message arrives at the given node and process generation.
     OldNews(usize, u64, Box<Told>),
 }
 
@@ -139,31 +143,31 @@ impl Ord for Scheduled {
 
 /// The shared state of a run.
 pub struct Context {
-    /// The current time.
+    /// The current simulated time.
     pub now: Moment,
     queue: BinaryHeap<Reverse<Scheduled>>,
     order: u64,
-    /// The random numbers.
+    /// The run's only random number generator.
     pub random: Random,
     /// The profile of the run.
     pub profile: Profile,
-    /// The durations of the run.
+    /// The timeouts and intervals of the simulated servers.
     pub pace: Pace,
-    /// The phase without faults has begun.
+    /// Whether the final, fault-free phase has started.
     pub healed: bool,
-    /// Connections between tablets.
+    /// The connections between tablets.
     pub links: BTreeMap<Conn, Link>,
-    /// Blocked network routes: from, to.
+    /// The blocked network routes, as `(from, to)` pairs.
     pub blocked: BTreeSet<(usize, usize)>,
-    /// Checks the promises.
+    /// The invariant checker.
     pub oracle: Oracle,
-    /// Counts what the run has covered.
+    /// The coverage counters of the run.
     pub coverage: Coverage,
-    /// The partitions that exist.
+    /// The partitions that currently exist.
     pub live: Vec<PartitionKey>,
     /// The role of each tablet in each partition, as of the last check.
     pub roles: BTreeMap<(usize, PartitionKey), Role>,
-    /// The largest extra delay of messages to and from a tablet, in microseconds.
+    /// The maximum extra delay of messages to and from each slow node, in microseconds.
     pub lag: BTreeMap<usize, u64>,
     lurkers: Vec<Lurker>,
     numbers: u64,
@@ -171,10 +175,10 @@ pub struct Context {
 }
 
 impl Context {
-    /// Starts a run.
+    /// Creates the context of a new run.
     pub fn new(seed: u64, profile: Profile, traced: bool) -> Self {
         let mut random = Random::new(seed);
-        let lurkers = (0..profile.lurkers).map(|_| Lurker::draw(&mut random)).collect();
+        let seeded_triggers = (0..profile.lurkers).map(|_| Lurker::draw(&mut random)).collect();
         Self {
             now: 0,
             queue: BinaryHeap::new(),
@@ -190,7 +194,7 @@ impl Context {
             live: Vec::new(),
             roles: BTreeMap::new(),
             lag: BTreeMap::new(),
-            lurkers,
+            lurkers: seeded_triggers,
             numbers: 0,
             traced,
         }
@@ -201,13 +205,14 @@ impl Context {
         self.at(self.now + delay, event);
     }
 
-    /// Schedules an event at a time.
-    pub fn at(&mut self, at: Moment, event: Event) {
+    /// Schedules an event at the given time, or immediately if that time has passed.
+    pub fn at(&mut self, time: Moment, event: Event) {
         self.order += 1;
-        self.queue.push(Reverse(Scheduled { at: at.max(self.now), order: self.order, event }));
+        self.queue.push(Reverse(Scheduled { at: time.max(self.now), order: self.order, event }));
     }
 
-    /// Removes the next event that is due by `until`, and advances the time to it.
+    /// Pops the next event and advances the time to it. If no event is scheduled by `until`, advances the time to
+    /// `until` and returns `None`.
     pub fn next(&mut self, until: Moment) -> Option<Event> {
         if self.queue.peek().is_none_or(|Reverse(next)| next.at > until) {
             self.now = until;
@@ -218,71 +223,73 @@ impl Context {
         Some(next.event)
     }
 
-    /// A new number for a connection, a heartbeat stream or an incarnation.
+    /// Returns an id that is unique within the run, for a connection, stream, session, proposal or incarnation.
     pub fn number(&mut self) -> u64 {
         self.numbers += 1;
         self.numbers
     }
 
-    /// A random network delay, in microseconds.
+    /// Returns a random network latency, in microseconds.
     pub fn latency(&mut self) -> u64 {
         let slow = self.random.chance(30) && !self.healed;
-        let most = if slow { 100 * MS } else { self.profile.latency_ms * MS };
-        self.random.between(100, most)
+        let max_latency = if slow { 100 * MS } else { self.profile.latency_ms * MS };
+        self.random.between(100, max_latency)
     }
 
-    /// A random delay of work inside a process, in microseconds. Sometimes the process is busy.
+    /// Returns a random scheduling delay within a process, in microseconds. The delay is occasionally long, to model a
+    /// busy process.
     pub fn soon(&mut self) -> u64 {
         let busy = self.random.chance(100);
-        let most = if busy { 5 * MS } else { MS / 2 };
-        self.random.between(10, most)
+        let max_delay = if busy { 5 * MS } else { MS / 2 };
+        self.random.between(10, max_delay)
     }
 
-    /// A tablet reaches a point of the protocol: triggers the faults that are set for this point.
+    /// Records that a tablet has reached a protocol point, and schedules the faults that the point triggers.
     pub fn reached(&mut self, point: Point, tablet: usize) {
         if self.healed {
             return;
         }
         self.coverage.reached(point);
-        for ambush in self.profile.ambushes {
-            let struck = ambush.strikes(point, tablet, self.profile.tablets, &mut self.random);
-            if let Some((fault, victim, delay)) = struck {
-                let here = (victim == tablet && delay == 0).then_some(point);
-                self.after(delay, Event::Strike(fault, victim, here));
+        for trigger in self.profile.ambushes {
+            let fired = trigger.strikes(point, tablet, self.profile.tablets, &mut self.random);
+            if let Some((fault, victim, delay)) = fired {
+                let exact_point = (victim == tablet && delay == 0).then_some(point);
+                self.after(delay, Event::Strike(fault, victim, exact_point));
             }
         }
-        for at in 0..self.lurkers.len() {
-            if let Some(fault) = self.lurkers[at].passed(point) {
+        for index in 0..self.lurkers.len() {
+            if let Some(fault) = self.lurkers[index].passed(point) {
                 self.after(0, Event::Strike(fault, tablet, Some(point)));
             }
         }
     }
 
-    /// Returns whether this fault hits a message about a partition, to or from a tablet.
-    pub fn befalls(&mut self, fault: Fault, at: usize, key: PartitionKey) -> bool {
-        let befalls = !self.healed
+    /// Decides at random whether a message fault hits a message that concerns this node and partition, and counts the
+    /// hit.
+    pub fn befalls(&mut self, fault: Fault, node: usize, key: PartitionKey) -> bool {
+        let hit = !self.healed
             && self.profile.ambushes.iter().any(|a| a.befalls(fault, &mut self.random));
-        if befalls && let Some(role) = self.roles.get(&(at, key)) {
+        if hit && let Some(role) = self.roles.get(&(node, key)) {
             self.coverage.hit(fault, *role);
         }
-        befalls
+        hit
     }
 
-    /// A random delay of a message to or from one of these tablets.
+    /// Returns a random latency for a message between two tablets, including the extra delay of the slower one.
     fn latency_of(&mut self, tablets: [usize; 2]) -> u64 {
-        let lag = tablets.iter().filter_map(|at| self.lag.get(at)).max().copied();
-        self.latency() + lag.map_or(0, |most| self.random.below(most))
+        let lag = tablets.iter().filter_map(|node| self.lag.get(node)).max().copied();
+        self.latency() + lag.map_or(0, |max_extra| self.random.below(max_extra))
     }
 
-    /// Returns whether the route from one to the other is blocked.
+    /// Returns whether the network route from `from` to `to` is blocked.
     pub fn is_blocked(&self, from: usize, to: usize) -> bool {
         self.blocked.contains(&(from, to))
     }
 
     /// Prints a step of the run, if a trace was requested.
-    pub fn trace(&self, what: fmt::Arguments<'_>) {
+    pub fn trace(&self, message: fmt::Arguments<'_>) {
         if self.traced {
-            println!("{:>9}.{:03} {what}", self.now / MS, self.now % MS);
+            println!("{:>9}.{:03} {message}", self.now / MS, self.now % MS);
         }
     }
 }
@@ -293,38 +300,39 @@ macro_rules! trace {
 }
 pub(super) use trace;
 
-/// A message as it arrives over a link.
+/// Encodes and decodes a message, so that the simulation exercises the wire format.
 fn carried<M: Message + Default>(message: &M) -> M {
     let mut bytes = BytesMut::new();
     frame::put(message, &mut bytes);
-    let arrived = frame::take(&mut bytes, usize::MAX).ok().flatten();
-    arrived.filter(|_| bytes.is_empty()).expect("what a tablet sends can be read")
+    let decoded = frame::take(&mut bytes, usize::MAX).ok().flatten();
+    decoded.filter(|_| bytes.is_empty()).expect("a tablet's encoded message must decode")
 }
 
 impl Context {
-    /// Sends messages of a leader.
+    /// Sends a frame from a leader to its follower. The frame is dropped if the connection is broken.
     pub fn send_down(&mut self, conn: Conn, Frame { message, records }: Frame) {
         let message = Frame { message: carried(&message), records };
         let ends = self.links.get(&conn).map(|l| [l.leader.0, l.follower.0]);
         let arrives = self.now + self.latency_of(ends.unwrap_or_default());
         if let Some(link) = self.links.get_mut(&conn).filter(|l| !l.broken) {
-            let at = link.down.send(arrives, Parcel::Message(message));
-            self.at(at, Event::Down(conn));
+            let arrival = link.down.send(arrives, Parcel::Message(message));
+            self.at(arrival, Event::Down(conn));
         }
     }
 
-    /// Sends messages of a follower.
+    /// Sends a message from a follower to its leader. The message is dropped if the connection is broken.
     pub fn send_up(&mut self, conn: Conn, message: pb::ToLeader) {
         let message = carried(&message);
         let ends = self.links.get(&conn).map(|l| [l.leader.0, l.follower.0]);
         let arrives = self.now + self.latency_of(ends.unwrap_or_default());
         if let Some(link) = self.links.get_mut(&conn).filter(|l| !l.broken) {
-            let at = link.up.send(arrives, Parcel::Message(message));
-            self.at(at, Event::Up(conn));
+            let arrival = link.up.send(arrives, Parcel::Message(message));
+            self.at(arrival, Event::Up(conn));
         }
     }
 
-    /// Breaks a connection. With `lossy`, some messages on the way are lost. Each end notices at its own time.
+    /// Breaks a connection. If `lossy` is set, a random suffix of the in-flight messages is lost in each direction.
+    /// Each end detects the failure after its own random delay.
     pub fn break_link(&mut self, conn: Conn, lossy: bool) {
         let Some(link) = self.links.get_mut(&conn).filter(|l| !l.broken) else { return };
         link.broken = true;
@@ -341,7 +349,7 @@ impl Context {
             if late { random.between(MS, 1500 * MS) } else { random.between(10, 20 * MS) }
         };
         let (down, up) = (late(&mut self.random), late(&mut self.random));
-        // Messages on the way may also arrive late, as after retransmissions.
+        // In-flight messages may also arrive late, as they would after TCP retransmissions.
         if self.random.chance(half_open) && !healed {
             link.down.delay(self.random.below(down));
             link.up.delay(self.random.below(up));

@@ -1,4 +1,4 @@
-//! Heartbeat streams at the active controller, and the faults that break them.
+//! The active controller's end of the heartbeat streams, and the faults that break them.
 
 use std::time::Duration;
 
@@ -16,14 +16,15 @@ use super::nameserver::{MetaEvent, Nameserver, Session, Told};
 use super::tablet::{id_of, place_of};
 
 impl Session {
-    /// The id of the tablet.
+    /// Returns the id of the tablet that opened the stream.
     pub(super) fn id(&self) -> TabletId {
         id_of(self.tablet.0)
     }
 }
 
 impl Nameserver {
-    /// The active controller fails and loses its volatile state. Some of its open proposals are applied later.
+    /// Crashes the active controller, which loses its volatile state, and schedules a takeover. About half of the
+    /// pending proposals still commit later.
     pub fn fail(&mut self, context: &mut Context) {
         if !std::mem::replace(&mut self.up, false) {
             return;
@@ -34,80 +35,89 @@ impl Nameserver {
         self.positions.fail();
         self.pending.retain(|_, _| context.random.chance(500));
         let sessions: Vec<u64> = self.sessions.keys().copied().collect();
-        for session in sessions {
-            self.hang_up(session, context);
+        for stream_id in sessions {
+            self.hang_up(stream_id, context);
         }
         let delay = context.random.between(20 * MS, 1200 * MS);
         context.after(delay, Event::Meta(MetaEvent::TakeOver));
     }
 
-    /// Closes a heartbeat stream at this end. The tablet notices at once, or later by the silence.
-    pub fn hang_up(&mut self, session: u64, context: &mut Context) {
-        let Some(it) = self.sessions.get_mut(&session) else { return };
-        it.open = false;
-        self.volatile.detector.closed(id_of(it.tablet.0), StreamId(session));
+    /// Closes a heartbeat stream at the controller. The tablet either notices promptly or times out later.
+    pub fn hang_up(&mut self, stream_id: u64, context: &mut Context) {
+        let Some(stream) = self.sessions.get_mut(&stream_id) else { return };
+        stream.open = false;
+        self.volatile.detector.closed(id_of(stream.tablet.0), StreamId(stream_id));
         if context.random.chance(700) {
             let delay = context.latency();
-            context.after(delay, Event::Tablet(it.tablet.0, it.tablet.1, Doing::Detached(session)));
+            context.after(
+                delay,
+                Event::Tablet(stream.tablet.0, stream.tablet.1, Doing::Detached(stream_id)),
+            );
         }
     }
 
-    /// Breaks the heartbeat streams of a tablet, which does not notice.
-    pub fn lose_sight(&mut self, at: usize) {
-        for (number, session) in self.sessions.iter_mut().filter(|(_, s)| s.tablet.0 == at) {
-            session.open = false;
-            self.volatile.detector.closed(id_of(at), StreamId(*number));
+    /// Closes all heartbeat streams of a tablet without notifying the tablet.
+    pub fn lose_sight(&mut self, node: usize) {
+        for (stream_id, stream) in self.sessions.iter_mut().filter(|(_, s)| s.tablet.0 == node) {
+            stream.open = false;
+            self.volatile.detector.closed(id_of(node), StreamId(*stream_id));
         }
     }
 
-    /// The failure detector reports a tablet as dead although it is alive (H1).
-    pub fn suspect(&mut self, at: usize, context: &Context) {
+    /// Makes the failure detector report a live tablet as dead (H1).
+    pub fn suspect(&mut self, node: usize, context: &Context) {
         let now = self.local(context);
-        self.lose_sight(at);
-        if let Some(tablet) = self.state.tablets.get(&id_of(at)) {
-            self.volatile.detector.refused(id_of(at), tablet.incarnation, now);
+        self.lose_sight(node);
+        if let Some(tablet) = self.state.tablets.get(&id_of(node)) {
+            self.volatile.detector.refused(id_of(node), tablet.incarnation, now);
         }
     }
 
-    pub(super) fn heard(&mut self, session: u64, context: &mut Context) {
-        let Some(it) = self.sessions.get_mut(&session) else { return };
-        let at = it.tablet.0;
-        if context.is_blocked(at, NAMESERVER) {
-            return context.after(10 * MS, Event::Meta(MetaEvent::Heard(session)));
+    /// Handles the next heartbeat on a stream, and starts the linearizable read if the tablet requests a lease.
+    pub(super) fn heard(&mut self, stream_id: u64, context: &mut Context) {
+        let Some(stream) = self.sessions.get_mut(&stream_id) else { return };
+        let node = stream.tablet.0;
+        if context.is_blocked(node, NAMESERVER) {
+            return context.after(10 * MS, Event::Meta(MetaEvent::Heard(stream_id)));
         }
-        let Some((beat, synced)) = it.up.arrived(context.now) else { return };
-        if !it.open {
+        let Some((heartbeat, synced)) = stream.up.arrived(context.now) else { return };
+        if !stream.open {
             return;
         }
-        let (stream, now) = (StreamId(session), self.clock.at(context.now));
-        let first = it.told.is_none();
+        let (id, now) = (StreamId(stream_id), self.clock.at(context.now));
+        let first = stream.told.is_none();
         if first {
-            it.told = Some(updates::Told::new(id_of(at), beat.known_index, Level::KNOWN));
+            stream.told =
+                Some(updates::Told::new(id_of(node), heartbeat.known_index, Level::KNOWN));
         }
         let opened =
-            if first { self.volatile.open(&self.state, stream, &beat, now) } else { Ok(()) };
-        if opened.and_then(|()| self.volatile.hear(&self.state, stream, &beat, now)).is_err() {
-            // Another incarnation has registered.
-            return self.hang_up(session, context);
+            if first { self.volatile.open(&self.state, id, &heartbeat, now) } else { Ok(()) };
+        if opened.and_then(|()| self.volatile.hear(&self.state, id, &heartbeat, now)).is_err() {
+            // Another incarnation has registered in the meantime.
+            return self.hang_up(stream_id, context);
         }
-        let run = Incarnation(beat.incarnation);
-        self.positions.report(run, synced, context.now);
+        let incarnation = Incarnation(heartbeat.incarnation);
+        self.positions.report(incarnation, synced, context.now);
         if first {
-            // Decisions about the tablet are sent before its first lease.
-            self.tell(session, None, context);
+            // A tablet must receive the decisions that concern it before its first lease.
+            self.tell(stream_id, None, context);
         }
-        if beat.ask_lease {
-            let read = context.random.between(MS / 2, 4 * MS);
-            context.after(read, Event::Meta(MetaEvent::Read(session, Millis(beat.sent))));
+        if heartbeat.ask_lease {
+            let read_latency = context.random.between(MS / 2, 4 * MS);
+            context.after(
+                read_latency,
+                Event::Meta(MetaEvent::Read(stream_id, Millis(heartbeat.sent))),
+            );
         }
     }
 
-    /// The linearizable read for a heartbeat has ended: grants the lease, if the tablet may have one (R17).
-    pub(super) fn read(&mut self, session: u64, sent: Millis, context: &mut Context) {
-        let Some(it) = self.sessions.get(&session) else { return };
+    /// Completes the linearizable read that must precede every lease, and grants the lease if the tablet is eligible
+    /// (R17).
+    pub(super) fn read(&mut self, stream_id: u64, sent: Millis, context: &mut Context) {
+        let Some(stream) = self.sessions.get(&stream_id) else { return };
         let now = self.local(context);
-        let lease = self.volatile.lease(&self.state, it.id(), it.incarnation, now);
-        self.tell(session, lease.map(|length| (sent, length)), context);
+        let lease = self.volatile.lease(&self.state, stream.id(), stream.incarnation, now);
+        self.tell(stream_id, lease.map(|length| (sent, length)), context);
     }
 
     /// Sends every tablet the changes that concern it.
@@ -116,46 +126,47 @@ impl Nameserver {
             return;
         }
         let sessions: Vec<u64> = self.sessions.keys().copied().collect();
-        for session in sessions {
-            if let Some(news) = self.news(session).filter(|news| !news.is_empty()) {
-                self.send(session, news, None, context);
+        for stream_id in sessions {
+            if let Some(updates) = self.news(stream_id).filter(|updates| !updates.is_empty()) {
+                self.send(stream_id, updates, None, context);
             }
         }
     }
 
-    /// Sends a message, even without changes: it carries the lease and the drains.
+    /// Sends a message even if nothing has changed, because the message also carries the lease and the drain requests.
     pub(super) fn tell(
         &mut self,
-        session: u64,
+        stream_id: u64,
         lease: Option<(Millis, Duration)>,
         context: &mut Context,
     ) {
-        if let Some(news) = self.news(session) {
-            self.send(session, news, lease, context);
+        if let Some(updates) = self.news(stream_id) {
+            self.send(stream_id, updates, lease, context);
         }
     }
 
-    /// The changes that concern the tablet. `None`: the stream is closed, or no heartbeat has arrived on it.
-    fn news(&mut self, session: u64) -> Option<News> {
-        let it = self.sessions.get_mut(&session).filter(|s| s.open)?;
-        let told = it.told.as_mut()?;
-        let news = told.news(&self.state, self.changes.since(told.upto()));
-        assert!(!news.more, "a simulated cluster needs one message only");
+    /// Takes the changes that the tablet has not been sent yet. Returns `None` if the stream is closed or has not
+    /// delivered a heartbeat yet.
+    fn news(&mut self, stream_id: u64) -> Option<News> {
+        let stream = self.sessions.get_mut(&stream_id).filter(|s| s.open)?;
+        let tracker = stream.told.as_mut()?;
+        let news = tracker.news(&self.state, self.changes.since(tracker.upto()));
+        assert!(!news.more, "the updates of a simulated cluster must fit into one message");
         Some(news)
     }
 
     fn send(
         &mut self,
-        session: u64,
+        stream_id: u64,
         news: News,
         lease: Option<(Millis, Duration)>,
         context: &mut Context,
     ) {
         let now = self.local(context);
-        let Some(it) = self.sessions.get_mut(&session) else { return };
-        let (at, tablet) = (it.tablet.0, it.id());
+        let Some(stream) = self.sessions.get_mut(&stream_id) else { return };
+        let (node, tablet) = (stream.tablet.0, stream.id());
         if !news.is_empty() {
-            self.volatile.detector.told(tablet, it.incarnation, news.index, now);
+            self.volatile.detector.told(tablet, stream.incarnation, news.index, now);
         }
         let tables = news.tables.iter().map(|table| {
             let table = Table::try_from(table).expect("a definition that a tablet can read");
@@ -174,7 +185,7 @@ impl Nameserver {
             .map(|d| (PartitionKey::new(d.tid, d.pid), Epoch(d.epoch), u64::from(d.deadline_ms)));
         let removals =
             news.drops.iter().filter_map(|d| Some((PartitionKey::new(d.tid, d.pid?), d.removal)));
-        let told = Told {
+        let message = Told {
             controller: self.controller,
             index: news.index,
             tables: tables.collect(),
@@ -185,21 +196,23 @@ impl Nameserver {
             lease,
             drains: drains.collect(),
         };
-        if !told.views.is_empty() {
-            self.last_told.insert(at, (it.tablet.1, told.clone()));
+        if !message.views.is_empty() {
+            self.last_told.insert(node, (stream.tablet.1, message.clone()));
         }
         let arrives = context.now + context.latency();
-        let arrives = it.down.send(arrives, told);
-        context.at(arrives, Event::Told(session));
+        let arrives = stream.down.send(arrives, message);
+        context.at(arrives, Event::Told(stream_id));
     }
 
-    pub(super) fn ended(&mut self, session: u64, refuses: bool, context: &Context) {
+    /// Removes a heartbeat stream that has ended, and informs the failure detector.
+    pub(super) fn ended(&mut self, stream_id: u64, port_closed: bool, context: &Context) {
         let now = self.local(context);
-        let Some(it) = self.sessions.remove(&session) else { return };
-        let tablet = id_of(it.tablet.0);
-        if self.volatile.detector.closed(tablet, StreamId(session)) && refuses {
-            // Its port refuses connections, or belongs to another incarnation (R18).
-            self.volatile.detector.refused(tablet, it.incarnation, now);
+        let Some(stream) = self.sessions.remove(&stream_id) else { return };
+        let tablet = id_of(stream.tablet.0);
+        if self.volatile.detector.closed(tablet, StreamId(stream_id)) && port_closed {
+            // The tablet's port is closed or belongs to another incarnation, which starts an election immediately
+            // (R18).
+            self.volatile.detector.refused(tablet, stream.incarnation, now);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a run has covered. A run in which a fault never hit a role proves nothing about that combination.
+//! Coverage counters. If a fault never hit a tablet in some role, the runs prove nothing about that combination.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,29 +7,30 @@ use super::fault::{Fault, Role};
 use super::point::Point;
 use super::profile::is_in_a_batch;
 
-/// Counters of one run or of several.
+/// The coverage counters of one run or of a batch of runs.
 #[derive(Clone, Debug)]
 pub struct Coverage {
     faults: BTreeMap<(Fault, Role), u64>,
     points: [u64; Point::ALL.len()],
     crashed: [u64; Point::ALL.len()],
-    /// Events.
+    /// The number of events processed.
     pub steps: u64,
-    /// Acknowledged writes.
+    /// The number of acknowledged writes.
     pub acknowledged: u64,
-    /// Elections of another tablet than the former leader.
+    /// The number of elections that moved the leadership to another tablet.
     pub switches: u64,
-    /// Reads served by a leader.
+    /// The number of reads served by a leader.
     pub reads: u64,
-    /// Reads served by a follower.
+    /// The number of follower reads served.
     pub follower_reads: u64,
-    /// Divergent entries that were truncated.
+    /// The number of divergent entries that were truncated.
     pub cut: u64,
-    /// Records lost in power cuts.
+    /// The number of records lost in power cuts.
     pub lost_records: u64,
-    /// Records that had reached the disk, but are void because a power cut lost one before them.
+    /// The number of records that had reached the disk, but were discarded because a power cut lost an earlier record.
     pub holes: u64,
-    /// Acknowledged writes that were lost with the disks of all replicas that had them. No promise covers these.
+    /// The number of acknowledged writes that an unclean election discarded. The durability guarantee does not cover
+    /// such writes.
     pub lost_writes: u64,
 }
 
@@ -53,45 +54,45 @@ impl Default for Coverage {
 }
 
 impl Coverage {
-    /// Counts a fault that hit a tablet with that role in some partition.
+    /// Counts a fault that hit a tablet with the given role in one partition.
     pub fn hit(&mut self, fault: Fault, role: Role) {
         *self.faults.entry((fault, role)).or_default() += 1;
     }
 
-    /// Counts a point of the protocol that was reached.
+    /// Counts a visit to a protocol point.
     pub fn reached(&mut self, point: Point) {
         self.points[point as usize] += 1;
     }
 
-    /// Counts a process that was ended at that point.
+    /// Counts a process that crashed at the given point.
     pub fn crashed_at(&mut self, point: Point) {
         self.crashed[point as usize] += 1;
     }
 
-    /// How often a point of the protocol was reached.
+    /// Returns how often a protocol point was reached.
     pub fn times(&self, point: Point) -> u64 {
         self.points[point as usize]
     }
 
-    /// How often a fault hit any tablet.
+    /// Returns how often a fault hit, summed over all roles.
     fn hits(&self, fault: Fault) -> u64 {
         Role::ALL.iter().map(|r| self.faults.get(&(fault, *r)).copied().unwrap_or(0)).sum()
     }
 
-    /// How often a process ended without a clean stop.
+    /// Returns the number of kills and power cuts. Each is counted once per replica on the affected tablet.
     pub fn crashes(&self) -> u64 {
         self.hits(Fault::Kill) + self.hits(Fault::PowerCut)
     }
 
-    /// The combinations that were never covered.
+    /// Describes the fault and role combinations, and the crash points, that were never covered.
     pub fn missing(&self) -> Vec<String> {
         let all = Fault::ALL.iter().flat_map(|f| Role::ALL.iter().map(|r| (*f, *r)));
-        let unmet = all.filter(|(f, r)| {
+        let uncovered = all.filter(|(f, r)| {
             f.befalls(*r) && is_in_a_batch(*f) && !self.faults.contains_key(&(*f, *r))
         });
-        let unmet = unmet.map(|(fault, role)| format!("{fault} of a {role}"));
+        let uncovered = uncovered.map(|(fault, role)| format!("{fault} of a {role}"));
         let points = Point::ALL.iter().filter(|p| self.crashed[**p as usize] == 0);
-        unmet.chain(points.map(|p| format!("a crash at: {}", p.name()))).collect()
+        uncovered.chain(points.map(|p| format!("a crash at: {}", p.name()))).collect()
     }
 
     /// Adds the counters of another run.

@@ -1,4 +1,4 @@
-//! Processes that end, and disks that lose data.
+//! Faults that crash processes or make disks lose data.
 
 use stela_meta_state::command::Register;
 use stela_meta_state::state::Partition;
@@ -12,10 +12,11 @@ use super::tablet::{id_of, place_of};
 use super::world::World;
 
 impl World {
-    /// Ends the process. With `told` the machine still runs, and closes the connections.
-    pub(super) fn kill(&mut self, at: usize, told: bool) {
-        let machine = &mut self.machines[at];
-        let life = machine.life;
+    /// Kills the process on a node and schedules its restart. If `machine_up` is set, the machine keeps running and
+    /// closes the sockets, so the controller always notices promptly.
+    pub(super) fn kill(&mut self, node: usize, machine_up: bool) {
+        let machine = &mut self.machines[node];
+        let generation = machine.life;
         let Some(process) = machine.process.take() else { return };
         if let Some(to) = process.syncing
             && self.context.random.chance(500)
@@ -26,55 +27,58 @@ impl World {
             .context
             .links
             .iter()
-            .filter(|(_, l)| l.leader == (at, life) || l.follower == (at, life))
+            .filter(|(_, l)| l.leader == (node, generation) || l.follower == (node, generation))
             .map(|(conn, _)| *conn)
             .collect();
         for conn in links {
             let lossy = self.context.random.chance(700);
             self.context.break_link(conn, lossy);
         }
-        if let Some(session) = process.session {
-            let known = told || self.context.random.chance(300);
-            let after = if known { self.context.random.between(MS, 60 * MS) } else { 3_000 * MS };
-            self.context.after(after, Event::Meta(MetaEvent::Ended(session, known)));
+        if let Some(stream_id) = process.session {
+            let noticed = machine_up || self.context.random.chance(300);
+            let delay = if noticed { self.context.random.between(MS, 60 * MS) } else { 3_000 * MS };
+            self.context.after(delay, Event::Meta(MetaEvent::Ended(stream_id, noticed)));
         }
         machine.starting = true;
-        let most = self.context.profile.away_ms;
-        let away = if self.context.random.chance(300) { most * 5 } else { most };
-        let away = self.context.random.between(1, away);
-        self.context.after(away * MS, Event::Start(at));
+        let max_downtime_ms = self.context.profile.away_ms;
+        let downtime_ms =
+            if self.context.random.chance(300) { max_downtime_ms * 5 } else { max_downtime_ms };
+        let downtime_ms = self.context.random.between(1, downtime_ms);
+        self.context.after(downtime_ms * MS, Event::Start(node));
     }
 
-    pub(super) fn power_cut(&mut self, at: usize) {
-        self.kill(at, false);
-        let machine = &mut self.machines[at];
+    /// Kills the process and drops unsynced records from its disk.
+    pub(super) fn power_cut(&mut self, node: usize) {
+        self.kill(node, false);
+        let machine = &mut self.machines[node];
         if machine.process.is_none() {
-            let torn = machine.disk.cut(&mut self.context.random);
-            trace!(self.context, "{at} loses {} unsynced records", torn.lost);
-            self.context.coverage.lost_records += torn.lost;
-            self.context.coverage.holes += torn.holes;
+            let loss = machine.disk.cut(&mut self.context.random);
+            trace!(self.context, "{node} loses {} unsynced records", loss.lost);
+            self.context.coverage.lost_records += loss.lost;
+            self.context.coverage.holes += loss.holes;
             machine.boot += 1;
             machine.clean = false;
             if self.nameserver.state.partitions.values().any(|p| p.may_lose_tail) {
-                self.spoil(at);
+                self.spoil(node);
             }
         }
     }
 
-    pub(super) fn stop(&mut self, at: usize) {
-        let machine = &mut self.machines[at];
+    /// Stops the process cleanly, after syncing its log.
+    pub(super) fn stop(&mut self, node: usize) {
+        let machine = &mut self.machines[node];
         if machine.process.is_some() {
             machine.disk.sync(machine.disk.end());
             machine.clean = true;
-            self.kill(at, true);
+            self.kill(node, true);
         }
     }
 
-    /// Makes a disk lose synced data by the next start.
-    pub(super) fn ruin(&mut self, fault: Fault, at: usize) {
-        self.kill(at, false);
-        let registered = self.registered_run(at);
-        let machine = &mut self.machines[at];
+    /// Kills the process and makes its disk lose synced data, which the next process has to detect.
+    pub(super) fn ruin(&mut self, fault: Fault, node: usize) {
+        self.kill(node, false);
+        let registered = self.registered_run(node);
+        let machine = &mut self.machines[node];
         match fault {
             Fault::Wipe => machine.wipe(&mut self.context),
             Fault::RollBack => machine.roll_back(registered),
@@ -82,94 +86,96 @@ impl World {
             _ => {
                 machine.disk.recover();
                 let key = machine.disk.damage(&mut self.context.random);
-                trace!(self.context, "{at}: the log of {key:?} is damaged");
+                trace!(self.context, "{node}: the log of {key:?} is corrupt");
             }
         }
-        self.spoil(at);
+        self.spoil(node);
     }
 
-    /// Puts the disks of several tablets back at the same time.
+    /// Restores a random subset of the disks from their snapshots at the same time.
     pub(super) fn restore_all(&mut self) {
-        for at in 0..self.machines.len() {
-            if self.has_image(at) && self.context.random.chance(700) {
-                self.ruin(Fault::Restore, at);
+        for node in 0..self.machines.len() {
+            if self.has_image(node) && self.context.random.chance(700) {
+                self.ruin(Fault::Restore, node);
             }
         }
     }
 
-    /// Returns whether there is an image of the present run that the nameservers must recognize.
-    fn has_image(&self, at: usize) -> bool {
-        let run = self.registered_run(at);
-        self.machines[at].has_image_within(run, self.nameserver.positions.of(run))
+    /// Returns whether the node has a disk snapshot from its registered incarnation that the nameservers must detect as
+    /// stale.
+    fn has_image(&self, node: usize) -> bool {
+        let incarnation = self.registered_run(node);
+        self.machines[node].has_image_within(incarnation, self.nameserver.positions.of(incarnation))
     }
 
-    /// A running process finds a synced record damaged.
-    pub(super) fn rot(&mut self, at: usize) {
-        let machine = &mut self.machines[at];
+    /// Makes a running process discover a corrupt synced record in a random partition.
+    pub(super) fn rot(&mut self, node: usize) {
+        let machine = &mut self.machines[node];
         if machine.process.is_none() || machine.spoiled {
             return;
         }
-        let here: Vec<_> =
+        let keys: Vec<_> =
             machine.process.iter().flat_map(|p| p.shard.partitions.keys()).copied().collect();
-        let Some(key) = self.context.random.pick(&here).copied() else { return };
-        trace!(self.context, "{at}: the log of {key} is found damaged");
+        let Some(key) = self.context.random.pick(&keys).copied() else { return };
+        trace!(self.context, "{node}: the log of {key} is found to be corrupt");
         machine.disk.find_damage(key);
         machine.rotten.insert(key);
-        machine.act(&mut self.context, |acting| acting.quarantine(key));
+        machine.act(&mut self.context, |section| section.quarantine(key));
     }
 
-    /// Returns whether the nameservers know this tablet by its directory and its address. A disk that is replaced at
-    /// the same time as the address would be another tablet.
-    pub(super) fn is_at_home(&self, at: usize) -> bool {
-        let machine = &self.machines[at];
-        self.nameserver.state.tablets.get(&id_of(at)).is_some_and(|t| {
+    /// Returns whether the tablet is registered with its current directory and address. If both changed at the same
+    /// time, the nameservers would treat it as a new tablet.
+    pub(super) fn is_at_home(&self, node: usize) -> bool {
+        let machine = &self.machines[node];
+        self.nameserver.state.tablets.get(&id_of(node)).is_some_and(|t| {
             t.endpoint == machine.endpoint
                 && t.dir_uuid == format!("directory{}", machine.fences.directory)
         })
     }
 
-    /// A copy of the directory registers while the tablet is down, and ends. (If the tablet runs, the nameserver
-    /// refuses the copy.) The tablet has to prove its disk anew when it returns.
-    pub(super) fn run_copy(&mut self, at: usize) {
-        let Some(copy) = self.registration(at) else { return };
-        self.kill(at, true);
-        let run = Incarnation(self.context.number() << 20);
-        let starts = copy.starts.into_iter().chain([run]).collect();
-        let life = self.machines[at].life;
-        let register = Register { starts, ..copy };
+    /// Kills the tablet, and lets a clone of its directory register and exit. (The nameserver would reject the clone
+    /// while the original is running.) The original has to prove again that its disk is intact when it restarts.
+    pub(super) fn run_copy(&mut self, node: usize) {
+        let Some(original) = self.registration(node) else { return };
+        self.kill(node, true);
+        let incarnation = Incarnation(self.context.number() << 20);
+        let starts = original.starts.into_iter().chain([incarnation]).collect();
+        let generation = self.machines[node].life;
+        let register = Register { starts, ..original };
         let delay = self.context.latency();
-        self.context.after(delay, Event::Meta(MetaEvent::Register((at, life), register)));
-        self.spoil(at);
+        self.context.after(delay, Event::Meta(MetaEvent::Register((node, generation), register)));
+        self.spoil(node);
     }
 
-    fn spoil(&mut self, at: usize) {
-        self.machines[at].spoil();
-        self.context.oracle.forgets(at);
-        self.nameserver.spoiled.insert(at);
+    /// Records that a node has lost data, so that the checks no longer rely on its disk.
+    fn spoil(&mut self, node: usize) {
+        self.machines[node].spoil();
+        self.context.oracle.forgets(node);
+        self.nameserver.spoiled.insert(node);
     }
 
-    fn registered_run(&self, at: usize) -> Incarnation {
-        let tablet = self.nameserver.state.tablets.get(&id_of(at));
+    fn registered_run(&self, node: usize) -> Incarnation {
+        let tablet = self.nameserver.state.tablets.get(&id_of(node));
         tablet.map(|t| t.incarnation).unwrap_or_default()
     }
 
-    /// Returns whether the fault is possible and keeps within what the promises assume.
-    pub(super) fn may_strike(&self, fault: Fault, at: usize) -> bool {
-        let machine = &self.machines[at];
+    /// Returns whether the fault is possible now and stays within the failure model that the guarantees assume.
+    pub(super) fn may_strike(&self, fault: Fault, node: usize) -> bool {
+        let machine = &self.machines[node];
         match fault {
-            Fault::PowerCut => self.may_lose(at, |p| p.may_lose_tail),
-            // R15: the members lose only the ends of their logs.
+            Fault::PowerCut => self.may_lose(node, |p| p.may_lose_tail),
+            // A blackout is recoverable if the members lose only their unsynced log tails (R15).
             Fault::Blackout => self.context.profile.ruin || self.nothing_is_lost(),
-            Fault::Restore => self.has_image(at) && self.may_lose(at, |_| true),
-            // The operator has to choose among the copies afterwards.
+            Fault::Restore => self.has_image(node) && self.may_lose(node, |_| true),
+            // The operator has to choose among the replicas afterwards.
             Fault::RestoreAll => self.context.profile.ruin,
             Fault::RollBack => {
-                machine.has_image_before(self.registered_run(at)) && self.may_lose(at, |_| true)
+                machine.has_image_before(self.registered_run(node)) && self.may_lose(node, |_| true)
             }
-            Fault::Move | Fault::Exchange => self.is_at_home(at),
-            Fault::Clone => self.is_at_home(at) && self.may_lose(at, |_| true),
-            Fault::Damage | Fault::Rot => machine.disk.end() > 0 && self.may_lose(at, |_| true),
-            Fault::Wipe => self.is_at_home(at) && self.may_lose(at, |_| true),
+            Fault::Move | Fault::Exchange => self.is_at_home(node),
+            Fault::Clone => self.is_at_home(node) && self.may_lose(node, |_| true),
+            Fault::Damage | Fault::Rot => machine.disk.end() > 0 && self.may_lose(node, |_| true),
+            Fault::Wipe => self.is_at_home(node) && self.may_lose(node, |_| true),
             _ => true,
         }
     }
@@ -180,15 +186,15 @@ impl World {
             && partitions.all(|p| p.in_sync.iter().all(|m| !m.untrusted))
     }
 
-    /// A disk may lose data while another trusted member of each in-sync set has all of it (promise 1), or if the
-    /// profile allows such losses.
-    fn may_lose(&self, at: usize, concerned: impl Fn(&Partition) -> bool) -> bool {
-        let mut partitions = self.nameserver.state.partitions.iter().filter(|(_, p)| concerned(p));
+    /// Returns whether the node's disk may lose data. That requires another trusted, intact member in the in-sync set
+    /// of every affected partition (promise 1 in the README), unless the profile allows total loss.
+    fn may_lose(&self, node: usize, affected: impl Fn(&Partition) -> bool) -> bool {
+        let mut partitions = self.nameserver.state.partitions.iter().filter(|(_, p)| affected(p));
         self.context.profile.ruin
             || partitions.all(|(key, partition)| {
                 partition.in_sync.iter().filter(|m| !m.untrusted).any(|m| {
                     let other = place_of(m.tablet);
-                    other != at
+                    other != node
                         && !self.nameserver.spoiled.contains(&other)
                         && !self.machines[other].is_rotten(*key)
                 })

@@ -1,11 +1,12 @@
-//! A machine's disk: one log of records, of which a prefix is synced.
+//! A simulated disk, which holds one log of records with a synced prefix.
 //!
-//! A killed process loses nothing that it has written, as the page cache survives. A power cut loses unsynced records:
-//! all of them, the last ones, or some in the middle, which makes the records behind them void. At a restart the
-//! process writes the records that it finds again and syncs them before it sends anything (R24), so all of them are
-//! synced then. If a synced record is found damaged, the later records of its partition are lost as well (R30). Beside
-//! the log there are the truncated entries (`lost+found`, synced before the truncation). An image of the whole disk can
-//! be taken, as of a virtual machine.
+//! A killed process loses nothing that it has written, because the page cache survives. A power cut loses unsynced
+//! records: all of them, a suffix, or some in the middle, which invalidates the records after the gap. On restart, the
+//! process rewrites and syncs the records that it recovers before it sends anything (R24). If a synced record is
+//! corrupt, the later records of the same partition are lost too (R30).
+//!
+//! The disk also holds `lost+found`, where entries are saved and synced before they are truncated. The entire disk can
+//! be snapshotted, like the disk of a virtual machine.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,23 +16,24 @@ use stela_types::ids::{Epoch, Offset, PartitionKey};
 
 use super::random::Random;
 
-/// Identifies a client's write: session and number (R32). It also serves as the value.
+/// Identifies a client's write by session and sequence number, so that retries can be deduplicated (R32). The id also
+/// serves as the written value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Id {
-    /// The client.
+    /// The client's session.
     pub session: u64,
-    /// Its write.
+    /// The sequence number of the write within the session.
     pub seq: u64,
 }
 
-/// An entry of the log. It never changes.
+/// An immutable log entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Entry {
-    /// The epoch in which it was written.
+    /// The epoch in which the entry was written.
     pub epoch: Epoch,
-    /// The value.
+    /// The id of the write, which is also its value.
     pub id: Id,
-    /// The leader's commit offset at that time.
+    /// The leader's commit offset when it wrote the entry.
     pub commit: Offset,
 }
 
@@ -40,11 +42,11 @@ pub struct Entry {
 pub enum Record {
     /// The next entry of a partition.
     Entry(PartitionKey, Offset, Entry),
-    /// A replica begins to act in an epoch (R2).
+    /// The start of an epoch, which a replica must store before it sends any message in that epoch (R2).
     EpochStart(PartitionKey, Epoch),
-    /// Entries beyond this offset are void.
+    /// A truncation, which discards the entries after this offset.
     Truncate(PartitionKey, Offset),
-    /// The disk holds nothing of the partition any more.
+    /// The deletion of all data of the partition.
     Purge(PartitionKey),
 }
 
@@ -52,46 +54,50 @@ pub enum Record {
 #[derive(Clone, Default, Debug)]
 pub struct Log {
     entries: Vec<Entry>,
-    /// The highest epoch in which the replica acted.
+    /// The highest epoch in which the replica has participated.
     pub epoch: Epoch,
 }
 
 impl Log {
-    /// The last entry.
+    /// Returns the offset of the last entry, or 0 if the log is empty.
     pub fn last(&self) -> Offset {
         Offset(self.entries.len() as u64)
     }
 
-    /// The entry at an offset.
+    /// Returns the entry at an offset. Offsets start at 1.
     pub fn entry(&self, offset: Offset) -> Option<&Entry> {
         self.entries.get(usize::try_from(offset.0.checked_sub(1)?).ok()?)
     }
 
-    /// The epoch of the entry at an offset; 0 before the first.
+    /// Returns the epoch of the entry at an offset, or 0 if there is no such entry.
     pub fn epoch_at(&self, offset: Offset) -> Epoch {
         self.entry(offset).map_or(Epoch(0), |e| e.epoch)
     }
 
-    /// The entries from an offset on, with their offsets.
+    /// Iterates over the entries from `first` on, with their offsets.
     pub fn from(&self, first: Offset) -> impl Iterator<Item = (Offset, Entry)> {
         let skipped = usize::try_from(first.0.max(1) - 1).unwrap_or(usize::MAX);
-        self.entries.iter().enumerate().skip(skipped).map(|(at, e)| (Offset(at as u64 + 1), *e))
+        self.entries
+            .iter()
+            .enumerate()
+            .skip(skipped)
+            .map(|(index, e)| (Offset(index as u64 + 1), *e))
     }
 
-    /// Epochs of the entries.
+    /// Returns the epoch history of the log.
     pub fn epochs(&self) -> Epochs {
         let mut epochs = Epochs::default();
-        let mut before = Epoch(0);
+        let mut previous = Epoch(0);
         for (offset, entry) in self.from(Offset(1)) {
-            if entry.epoch != before {
+            if entry.epoch != previous {
                 epochs.push(entry.epoch, offset);
-                before = entry.epoch;
+                previous = entry.epoch;
             }
         }
         epochs
     }
 
-    /// The state from which a replica starts.
+    /// Returns the recovered state from which a replica core starts.
     pub fn stored(&self) -> Stored {
         let commit =
             self.entries.iter().map(|e| e.commit).max().unwrap_or_default().min(self.last());
@@ -134,38 +140,38 @@ impl Record {
 /// The state of all partitions after some prefix of the records.
 pub type Contents = BTreeMap<PartitionKey, Log>;
 
-/// The records that a power cut lost.
+/// The number of records that a power cut lost.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Torn {
-    /// Records that are lost.
+    /// The total number of lost records.
     pub lost: u64,
-    /// Those of them that had reached the disk, behind one that had not.
+    /// The number of lost records that had reached the disk, but followed a record that had not.
     pub holes: u64,
 }
 
-/// A disk.
+/// The disk of one machine.
 #[derive(Clone, Default)]
 pub struct Disk {
-    /// The number of synced records. `durable` contains all of them.
+    /// The number of synced records, all of which have been applied to `durable`.
     synced: usize,
     /// The unsynced records.
     tail: VecDeque<Record>,
     written: Contents,
     durable: Contents,
-    /// Truncated entries, with the writes that they contain.
+    /// The ids of the writes that were saved to `lost+found`.
     lost_found: BTreeSet<(PartitionKey, Id)>,
-    /// Partitions with damaged synced records, which the next start finds.
+    /// The partitions with corrupt synced records, which the next process detects at startup.
     damaged: BTreeSet<PartitionKey>,
-    /// The logs of copies that were deleted since the last check.
+    /// The logs of the replicas that were deleted since the last check.
     deleted: Vec<(PartitionKey, Log)>,
-    /// An entry was truncated that is not in `lost+found`.
+    /// Whether an entry was truncated without being saved to `lost+found`.
     pub unsaved: bool,
-    /// The disk is full and refuses writes.
+    /// Whether the disk is full and rejects writes.
     pub full: bool,
 }
 
 impl Disk {
-    /// Writes one batch. Returns the end of the log, or `None` if the disk refuses.
+    /// Appends one batch. Returns the new end of the log, or `None` if the disk is full.
     pub fn append(&mut self, batch: &[Record]) -> Option<usize> {
         if self.full {
             return None;
@@ -183,17 +189,17 @@ impl Disk {
         Some(self.end())
     }
 
-    /// The end of the written records.
+    /// Returns the position after the last written record.
     pub fn end(&self) -> usize {
         self.synced + self.tail.len()
     }
 
-    /// The end of the synced records.
+    /// Returns the position after the last synced record.
     pub fn synced(&self) -> usize {
         self.synced
     }
 
-    /// A sync that covered everything up to there has ended.
+    /// Makes the records up to position `to` durable.
     pub fn sync(&mut self, to: usize) {
         while self.synced < to
             && let Some(record) = self.tail.pop_front()
@@ -203,23 +209,25 @@ impl Disk {
         }
     }
 
-    /// The state of a partition after all written records.
+    /// Returns the log of a partition, including its unsynced records.
     pub fn written(&self, key: PartitionKey) -> &Log {
         static NONE: Log = Log { entries: Vec::new(), epoch: Epoch(0) };
         self.written.get(&key).unwrap_or(&NONE)
     }
 
-    /// The state of a partition after a power cut that loses all unsynced records.
+    /// Returns the log of a partition as it would be after losing all unsynced records.
     pub fn durable(&self, key: PartitionKey) -> &Log {
         static NONE: Log = Log { entries: Vec::new(), epoch: Epoch(0) };
         self.durable.get(&key).unwrap_or(&NONE)
     }
 
-    /// Saves the entries beyond `to` to `lost+found`, synced (R4). A full disk saves nothing.
+    /// Durably saves the entries after `to` to `lost+found`, as required before a truncation (R4). Does nothing if the
+    /// disk is full.
     pub fn save(&mut self, key: PartitionKey, to: Offset) {
         if !self.full {
-            let cut: Vec<_> = self.written(key).from(to.next()).map(|(_, e)| (key, e.id)).collect();
-            self.lost_found.extend(cut);
+            let tail: Vec<_> =
+                self.written(key).from(to.next()).map(|(_, e)| (key, e.id)).collect();
+            self.lost_found.extend(tail);
         }
     }
 
@@ -237,35 +245,36 @@ impl Disk {
         self.has_saved(key, id) || self.written(key).from(Offset(1)).any(|(_, e)| e.id == id)
     }
 
-    /// The logs of copies that were deleted since the last call.
+    /// Takes the logs of the replicas that were deleted since the last call.
     pub fn take_deleted(&mut self) -> Vec<(PartitionKey, Log)> {
         std::mem::take(&mut self.deleted)
     }
 
-    /// Cuts the power.
+    /// Simulates a power cut, which loses a random portion of the unsynced records.
     pub fn cut(&mut self, random: &mut Random) -> Torn {
         let unsynced = self.tail.len();
-        let (kept, holes) = match random.below(10) {
+        let (kept, after_gap) = match random.below(10) {
             0..=5 => (0, 0),
             6 | 7 => (random.index(unsynced + 1), 0),
             _ => {
-                let there: Vec<bool> = (0..unsynced).map(|_| random.chance(600)).collect();
-                let kept = there.iter().position(|there| !there).unwrap_or(unsynced);
-                (kept, there[kept..].iter().filter(|there| **there).count())
+                let on_disk: Vec<bool> = (0..unsynced).map(|_| random.chance(600)).collect();
+                let kept = on_disk.iter().position(|on_disk| !on_disk).unwrap_or(unsynced);
+                (kept, on_disk[kept..].iter().filter(|on_disk| **on_disk).count())
             }
         };
         self.tail.truncate(kept);
         self.recover();
         self.written = self.durable.clone();
-        Torn { lost: (unsynced - kept) as u64, holes: holes as u64 }
+        Torn { lost: (unsynced - kept) as u64, holes: after_gap as u64 }
     }
 
-    /// A process starts: it writes what it finds again, and syncs it before it sends anything (R24).
+    /// Syncs all written records, as a starting process does before it sends anything (R24).
     pub fn recover(&mut self) {
         self.sync(self.end());
     }
 
-    /// Damages a synced entry, which also loses the later entries of its partition. Returns the partition.
+    /// Corrupts a random synced entry, which also loses the later entries of its partition. Returns the partition, or
+    /// `None` if no entry is synced.
     pub fn damage(&mut self, random: &mut Random) -> Option<PartitionKey> {
         let logs: Vec<_> = self.durable.iter().filter(|(_, log)| log.last().0 > 0).collect();
         let (key, log) = random.pick(&logs)?;
@@ -277,22 +286,23 @@ impl Disk {
         Some(key)
     }
 
-    /// A record of the partition is found to be damaged while the process runs.
+    /// Marks a partition as corrupt, as when a running process finds a bad record.
     pub fn find_damage(&mut self, key: PartitionKey) {
         self.damaged.insert(key);
     }
 
-    /// Returns whether the partition is known to be damaged.
+    /// Returns whether the partition is known to be corrupt.
     pub fn is_damaged(&self, key: PartitionKey) -> bool {
         self.damaged.contains(&key)
     }
 
-    /// The damaged partitions.
+    /// Returns the partitions that are known to be corrupt.
     pub fn damaged(&self) -> Vec<PartitionKey> {
         self.damaged.iter().copied().collect()
     }
 
-    /// Replaces a damaged copy by an empty one. The readable entries are kept, as the leader may not have all of them.
+    /// Replaces a corrupt replica with an empty one. The readable entries are saved to `lost+found` first, because the
+    /// leader may lack some of them. Returns the new end of the log, or `None` if the disk is full.
     pub fn rebuild(&mut self, key: PartitionKey) -> Option<usize> {
         self.save(key, Offset(0));
         let end = self.append(&[Record::Purge(key)])?;
@@ -300,7 +310,7 @@ impl Disk {
         Some(end)
     }
 
-    /// The disk after a power cut that loses all unsynced records.
+    /// Returns a snapshot of the disk that contains only the synced records.
     pub fn image(&self) -> Self {
         Self {
             synced: self.synced,
@@ -340,10 +350,10 @@ mod tests {
             ])
             .unwrap();
             assert_eq!(disk.written(KEY).last(), Offset(1));
-            assert!(disk.unsaved, "the cut entry is in no lost+found");
-            let torn = disk.cut(&mut Random::new(seed));
-            assert!(torn.holes < torn.lost.max(1), "{torn:?}");
-            assert_eq!(disk.written(KEY).last(), Offset(if torn.lost == 1 { 2 } else { 1 }));
+            assert!(disk.unsaved, "the truncated entry was not saved to lost+found");
+            let loss = disk.cut(&mut Random::new(seed));
+            assert!(loss.holes < loss.lost.max(1), "{loss:?}");
+            assert_eq!(disk.written(KEY).last(), Offset(if loss.lost == 1 { 2 } else { 1 }));
             assert_eq!(disk.durable(KEY).last(), disk.written(KEY).last());
             assert_eq!(disk.synced(), disk.end());
         }
@@ -356,13 +366,13 @@ mod tests {
         disk.append(&batch[..4]).unwrap();
         disk.sync(4);
         disk.append(&batch[4..]).unwrap();
-        let mut image = disk.image();
-        assert_eq!((image.written(KEY).last(), image.end()), (Offset(4), 4));
-        assert_eq!(image.damage(&mut Random::new(1)), Some(KEY));
-        assert!(image.is_damaged(KEY) && image.written(KEY).last() < Offset(4));
+        let mut snapshot = disk.image();
+        assert_eq!((snapshot.written(KEY).last(), snapshot.end()), (Offset(4), 4));
+        assert_eq!(snapshot.damage(&mut Random::new(1)), Some(KEY));
+        assert!(snapshot.is_damaged(KEY) && snapshot.written(KEY).last() < Offset(4));
         assert_eq!(disk.written(KEY).last(), Offset(5));
-        image.rebuild(KEY).unwrap();
-        assert!(!image.is_damaged(KEY) && image.written(KEY).last() == Offset(0));
+        snapshot.rebuild(KEY).unwrap();
+        assert!(!snapshot.is_damaged(KEY) && snapshot.written(KEY).last() == Offset(0));
     }
 
     #[test]

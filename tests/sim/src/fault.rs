@@ -1,8 +1,8 @@
-//! The faults, and the roles in which they hit a tablet.
+//! The faults that the simulation injects, and the roles that a tablet can have when a fault hits it.
 
 use std::fmt;
 
-/// An enumeration whose members have printable names.
+/// Defines an enum whose variants have printable names.
 macro_rules! named {
     ($(#[$doc:meta])* $name:ident { $($(#[$of:meta])* $member:ident = $text:literal,)* }) => {
         $(#[$doc])*
@@ -10,10 +10,10 @@ macro_rules! named {
         pub enum $name { $($(#[$of])* $member,)* }
 
         impl $name {
-            /// All members.
+            /// All variants, in declaration order.
             pub const ALL: &[Self] = &[$(Self::$member,)*];
 
-            /// The printed name.
+            /// Returns the printable name.
             pub fn name(self) -> &'static str {
                 match self { $(Self::$member => $text,)* }
             }
@@ -23,119 +23,119 @@ macro_rules! named {
 pub(super) use named;
 
 named! {
-    /// A fault of a tablet, its disk, its network or its messages, or an operator's command at a bad time.
+    /// A fault in a tablet, its disk, its network or its messages, or a badly timed operator command.
     Fault {
-        /// kill -9: written records survive.
+        /// The process is killed with `kill -9`. Written records survive.
         Kill = "kill",
         /// The power fails. Unsynced records are lost: whole batches, the end of one, or the middle of one.
         PowerCut = "power cut",
-        /// The power of all tablets fails at once (R15).
+        /// The power of all tablets fails simultaneously (R15).
         Blackout = "power cut of all",
-        /// A clean stop.
+        /// The process shuts down cleanly.
         Stop = "clean stop",
-        /// The process is paused. The disk, the sockets and the clock go on.
+        /// The process is paused, while its disk, sockets and clock keep running.
         Pause = "pause",
-        /// The whole machine is suspended, and its clock jumps ahead afterwards (R38).
+        /// The entire machine is suspended, so its clock appears to jump ahead afterwards (R38).
         Freeze = "machine frozen",
-        /// Its clock changes its rate.
+        /// The tablet's clock changes its rate.
         Drift = "clock drift",
         /// A connection to another tablet breaks.
         Break = "connection breaks",
-        /// The network to and from another tablet is blocked.
+        /// The network to and from one other tablet is blocked.
         Cut = "cut from a tablet",
-        /// The network to another tablet is blocked; the way back is open.
+        /// The network to one other tablet is blocked, while the reverse direction stays open.
         CutOneWay = "cut one way",
-        /// The network is blocked except for clients.
+        /// The tablet is partitioned from all other servers, but clients still reach it.
         Isolate = "isolated",
-        /// All messages to and from it are slow.
+        /// Messages between the tablet and other tablets are delayed.
         Delay = "messages delayed",
-        /// It receives nothing from other tablets, and sometimes one of them receives nothing from it.
+        /// The tablet receives nothing from other tablets. Sometimes one of them receives nothing from it either.
         Deaf = "deaf",
-        /// The network to and from the nameservers is blocked.
+        /// The network between the tablet and the nameservers is blocked in one or both directions.
         CutOff = "cut from nameservers",
-        /// The failure detector declares it dead although it is alive (H1).
+        /// The failure detector declares the tablet dead although it is alive (H1).
         WrongSuspicion = "wrong suspicion",
-        /// Its disk syncs slowly.
+        /// The tablet's disk syncs slowly.
         SlowDisk = "slow disk",
-        /// Its disk refuses writes.
+        /// The tablet's disk is full and rejects writes.
         FullDisk = "full disk",
-        /// Its disk is lost. It starts with an empty one.
+        /// The tablet loses its disk and restarts with an empty one.
         Wipe = "disk wiped",
-        /// Its disk is replaced by an image from an earlier run of the process (H4).
+        /// The disk is restored from a snapshot taken during an earlier incarnation (H4).
         RollBack = "disk rolled back",
-        /// An image of its disk is made.
+        /// A snapshot of the disk is taken.
         Image = "disk image made",
-        /// Its disk is replaced by an image from the present run of the process.
+        /// The disk is restored from a snapshot taken during the current incarnation.
         Restore = "disk restored",
-        /// The disks of several tablets are replaced by images from their present runs.
+        /// The disks of several tablets are restored from snapshots taken during their current incarnations.
         RestoreAll = "disks restored together",
-        /// It starts again at another address.
+        /// The tablet restarts at a new address.
         Move = "moved",
-        /// It exchanges its address with another tablet.
+        /// Two tablets restart with their addresses swapped.
         Exchange = "addresses exchanged",
-        /// While it is down, a copy of its directory runs for a moment.
+        /// A clone of the tablet's directory runs briefly while the tablet is down.
         Clone = "copy of the disk started",
-        /// A synced record is found damaged at the next start (R30).
+        /// A synced record turns out to be corrupt at the next start (R30).
         Damage = "log damaged",
-        /// A synced record is found damaged while the process runs (R30).
+        /// A synced record turns out to be corrupt while the process is running (R30).
         Rot = "damage found at work",
-        /// Another nameserver takes over.
+        /// The active controller crashes, and another nameserver takes over.
         NameserverFailover = "nameserver failover",
-        /// The active controller is paused for a while, and receives all messages at once afterwards (R17).
+        /// The active controller is paused, and receives all queued messages in a burst afterwards (R17).
         NameserverPause = "nameserver paused",
         /// The clock of the active controller changes its rate.
         NameserverDrift = "nameserver clock drift",
-        /// An old decision arrives again (H34).
+        /// A duplicate of an old decision arrives (H34).
         OldView = "old view",
-        /// A planned switch moves leadership away from it (R12).
+        /// A planned switch moves the leadership of a partition away from the tablet (R12).
         PlannedSwitch = "planned switch",
-        /// `auto_failover` is off for a while.
+        /// `auto_failover` is temporarily disabled.
         Toggle = "auto_failover off",
-        /// `addreplica`.
+        /// The operator runs `addreplica`.
         AddReplica = "addreplica",
-        /// `delreplica`.
+        /// The operator runs `delreplica`.
         DelReplica = "delreplica",
-        /// `migrate`.
+        /// The operator runs `migrate`.
         Migrate = "migrate",
-        /// `changeleader`.
+        /// The operator runs `changeleader`.
         ChangeLeader = "changeleader",
-        /// `offlineendpoint`.
+        /// The operator runs `offlineendpoint`.
         OfflineEndpoint = "offlineendpoint",
-        /// `recoverendpoint`.
+        /// The operator runs `recoverendpoint`.
         RecoverEndpoint = "recoverendpoint",
-        /// `recovertable`.
+        /// The operator runs `recovertable`.
         RecoverTable = "recovertable",
-        /// `updatetablealive`.
+        /// The operator runs `updatetablealive`.
         SetAlive = "updatetablealive",
-        /// `settablepartition`.
+        /// The operator runs `settablepartition`.
         SetPartition = "settablepartition",
-        /// `cancelop`.
+        /// The operator runs `cancelop`.
         CancelOp = "cancelop",
-        /// `scalein`, and `scaleout` afterwards.
+        /// The operator runs `scalein`, or `scaleout` after an earlier `scalein`.
         ScaleIn = "scalein",
-        /// `pre-upgrade`, and `post-upgrade` afterwards.
+        /// The operator runs `pre-upgrade`, or `post-upgrade` after an earlier `pre-upgrade`.
         Upgrade = "pre-upgrade",
-        /// `recoverdata`.
+        /// The operator runs `recoverdata`.
         RecoverData = "recoverdata",
-        /// `stela ops elect --unclean` (R16).
+        /// The operator runs `stela ops elect --unclean` (R16).
         ElectUnclean = "elect --unclean",
-        /// A table is created, and dropped later.
+        /// A temporary table is created.
         NewTable = "table created",
-        /// A table is dropped.
+        /// A temporary table is dropped.
         DropTable = "table dropped",
         /// The options of a table change.
         Options = "options changed",
-        /// Its proposal is delayed for long, or lost (R7).
+        /// The tablet's in-sync set proposal is delayed for a long time, or lost (R7).
         HoldProposal = "proposal left open",
-        /// The answer to its proposal is lost.
+        /// The reply to the tablet's proposal is lost.
         LoseReply = "reply lost",
-        /// Its proposal arrives twice.
+        /// The tablet's proposal arrives twice.
         Repeat = "proposal repeated",
-        /// Its registration arrives again, late (R14).
+        /// A duplicate of the tablet's registration arrives late (R14).
         LateRegistration = "late registration",
-        /// A client's request to it, or the reply, is lost.
+        /// A client's request to the tablet is lost.
         LoseRequest = "request lost",
-        /// A client's request to it arrives again, late.
+        /// A duplicate of a client's request arrives late.
         RepeatRequest = "request repeated",
     }
 }
@@ -151,7 +151,7 @@ impl Fault {
         matches!(self, Self::HoldProposal | Self::LoseReply | Self::Repeat)
     }
 
-    /// Returns whether the fault hits the cluster as a whole.
+    /// Returns whether the fault affects the entire cluster rather than one tablet.
     pub fn is_of_all(self) -> bool {
         matches!(
             self,
@@ -169,8 +169,8 @@ impl Fault {
         )
     }
 
-    /// Returns whether the fault can hit a tablet in this role. Only a leader has something to propose or to hand over,
-    /// and a tablet that is registering does not lead yet.
+    /// Returns whether the fault can hit a tablet in this role. Followers make no proposals, only a serving leader can
+    /// hand over its leadership, and a registering tablet does not lead yet.
     pub fn befalls(self, role: Role) -> bool {
         match self {
             Self::PlannedSwitch => role == Role::Leader,
@@ -190,11 +190,11 @@ impl fmt::Display for Fault {
 /// The role of a tablet in a partition when a fault hits it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Role {
-    /// It serves in the current epoch.
+    /// The tablet is the leader and is serving in the current epoch.
     Leader,
-    /// Another tablet leads.
+    /// Another tablet, or an earlier incarnation of this one, is the leader.
     Follower,
-    /// It was elected and does not serve yet.
+    /// The tablet has been elected but is not serving yet.
     Candidate,
 }
 
@@ -213,17 +213,17 @@ impl fmt::Display for Role {
     }
 }
 
-/// The end of a fault.
+/// The end of a temporary fault.
 #[derive(Clone, Debug)]
 pub enum Healing {
-    /// Network routes are open again.
+    /// The given network routes are unblocked.
     Ways(Vec<(usize, usize)>),
-    /// A disk syncs at normal speed again.
+    /// The node's disk syncs at normal speed again.
     FastDisk(usize),
-    /// A disk has room again.
+    /// The node's disk has free space again.
     RoomOnDisk(usize),
-    /// Messages of a tablet have normal delays again.
+    /// The node's messages have normal latency again.
     FastWays(usize),
-    /// `auto_failover` is on again.
+    /// `auto_failover` is enabled again.
     AutoFailover,
 }

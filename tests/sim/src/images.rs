@@ -1,8 +1,10 @@
-//! Images of a machine's disk, as of a virtual machine, and which of them the nameservers must recognize as old.
+//! Disk snapshots, like those of a virtual machine, and the rules for which of them the nameservers must detect as
+//! stale.
 //!
-//! An image from an earlier run of the process names other runs (R14). One of the present run ends before a position
-//! that the tablet has reported as synced. The nameservers remember such a position within [`NOTED_WITHIN`] of its
-//! report. A younger image may be taken for the present disk, as the limits say, so it is never restored here.
+//! A snapshot from an earlier incarnation is detectable because it does not list the registered incarnation (R14). A
+//! snapshot from the current incarnation is detectable if its log ends before a position that the tablet has reported
+//! as synced. The nameservers record such a position within [`NOTED_WITHIN`] of the report. A more recent snapshot may
+//! pass for the current disk, which is a documented limit, so the simulation never restores one.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,32 +14,33 @@ use super::clock::{MS, Moment};
 use super::disk::Disk;
 use super::tablet::{Fences, Machine};
 
-/// The number of images that are kept of each disk.
+/// The number of snapshots that are kept per disk.
 const IMAGES: usize = 3;
-/// The nameservers remember a reported position after this time at the latest, in milliseconds. Their clocks may be a
-/// little slow.
+/// The maximum time that the nameservers take to record a reported position, in milliseconds. It includes a margin for
+/// slow clocks.
 const NOTED_WITHIN: u64 = 1050;
 
-/// An older state of a machine's disk.
+/// A snapshot of a machine's disk.
 pub struct Image {
     disk: Disk,
     fences: Fences,
 }
 
 impl Image {
-    /// Returns whether the disk is older than the run `registered`.
+    /// Returns whether the snapshot predates the incarnation `registered`.
     fn is_before(&self, registered: Incarnation) -> bool {
         !self.fences.starts.contains(&registered)
     }
 
-    /// Returns whether the disk is of the run `registered`, and known to be older than the end of its log.
-    fn is_within(&self, registered: Incarnation, noted: usize) -> bool {
-        !self.is_before(registered) && self.disk.synced() < noted
+    /// Returns whether the snapshot was taken during the incarnation `registered` and ends before the recorded
+    /// position.
+    fn is_within(&self, registered: Incarnation, recorded: usize) -> bool {
+        !self.is_before(registered) && self.disk.synced() < recorded
     }
 }
 
 impl Machine {
-    /// Makes an image of the disk.
+    /// Takes a snapshot of the disk, evicting the oldest one if necessary.
     pub fn make_image(&mut self) {
         self.images.push_back(Image { disk: self.disk.image(), fences: self.fences.clone() });
         if self.images.len() > IMAGES {
@@ -45,71 +48,74 @@ impl Machine {
         }
     }
 
-    /// Returns whether there is an image from before the run `registered`.
+    /// Returns whether there is a snapshot that predates the incarnation `registered`.
     pub fn has_image_before(&self, registered: Incarnation) -> bool {
-        self.images.iter().any(|image| image.is_before(registered))
+        self.images.iter().any(|snapshot| snapshot.is_before(registered))
     }
 
-    /// Puts the disk back to the last image from before the run `registered`.
+    /// Restores the latest snapshot that predates the incarnation `registered`.
     pub fn roll_back(&mut self, registered: Incarnation) {
-        let old = self.images.iter().rposition(|image| image.is_before(registered));
-        self.put_back(old);
+        let index = self.images.iter().rposition(|snapshot| snapshot.is_before(registered));
+        self.put_back(index);
     }
 
-    /// Returns whether there is an image of the run `registered` that ends before the position `noted`.
-    pub fn has_image_within(&self, registered: Incarnation, noted: usize) -> bool {
-        self.images.iter().any(|image| image.is_within(registered, noted))
+    /// Returns whether there is a snapshot from the incarnation `registered` that ends before the position `recorded`.
+    pub fn has_image_within(&self, registered: Incarnation, recorded: usize) -> bool {
+        self.images.iter().any(|snapshot| snapshot.is_within(registered, recorded))
     }
 
-    /// Puts the disk back to the last image of the run `registered` that ends before the position `noted`.
-    pub fn restore(&mut self, registered: Incarnation, noted: usize) {
-        let old = self.images.iter().rposition(|image| image.is_within(registered, noted));
-        self.put_back(old);
+    /// Restores the latest snapshot from the incarnation `registered` that ends before the position `recorded`.
+    pub fn restore(&mut self, registered: Incarnation, recorded: usize) {
+        let index =
+            self.images.iter().rposition(|snapshot| snapshot.is_within(registered, recorded));
+        self.put_back(index);
     }
 
-    fn put_back(&mut self, image: Option<usize>) {
-        if let Some(image) = image.and_then(|at| self.images.remove(at)) {
-            (self.disk, self.fences) = (image.disk, image.fences);
+    fn put_back(&mut self, snapshot: Option<usize>) {
+        if let Some(snapshot) = snapshot.and_then(|index| self.images.remove(index)) {
+            (self.disk, self.fences) = (snapshot.disk, snapshot.fences);
             self.images.clear();
         }
     }
 }
 
-/// How far each run of a tablet had synced its log, as the nameservers have to know it.
+/// Tracks, for each incarnation, the synced log position that the nameservers are required to know.
 #[derive(Default)]
 pub struct Positions {
-    /// What each run has reported to the active controller, and when.
+    /// The positions that each incarnation has reported to the active controller, with their arrival times.
     reported: BTreeMap<Incarnation, VecDeque<(Moment, usize)>>,
     noted: BTreeMap<Incarnation, usize>,
 }
 
 impl Positions {
-    /// The active controller hears how far a run has synced its log.
-    pub fn report(&mut self, run: Incarnation, synced: usize, now: Moment) {
-        self.reported.entry(run).or_default().push_back((now, synced));
+    /// Notes that the active controller has received an incarnation's synced position.
+    pub fn report(&mut self, incarnation: Incarnation, synced: usize, now: Moment) {
+        self.reported.entry(incarnation).or_default().push_back((now, synced));
     }
 
-    /// The positions that the active controller must have proposed by now.
+    /// Takes the positions that the active controller must have proposed by now.
     pub fn due(&mut self, now: Moment) -> BTreeMap<Incarnation, usize> {
-        let mut due = BTreeMap::new();
-        for (run, reports) in &mut self.reported {
-            let old = reports.partition_point(|(since, _)| *since + NOTED_WITHIN * MS <= now);
-            due.extend(reports.drain(..old).next_back().map(|(_, synced)| (*run, synced)));
+        let mut overdue = BTreeMap::new();
+        for (incarnation, reports) in &mut self.reported {
+            let old =
+                reports.partition_point(|(reported_at, _)| *reported_at + NOTED_WITHIN * MS <= now);
+            overdue
+                .extend(reports.drain(..old).next_back().map(|(_, synced)| (*incarnation, synced)));
         }
-        due
+        overdue
     }
 
-    /// The group has committed what was due.
-    pub fn note(&mut self, due: BTreeMap<Incarnation, usize>) {
-        self.noted.extend(due);
+    /// Marks positions as committed by the metadata group.
+    pub fn note(&mut self, positions: BTreeMap<Incarnation, usize>) {
+        self.noted.extend(positions);
     }
 
-    /// The position that the group knows of a run.
-    pub fn of(&self, run: Incarnation) -> usize {
-        self.noted.get(&run).copied().unwrap_or(0)
+    /// Returns the position that the metadata group must know for an incarnation, or 0 if there is none.
+    pub fn of(&self, incarnation: Incarnation) -> usize {
+        self.noted.get(&incarnation).copied().unwrap_or(0)
     }
 
-    /// The active controller has failed, with everything that was reported to it.
+    /// Discards the unrecorded reports, which are lost when the active controller crashes.
     pub fn fail(&mut self) {
         self.reported.clear();
     }
@@ -127,16 +133,18 @@ mod tests {
         let make_core = tablet::make_core::<stela_replica::mutations::NoMutations>;
         let mut machine = Machine::new(0, &mut context, make_core);
         machine.start(&mut context);
-        let run = machine.process.as_ref().unwrap().incarnation;
-        assert!(machine.has_image_before(run), "each start makes an image");
+        let incarnation = machine.process.as_ref().unwrap().incarnation;
+        assert!(machine.has_image_before(incarnation), "each start takes a snapshot");
         machine.make_image();
-        assert!(!machine.has_image_within(run, 0) && machine.has_image_within(run, 1));
+        assert!(
+            !machine.has_image_within(incarnation, 0) && machine.has_image_within(incarnation, 1)
+        );
         let mut positions = Positions::default();
-        positions.report(run, 7, 100);
+        positions.report(incarnation, 7, 100);
         assert!(positions.due(100).is_empty());
-        let due = positions.due(100 + NOTED_WITHIN * MS);
-        assert_eq!(positions.of(run), 0);
-        positions.note(due);
-        assert_eq!(positions.of(run), 7);
+        let overdue = positions.due(100 + NOTED_WITHIN * MS);
+        assert_eq!(positions.of(incarnation), 0);
+        positions.note(overdue);
+        assert_eq!(positions.of(incarnation), 7);
     }
 }

@@ -1,4 +1,4 @@
-//! Injects faults, and ends them.
+//! Fault injection and healing.
 
 use super::clock::MS;
 use super::context::{Event, NAMESERVER, trace};
@@ -13,8 +13,8 @@ impl World {
         if self.context.healed {
             return;
         }
-        let every = self.context.profile.every;
-        let next = self.context.random.between(every / 4, every * 7 / 4);
+        let interval_ms = self.context.profile.every;
+        let next = self.context.random.between(interval_ms / 4, interval_ms * 7 / 4);
         self.context.after(next * MS, Event::NextFault);
         if let Some(fault) = weighed(&mut self.context.random, self.context.profile.faults) {
             let victim = self.victim(fault);
@@ -22,97 +22,103 @@ impl World {
         }
     }
 
-    /// Selects a tablet for a fault. The role is drawn first, as most tablets are followers most of the time.
+    /// Picks the tablet that a fault hits. The role is chosen first, because a uniform choice of tablet would mostly
+    /// hit followers.
     fn victim(&mut self, fault: Fault) -> usize {
         let roles: Vec<Role> = Role::ALL.into_iter().filter(|r| fault.befalls(*r)).collect();
         let role = self.context.random.pick(&roles).copied();
         let in_role: Vec<usize> = (0..self.machines.len())
-            .filter(|at| {
-                self.nameserver.state.partitions.keys().any(|key| self.role(*at, *key) == role)
+            .filter(|node| {
+                self.nameserver.state.partitions.keys().any(|key| self.role(*node, *key) == role)
             })
             .collect();
         match self.context.random.pick(&in_role) {
-            Some(at) => *at,
+            Some(node) => *node,
             None => self.context.random.index(self.machines.len()),
         }
     }
 
-    /// Selects another tablet.
-    fn other(&mut self, at: usize) -> usize {
+    /// Picks a random node other than `node`.
+    fn other(&mut self, node: usize) -> usize {
         let n = self.machines.len();
-        (at + 1 + self.context.random.index(n - 1)) % n
+        (node + 1 + self.context.random.index(n - 1)) % n
     }
 
-    fn cover(&mut self, fault: Fault, at: usize) {
+    /// Counts the fault once for each partition in which the tablet has a role.
+    fn cover(&mut self, fault: Fault, node: usize) {
         let keys: Vec<_> = self.nameserver.state.partitions.keys().copied().collect();
         for key in keys {
-            if let Some(role) = self.role(at, key) {
+            if let Some(role) = self.role(node, key) {
                 self.context.coverage.hit(fault, role);
             }
         }
     }
 
-    /// Injects a fault at a tablet, perhaps because the tablet has reached that point.
-    pub fn strike(&mut self, fault: Fault, at: usize, point: Option<Point>) {
-        if self.context.healed || !self.may_strike(fault, at) {
+    /// Injects a fault at a tablet, if the failure model allows it. `point` is the protocol point that triggered the
+    /// fault, if any.
+    pub fn strike(&mut self, fault: Fault, node: usize, point: Option<Point>) {
+        if self.context.healed || !self.may_strike(fault, node) {
             return;
         }
-        for hit in (0..self.machines.len()).filter(|hit| fault.is_of_all() || *hit == at) {
+        for hit in (0..self.machines.len()).filter(|hit| fault.is_of_all() || *hit == node) {
             self.cover(fault, hit);
         }
         if let Some(point) = point.filter(|_| {
-            matches!(fault, Fault::Kill | Fault::PowerCut) && self.machines[at].process.is_some()
+            matches!(fault, Fault::Kill | Fault::PowerCut) && self.machines[node].process.is_some()
         }) {
             self.context.coverage.crashed_at(point);
         }
-        trace!(self.context, "---- {fault}: {at}");
+        trace!(self.context, "---- {fault}: {node}");
         match fault {
-            Fault::Kill => self.kill(at, true),
-            Fault::PowerCut => self.power_cut(at),
-            Fault::Blackout => (0..self.machines.len()).for_each(|at| self.power_cut(at)),
-            Fault::Stop => self.stop(at),
-            Fault::Wipe | Fault::RollBack | Fault::Restore | Fault::Damage => self.ruin(fault, at),
-            Fault::Image => self.machines[at].make_image(),
+            Fault::Kill => self.kill(node, true),
+            Fault::PowerCut => self.power_cut(node),
+            Fault::Blackout => (0..self.machines.len()).for_each(|node| self.power_cut(node)),
+            Fault::Stop => self.stop(node),
+            Fault::Wipe | Fault::RollBack | Fault::Restore | Fault::Damage => {
+                self.ruin(fault, node)
+            }
+            Fault::Image => self.machines[node].make_image(),
             Fault::RestoreAll => self.restore_all(),
-            Fault::Rot => self.rot(at),
+            Fault::Rot => self.rot(node),
             Fault::Move => {
-                self.kill(at, true);
-                self.machines[at].endpoint = format!("moved{}", self.context.number());
+                self.kill(node, true);
+                self.machines[node].endpoint = format!("moved{}", self.context.number());
             }
             Fault::Exchange => {
-                let other = self.other(at);
+                let other = self.other(node);
                 if self.is_at_home(other) {
-                    [at, other].into_iter().for_each(|at| self.kill(at, true));
+                    [node, other].into_iter().for_each(|node| self.kill(node, true));
                     let theirs = self.machines[other].endpoint.clone();
-                    let ours = std::mem::replace(&mut self.machines[at].endpoint, theirs);
+                    let ours = std::mem::replace(&mut self.machines[node].endpoint, theirs);
                     self.machines[other].endpoint = ours;
                 }
             }
-            Fault::Clone => self.run_copy(at),
+            Fault::Clone => self.run_copy(node),
             Fault::Pause => {
-                let length = self.stand_still(at);
-                trace!(self.context, "{at} is paused for {length} ms");
+                let duration_ms = self.stand_still(node);
+                trace!(self.context, "{node} is paused for {duration_ms} ms");
             }
             Fault::Freeze => {
-                let length = self.stand_still(at);
-                let machine = &mut self.machines[at];
-                machine.frozen_until = machine.frozen_until.max(self.context.now + length * MS);
+                let duration_ms = self.stand_still(node);
+                let machine = &mut self.machines[node];
+                machine.frozen_until =
+                    machine.frozen_until.max(self.context.now + duration_ms * MS);
             }
             Fault::Drift => {
-                self.machines[at].clock.drift(self.context.now, &mut self.context.random)
+                self.machines[node].clock.drift(self.context.now, &mut self.context.random)
             }
             Fault::Delay => {
-                let most = self.context.random.between(10, self.context.pace.lag());
-                self.context.lag.insert(at, most * MS);
-                let length = self.context.random.between(100, 2500);
-                self.context.after(length * MS, Event::Heal(Healing::FastWays(at)));
+                let max_ms = self.context.random.between(10, self.context.pace.lag());
+                self.context.lag.insert(node, max_ms * MS);
+                let duration_ms = self.context.random.between(100, 2500);
+                self.context.after(duration_ms * MS, Event::Heal(Healing::FastWays(node)));
             }
             Fault::Break => {
                 let links: Vec<_> = self
                     .context
                     .links
                     .iter()
-                    .filter(|(_, l)| !l.broken && (l.leader.0 == at || l.follower.0 == at))
+                    .filter(|(_, l)| !l.broken && (l.leader.0 == node || l.follower.0 == node))
                     .map(|(conn, _)| *conn)
                     .collect();
                 if let Some(conn) = self.context.random.pick(&links).copied() {
@@ -120,60 +126,61 @@ impl World {
                 }
             }
             Fault::Cut => {
-                let other = self.other(at);
-                self.block(vec![(at, other), (other, at)]);
+                let other = self.other(node);
+                self.block(vec![(node, other), (other, node)]);
             }
             Fault::CutOneWay => {
-                let other = self.other(at);
-                self.block(vec![(at, other)]);
+                let other = self.other(node);
+                self.block(vec![(node, other)]);
             }
-            Fault::Deaf => self.deafen(at),
+            Fault::Deaf => self.deafen(node),
             Fault::CutOff => {
-                let both = vec![(at, NAMESERVER), (NAMESERVER, at)];
-                let ways = match self.context.random.below(4) {
+                let both = vec![(node, NAMESERVER), (NAMESERVER, node)];
+                let routes = match self.context.random.below(4) {
                     0 => both.into_iter().take(1).collect(),
                     1 => both.into_iter().skip(1).collect(),
                     _ => both,
                 };
-                self.block(ways);
+                self.block(routes);
             }
             Fault::Isolate => {
-                let ends = (0..self.machines.len()).filter(|o| *o != at).chain([NAMESERVER]);
-                let ways: Vec<_> = ends.flat_map(|end| [(at, end), (end, at)]).collect();
-                self.context.blocked.extend(ways.iter().copied());
+                let ends = (0..self.machines.len()).filter(|o| *o != node).chain([NAMESERVER]);
+                let routes: Vec<_> = ends.flat_map(|end| [(node, end), (end, node)]).collect();
+                self.context.blocked.extend(routes.iter().copied());
                 let (lag, lease) = (self.context.pace.lag(), self.context.pace.lease);
-                let length = self.context.random.between(lag / 2, 2 * lease);
-                self.context.after(length * MS, Event::Heal(Healing::Ways(ways)));
+                let duration_ms = self.context.random.between(lag / 2, 2 * lease);
+                self.context.after(duration_ms * MS, Event::Heal(Healing::Ways(routes)));
             }
-            Fault::WrongSuspicion => self.nameserver.suspect(at, &self.context),
+            Fault::WrongSuspicion => self.nameserver.suspect(node, &self.context),
             Fault::SlowDisk => {
                 let hangs = self.context.random.chance(100);
                 let slow = if hangs { 4000 } else { 600 };
-                self.machines[at].slow_ms = self.context.random.between(20, slow);
-                let length = self.context.random.between(100, 2500);
-                self.context.after(length * MS, Event::Heal(Healing::FastDisk(at)));
+                self.machines[node].slow_ms = self.context.random.between(20, slow);
+                let duration_ms = self.context.random.between(100, 2500);
+                self.context.after(duration_ms * MS, Event::Heal(Healing::FastDisk(node)));
             }
             Fault::FullDisk => {
-                self.machines[at].disk.full = true;
-                let length = self.context.random.between(5, 500);
-                self.context.after(length * MS, Event::Heal(Healing::RoomOnDisk(at)));
+                self.machines[node].disk.full = true;
+                let duration_ms = self.context.random.between(5, 500);
+                self.context.after(duration_ms * MS, Event::Heal(Healing::RoomOnDisk(node)));
             }
             Fault::NameserverFailover => self.nameserver.fail(&mut self.context),
             Fault::NameserverPause => {
-                let most = self.context.pace.lease * 2;
-                let length = self.context.random.between(20, most);
-                self.nameserver.stands_until = self.context.now + length * MS;
+                let max_ms = self.context.pace.lease * 2;
+                let duration_ms = self.context.random.between(20, max_ms);
+                self.nameserver.stands_until = self.context.now + duration_ms * MS;
             }
             Fault::NameserverDrift => {
                 self.nameserver.clock.drift(self.context.now, &mut self.context.random);
             }
             Fault::OldView => {
-                if let Some((life, told)) = self.nameserver.last_told.get(&at).cloned() {
+                if let Some((generation, message)) = self.nameserver.last_told.get(&node).cloned() {
                     let delay = self.context.random.between(0, 3000);
-                    self.context.after(delay * MS, Event::OldNews(at, life, Box::new(told)));
+                    self.context
+                        .after(delay * MS, Event::OldNews(node, generation, Box::new(message)));
                 }
             }
-            Fault::PlannedSwitch => self.nameserver.switch(at, &mut self.context),
+            Fault::PlannedSwitch => self.nameserver.switch(node, &mut self.context),
             Fault::AddReplica
             | Fault::DelReplica
             | Fault::Migrate
@@ -187,11 +194,11 @@ impl World {
             | Fault::ScaleIn
             | Fault::Upgrade
             | Fault::RecoverData
-            | Fault::ElectUnclean => self.nameserver.command(fault, at, &mut self.context),
+            | Fault::ElectUnclean => self.nameserver.command(fault, node, &mut self.context),
             Fault::Toggle => {
                 self.nameserver.set_auto_failover(false, &mut self.context);
-                let length = self.context.random.between(100, 2000);
-                self.context.after(length * MS, Event::Heal(Healing::AutoFailover));
+                let duration_ms = self.context.random.between(100, 2000);
+                self.context.after(duration_ms * MS, Event::Heal(Healing::AutoFailover));
             }
             Fault::NewTable => self.nameserver.make_table(&mut self.context),
             Fault::DropTable => self.nameserver.drop_table(&mut self.context),
@@ -205,62 +212,62 @@ impl World {
         }
     }
 
-    /// Pauses the process of a tablet. Returns for how many milliseconds.
-    fn stand_still(&mut self, at: usize) -> u64 {
-        let length = self.context.random.between(10, 200) * self.context.random.between(1, 15);
-        let machine = &mut self.machines[at];
-        machine.paused_until = machine.paused_until.max(self.context.now + length * MS);
-        length
+    /// Pauses a tablet's process for a random time. Returns the duration in milliseconds.
+    fn stand_still(&mut self, node: usize) -> u64 {
+        let duration_ms = self.context.random.between(10, 200) * self.context.random.between(1, 15);
+        let machine = &mut self.machines[node];
+        machine.paused_until = machine.paused_until.max(self.context.now + duration_ms * MS);
+        duration_ms
     }
 
-    /// Blocks messages from the other tablets to this one. At random, one of them does not receive from it either, and
-    /// another one loses the nameservers, which then suspect it.
-    fn deafen(&mut self, at: usize) {
-        let mut ways: Vec<_> =
-            (0..self.machines.len()).filter(|o| *o != at).map(|o| (o, at)).collect();
-        let other = self.other(at);
+    /// Blocks all messages from other tablets to this one. At random, it also blocks the reverse route to one of them,
+    /// cuts a third tablet off from the nameservers, and has this tablet wrongly suspected without learning of it.
+    fn deafen(&mut self, node: usize) {
+        let mut routes: Vec<_> =
+            (0..self.machines.len()).filter(|o| *o != node).map(|o| (o, node)).collect();
+        let other = self.other(node);
         if self.context.random.chance(600) {
-            ways.push((at, other));
+            routes.push((node, other));
         }
-        if let Some(third) = (0..self.machines.len()).find(|t| *t != at && *t != other)
+        if let Some(third) = (0..self.machines.len()).find(|t| *t != node && *t != other)
             && self.context.random.chance(300)
         {
-            ways.push((third, NAMESERVER));
+            routes.push((third, NAMESERVER));
             self.nameserver.lose_sight(third);
         }
         if self.context.random.chance(400) {
-            ways.push((NAMESERVER, at));
+            routes.push((NAMESERVER, node));
             let delay = self.context.random.below(self.context.pace.lag() / 6);
-            self.context.after(delay * MS, Event::Strike(Fault::WrongSuspicion, at, None));
+            self.context.after(delay * MS, Event::Strike(Fault::WrongSuspicion, node, None));
         }
-        self.block(ways);
+        self.block(routes);
     }
 
-    /// Blocks routes, mostly for less time than it takes until a connection is given up.
-    fn block(&mut self, ways: Vec<(usize, usize)>) {
-        self.context.blocked.extend(ways.iter().copied());
+    /// Blocks routes for a random time, usually too short for connections to time out.
+    fn block(&mut self, routes: Vec<(usize, usize)>) {
+        self.context.blocked.extend(routes.iter().copied());
         let lag = self.context.pace.lag();
-        let most = if self.context.random.chance(200) { 5 * lag } else { 2 * lag };
-        let length = self.context.random.between(lag / 50, most);
-        self.context.after(length * MS, Event::Heal(Healing::Ways(ways)));
+        let max_ms = if self.context.random.chance(200) { 5 * lag } else { 2 * lag };
+        let duration_ms = self.context.random.between(lag / 50, max_ms);
+        self.context.after(duration_ms * MS, Event::Heal(Healing::Ways(routes)));
     }
 
-    /// Ends a fault.
-    pub fn end_of(&mut self, healing: Healing) {
-        match healing {
-            Healing::Ways(ways) => {
-                for way in ways {
-                    self.context.blocked.remove(&way);
+    /// Ends a temporary fault.
+    pub fn end_of(&mut self, end: Healing) {
+        match end {
+            Healing::Ways(routes) => {
+                for route in routes {
+                    self.context.blocked.remove(&route);
                 }
             }
-            Healing::FastDisk(at) => self.machines[at].slow_ms = 0,
-            Healing::FastWays(at) => drop(self.context.lag.remove(&at)),
-            Healing::RoomOnDisk(at) => self.machines[at].disk.full = false,
+            Healing::FastDisk(node) => self.machines[node].slow_ms = 0,
+            Healing::FastWays(node) => drop(self.context.lag.remove(&node)),
+            Healing::RoomOnDisk(node) => self.machines[node].disk.full = false,
             Healing::AutoFailover => self.nameserver.set_auto_failover(true, &mut self.context),
         }
     }
 
-    /// Ends all faults.
+    /// Ends all faults and restarts the processes that are down.
     pub fn heal(&mut self) {
         trace!(self.context, "==== all faults are over");
         self.context.healed = true;
@@ -268,23 +275,24 @@ impl World {
         self.context.lag.clear();
         self.nameserver.stands_until = 0;
         self.nameserver.set_auto_failover(true, &mut self.context);
-        for at in 0..self.machines.len() {
-            let machine = &mut self.machines[at];
+        for node in 0..self.machines.len() {
+            let machine = &mut self.machines[node];
             machine.slow_ms = 0;
             machine.disk.full = false;
             machine.paused_until = machine.paused_until.min(self.context.now);
             machine.frozen_until = machine.frozen_until.min(self.context.now);
             if machine.process.is_none() {
                 machine.starting = true;
-                self.context.after(0, Event::Start(at));
+                self.context.after(0, Event::Start(node));
             }
         }
     }
 }
 
+/// Picks a fault with a probability proportional to its weight.
 fn weighed(random: &mut Random, faults: &[(Fault, u32)]) -> Option<Fault> {
-    let all: u64 = faults.iter().map(|(_, weight)| u64::from(*weight)).sum();
-    let mut drawn = random.below(all);
+    let total: u64 = faults.iter().map(|(_, weight)| u64::from(*weight)).sum();
+    let mut drawn = random.below(total);
     for (fault, weight) in faults {
         match drawn.checked_sub(u64::from(*weight)) {
             Some(left) => drawn = left,

@@ -1,5 +1,5 @@
-//! What must be kept of copies that are deleted, and of acknowledged writes that an unclean election discarded (promise
-//! 6).
+//! Checks that no data disappears without a trace when a replica is deleted or an unclean election discards
+//! acknowledged writes (promise 6 in the README).
 
 use stela_types::ids::{Offset, PartitionKey};
 
@@ -11,69 +11,71 @@ use super::world::World;
 pub(super) struct Lost {
     key: PartitionKey,
     id: Id,
-    /// The machines that had it, with the number of their losses at that time.
+    /// The nodes that had the write, each with its count of data losses at that time.
     holders: Vec<(usize, u64)>,
 }
 
 impl World {
-    /// Notes the machines that have a write that was discarded.
+    /// Records a discarded write together with the nodes that have it.
     pub(super) fn note_lost(&mut self, key: PartitionKey, id: Id) {
-        let has = self.machines.iter().filter(|m| m.disk.keeps(key, id));
-        let holders = has.map(|m| (m.at, m.losses)).collect();
+        let with_write = self.machines.iter().filter(|m| m.disk.keeps(key, id));
+        let holders = with_write.map(|m| (m.at, m.losses)).collect();
         self.lost.push(Lost { key, id, holders });
     }
 
-    /// A write that an unclean election discarded is kept by every replica that had it and still has its disk.
+    /// Checks that every node that had a discarded write still has it in its log or in `lost+found`, unless the node
+    /// has since lost data or the table was dropped.
     pub(super) fn look_for_the_lost(&mut self) {
         for Lost { key, id, holders } in std::mem::take(&mut self.lost) {
             self.context.coverage.lost_writes += 1;
-            for (at, losses) in holders {
-                let machine = &self.machines[at];
-                let there = machine.disk.keeps(key, id);
-                if machine.losses == losses && !there && self.context.live.contains(&key) {
+            for (node, losses) in holders {
+                let machine = &self.machines[node];
+                let kept = machine.disk.keeps(key, id);
+                if machine.losses == losses && !kept && self.context.live.contains(&key) {
                     self.context.oracle.broken(format_args!(
-                        "{key}: {at} has discarded the acknowledged write {id:?} without keeping it"
+                        "{key}: {node} has discarded the acknowledged write {id:?} without keeping it"
                     ));
                 }
             }
         }
     }
 
-    /// A copy is deleted only if a trusted member of the in-sync set has every committed entry of it, or the machine
-    /// has saved it.
+    /// Checks that each committed entry of a deleted replica is on another trusted member of the in-sync set, or was
+    /// saved to `lost+found`.
     pub(super) fn look_at_deletions(&mut self) {
-        for at in 0..self.machines.len() {
-            for (key, log) in self.machines[at].disk.take_deleted() {
-                self.deleted(at, key, &log);
+        for node in 0..self.machines.len() {
+            for (key, log) in self.machines[node].disk.take_deleted() {
+                self.deleted(node, key, &log);
             }
         }
     }
 
-    fn deleted(&mut self, at: usize, key: PartitionKey, log: &Log) {
+    fn deleted(&mut self, node: usize, key: PartitionKey, log: &Log) {
         let Some(partition) = self.nameserver.state.partitions.get(&key) else { return };
-        let known = self.context.oracle.known_of(key, log);
+        let committed = self.context.oracle.known_of(key, log);
         let members = partition.in_sync.iter().filter(|m| !m.untrusted);
         let members = members.map(|m| &self.machines[place_of(m.tablet)]);
-        let whole = members.filter(|m| m.at != at && m.is_whole(key));
-        let kept = whole.map(|m| self.context.oracle.known_of(key, m.stable(key, partition))).max();
+        let intact = members.filter(|m| m.at != node && m.is_whole(key));
+        let kept =
+            intact.map(|m| self.context.oracle.known_of(key, m.stable(key, partition))).max();
         let kept = kept.unwrap_or(0);
-        let disk = &self.machines[at].disk;
-        let mut only_here = log.from(Offset(1)).take(known).skip(kept);
+        let disk = &self.machines[node].disk;
+        let mut only_here = log.from(Offset(1)).take(committed).skip(kept);
         if only_here.any(|(_, entry)| !disk.has_saved(key, entry.id)) {
             self.context.oracle.broken(format_args!(
-                "{key}: {at} has deleted its copy with {known} committed entries; the other whole copies have {kept}"
+                "{key}: {node} has deleted its replica with {committed} committed entries; the other intact replicas have {kept}"
             ));
         }
     }
 }
 
 impl Machine {
-    /// Returns whether its disk has lost nothing of that partition, as far as anybody can know.
+    /// Returns whether the machine's replica of the partition has neither lost data nor been found corrupt.
     pub(super) fn is_whole(&self, key: PartitionKey) -> bool {
         !self.spoiled && !self.is_rotten(key)
     }
 
-    /// Returns whether the running process found its copy damaged, and has not replaced it.
+    /// Returns whether the running process has found its replica corrupt and has not replaced it yet.
     pub(super) fn is_rotten(&self, key: PartitionKey) -> bool {
         self.rotten.contains(&key) && self.disk.is_damaged(key)
     }

@@ -1,24 +1,27 @@
-//! A deterministic simulation of replication and failover. It runs the servers' own decision code under one seeded
-//! scheduler.
+//! A deterministic simulation of replication and failover. It runs the servers' production decision logic under a
+//! single seeded scheduler.
 //!
-//! These parts are real: [`State::apply_with`](stela_meta_state::state::State::apply_with), the controller's
-//! [`VolatileState`](stela_meta::control::volatile_state::VolatileState) with the planner, and the tablet's decisions with
-//! what carries them out: [`stela_replica`] and [`stela_shard`]. Everything around them is simulated:
-//! * the rows and the log of a tablet
+//! The production code under test is [`State::apply_with`](stela_meta_state::state::State::apply_with), the
+//! controller's [`VolatileState`](stela_meta::control::volatile_state::VolatileState) with its planner, and the
+//! tablet's replication logic in [`stela_replica`] and [`stela_shard`]. Everything around that code is simulated:
+//! * the rows and the log of each tablet
 //! * disks that lose unsynced data in a power cut
 //! * connections that break and lose messages
 //! * clocks that drift
-//! * a meta group whose proposals are delayed, lost, repeated or never answered
-//! * a failure detector that suspects tablets which are alive
+//! * a metadata group whose proposals are delayed, lost, duplicated or never answered
+//! * a failure detector that suspects live tablets
 //!
-//! After every step the [`oracle`] checks the promises. At the end all faults stop, and the cluster must recover in
-//! bounded time.
+//! The [`oracle`] checks the safety invariants after every step. At the end of a run all faults stop, and the cluster
+//! must recover within a bounded time.
 //!
-//! Faults happen at random, and at the points of the protocol where they do most harm ([`profile`]). [`coverage`]
-//! counts what a batch of seeds has exercised; a batch that covers too little proves nothing. The simulation must
-//! detect each deliberate [`mistake`] that the rules name.
+//! Each tablet runs on its own machine. The code identifies both by the index of the machine, called `node`, and
+//! numbers the successive processes on a machine by `generation`.
 //!
-//! A seed and a profile determine a run. `stela-tests sim --seed N --trace` repeats it and prints each step.
+//! Faults are injected at random times, and at the protocol points where they do the most harm (see [`profile`]).
+//! [`coverage`] counts what a batch of seeds has exercised, because a passing batch with too little coverage proves
+//! nothing. The simulation must also detect every deliberate rule violation listed in [`mistake`].
+//!
+//! A seed and a profile fully determine a run. `stela-tests sim --seed N --trace` replays a run and prints each step.
 
 mod client;
 mod clock;

@@ -1,4 +1,4 @@
-//! The deliberate mistakes (mutations). Each breaks one rule, and the simulation must detect it.
+//! Deliberate mistakes for mutation testing. Each one breaks a rule of the protocol, and the simulation must detect it.
 
 use stela_meta_state::mutations as metadata;
 use stela_replica::mutations as replication;
@@ -22,7 +22,7 @@ macro_rules! mistakes {
             impl replication::Mutations for $r { $(const $with: bool = true;)? }
         )*
 
-        /// All mistakes: first those of tablets, then those of the meta group.
+        /// All mistakes: first those in the tablets, then those in the metadata group.
         pub const ALL: &[Mistake] = &[
             $(Mistake {
                 name: stringify!($b),
@@ -42,18 +42,18 @@ macro_rules! mistakes {
     };
 }
 
-/// A deliberate mistake.
+/// A deliberate violation of one rule.
 #[derive(Clone, Copy)]
 pub struct Mistake {
-    /// Its name in the table of the rules.
+    /// The name under which the documentation lists the mistake, such as `B8`.
     pub name: &'static str,
-    /// What it does wrong.
+    /// A description of the faulty behavior.
     pub what: &'static str,
-    /// The profile that provokes it.
+    /// The profile whose faults expose the mistake.
     pub profile: Profile,
-    /// Builds the replicas' cores with the mutation.
+    /// Builds replica cores that contain the mutation.
     pub make_core: MakeCore,
-    /// The rules of the meta group with the mutation.
+    /// Returns the logic of the metadata group with the mutation.
     pub law: fn() -> Law,
 }
 

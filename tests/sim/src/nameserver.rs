@@ -1,9 +1,9 @@
-//! The meta group: one linearizable register with the metadata state, and the active controller. Proposals may be slow,
-//! lost, applied twice or never answered.
+//! The simulated metadata group: a single linearizable register that holds the metadata state, plus the active
+//! controller. Proposals may be delayed, lost, applied twice or never answered.
 //!
-//! The active controller runs the code of `stela-meta`: [`VolatileState`] receives the heartbeats, detects failures,
-//! plans and grants leases, and [`updates::Told`] selects what a tablet is sent. The streams, the linearizable read
-//! before each lease (R17) and the way of a proposal into the log are simulated.
+//! The active controller runs production code from `stela-meta`. [`VolatileState`] processes heartbeats, detects
+//! failures, plans and grants leases, and [`updates::Told`] selects the updates for each tablet. The streams, the
+//! linearizable read before each lease (R17) and the Raft replication of proposals are simulated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,95 +27,98 @@ use super::context::{Context, Event};
 use super::images::Positions;
 use super::wire::Pipe;
 
-/// The functions that change the state and plan for it, with or without a mutation.
+/// The state machine and planner functions of the metadata group, with or without a mutation.
 #[derive(Clone, Copy)]
 pub struct Law {
     pub(super) apply: fn(&mut State, u64, &Batch, &mut Changed) -> Vec<Reply>,
     pub(super) plan: fn(&mut VolatileState, &State, Millis) -> Vec<Command>,
-    /// The invariants of the state are checked, too. This is off where a mutation breaks them.
+    /// Whether the invariants of the metadata state are checked. Mutations that break these invariants disable the
+    /// check.
     pub(super) checked: bool,
 }
 
 impl Law {
-    /// The functions with these mutations.
-    pub fn of<R: Mutations>(checked: bool) -> Self {
+    /// Returns the logic with the mutations `R`.
+    pub fn of<R: Mutations>(check_invariants: bool) -> Self {
         Self {
             apply: |state, index, batch, changed| state.apply_with::<R>(index, batch, changed),
             plan: VolatileState::plan_with::<R>,
-            checked,
+            checked: check_invariants,
         }
     }
 }
 
-/// A message of the controller to a tablet.
+/// A message from the controller to a tablet.
 #[derive(Clone, Debug)]
 pub struct Told {
     /// The controller epoch.
     pub controller: u64,
-    /// All changes for the tablet up to this index have been sent.
+    /// The Raft index up to which the tablet has been sent all changes.
     pub index: u64,
-    /// Tables whose definition is new to the tablet, with their options.
+    /// The tables whose definition is new to the tablet, with their options.
     pub tables: Vec<(TableId, schema::Options)>,
-    /// Partitions that changed, with the options of their tables.
+    /// The partitions that changed, with the options of their tables.
     pub views: Vec<(schema::Options, View)>,
-    /// Tables that were dropped.
+    /// The tables that were dropped.
     pub drops: Vec<TableId>,
-    /// Replicas that were removed, with the index of the removal.
+    /// The replicas that were removed, each with the Raft index of its removal.
     pub removals: Vec<(PartitionKey, u64)>,
-    /// Tablets that changed.
+    /// The tablets that changed, as node and registered incarnation.
     pub addresses: Vec<(usize, Incarnation)>,
-    /// The lease: when the heartbeat that it answers was sent, and its length.
+    /// The granted lease, as the send time of the heartbeat that requested it and the lease duration.
     pub lease: Option<(Millis, Duration)>,
-    /// R12: partition, epoch, milliseconds until the deadline.
+    /// The drain requests of planned switches (R12), as partition, epoch and milliseconds until the deadline.
     pub drains: Vec<(PartitionKey, Epoch, u64)>,
 }
 
 /// An event at the nameservers.
 #[derive(Clone, Debug)]
 pub enum MetaEvent {
-    /// A heartbeat arrives on this stream.
+    /// A heartbeat arrives on the given stream.
     Heard(u64),
-    /// The linearizable read for this heartbeat has ended.
+    /// The linearizable read for a lease request completes. The fields are the stream and the send time of the
+    /// heartbeat.
     Read(u64, Millis),
-    /// A registration arrives from this process of a tablet.
+    /// A registration arrives from the given process (node and generation).
     Register((usize, u64), Register),
-    /// A proposal of an in-sync set arrives: the process that sent it, the change, an extra delay in microseconds, and
-    /// whether the reply gets back.
+    /// An in-sync set proposal arrives. The fields are the sending process, the change, an extra delay in microseconds,
+    /// and whether the reply is delivered.
     Propose((usize, u64), ChangeInSync, u64, bool),
-    /// A proposal is applied.
+    /// The given proposal is committed and applied.
     Commit(u64),
-    /// The next pass of the planner.
+    /// The planner runs its next pass.
     Pass,
-    /// The operator looks for partitions that only an operator may repair (R16).
+    /// The operator checks for partitions that only an unclean election can repair (R16).
     Operate,
-    /// The timeout of the proposal of a pass.
+    /// The given proposal of the planner times out.
     GiveUp(u64),
-    /// This stream has ended; whether the tablet's port refuses connections then.
+    /// The given heartbeat stream has ended. The flag is set if the tablet's port refuses connections.
     Ended(u64, bool),
-    /// A probe has ended: the tablet, the incarnation that is missed, when the probe began, and whether that
-    /// incarnation is gone.
+    /// A probe completes. The fields are the tablet, the suspected incarnation, the start time of the probe, and
+    /// whether that incarnation is gone.
     Probed(TabletId, Incarnation, Millis, bool),
-    /// Another nameserver becomes controller.
+    /// Another nameserver becomes the active controller.
     TakeOver,
 }
 
-/// A heartbeat stream.
+/// A heartbeat stream between a tablet process and the active controller.
 #[derive(Debug)]
 pub struct Session {
-    /// The tablet and the number of its process.
+    /// The node and generation of the tablet process.
     pub tablet: (usize, u64),
     /// The incarnation of the process.
     pub incarnation: Incarnation,
-    /// Messages to the nameserver, each with the position up to which the log was synced.
+    /// The heartbeats in flight, each with the position up to which the tablet had synced its log.
     pub up: Pipe<(pb::HeartbeatUp, usize)>,
-    /// Messages to the tablet.
+    /// The messages in flight to the tablet.
     pub down: Pipe<Told>,
-    /// What the tablet has been sent. `None`: no heartbeat has arrived yet.
+    /// Tracks which updates the tablet has been sent. `None` until the first heartbeat arrives.
     pub told: Option<updates::Told>,
-    /// The nameserver has not closed it.
+    /// Whether the controller still has the stream open.
     pub open: bool,
 }
 
+/// The source of a proposal, which determines who receives the reply.
 pub(super) enum Origin {
     Pass,
     Register((usize, u64)),
@@ -127,56 +130,57 @@ pub(super) enum Origin {
 pub(super) struct Pending {
     pub(super) commands: Vec<Command>,
     pub(super) origin: Origin,
-    /// The synced positions that the nameservers must know once this is committed.
+    /// The synced positions that the nameservers must know once the proposal is committed.
     pub(super) positions: BTreeMap<Incarnation, usize>,
 }
 
-/// The simulated meta group with its active controller.
+/// The simulated metadata group with its active controller.
 pub struct Nameserver {
     /// The metadata state.
     pub state: State,
     pub(super) law: Law,
     pub(super) pending: BTreeMap<u64, Pending>,
-    /// There is an active controller.
+    /// Whether there is an active controller.
     pub up: bool,
     pub(super) controller: u64,
-    /// Heartbeat streams.
+    /// The heartbeat streams, by id.
     pub sessions: BTreeMap<u64, Session>,
     /// The volatile state of the controller.
     pub(super) volatile: VolatileState,
     pub(super) clock: Clock,
-    /// The controller is paused until then. The group is not.
+    /// The time until which the controller is paused. The group keeps committing proposals meanwhile.
     pub stands_until: Moment,
-    /// The proposal of the last pass, until its outcome is known.
+    /// The id of the planner's last proposal, while its outcome is unknown.
     pub(super) passing: Option<u64>,
-    /// Delayed elections after a surrender.
+    /// The time until which each election that follows a surrender is delayed.
     pub(super) handing: BTreeMap<PartitionKey, Moment>,
-    /// The index at which each object last changed.
+    /// The Raft index at which each object last changed.
     pub(super) changes: Changes,
     /// The number of tables that were created.
     pub(super) made: u32,
-    /// The last message to each tablet with partitions in it, and the number of the process.
+    /// For each node, the last message that contained partition views, with the generation of the process that it was
+    /// sent to.
     pub last_told: BTreeMap<usize, (u64, Told)>,
-    /// Tablets that have lost data and have not registered since.
+    /// The nodes that have lost data and have not registered since.
     pub spoiled: BTreeSet<usize>,
-    /// How far the tablets have synced their logs.
+    /// The synced log positions that the tablets have reported.
     pub positions: Positions,
-    /// The epochs that an operator began with an unclean election (R16).
+    /// The epochs that an operator started with an unclean election (R16).
     pub ordered: BTreeSet<(PartitionKey, Epoch)>,
 }
 
 /// The interval between passes of the planner, in milliseconds.
 pub(super) const PASS: u64 = 50;
-/// The interval between checks of the operator, in milliseconds.
+/// The interval between the operator's checks, in milliseconds.
 pub(super) const OPERATE: u64 = 700;
 
 impl Nameserver {
-    /// An empty group.
-    pub fn new(law: Law, context: &mut Context) -> Self {
+    /// Creates a group with empty metadata.
+    pub fn new(logic: Law, context: &mut Context) -> Self {
         let clock = Clock::draw(&mut context.random);
         Self {
             state: State::default(),
-            law,
+            law: logic,
             pending: BTreeMap::new(),
             up: true,
             controller: 0,
@@ -195,15 +199,15 @@ impl Nameserver {
         }
     }
 
-    /// The time on the controller's clock.
+    /// Returns the current time on the controller's clock.
     pub(super) fn local(&self, context: &Context) -> Millis {
         self.clock.at(context.now)
     }
 
-    /// Handles an event.
+    /// Handles an event. Messages from tablets are dropped while there is no active controller.
     pub fn go_on(&mut self, event: MetaEvent, context: &mut Context) {
         match event {
-            MetaEvent::Commit(number) => self.commit(number, context),
+            MetaEvent::Commit(proposal_id) => self.commit(proposal_id, context),
             MetaEvent::TakeOver => {
                 self.propose(
                     vec![Command::TakeOver { node: NodeId(1) }],
@@ -224,33 +228,38 @@ impl Nameserver {
                     self.operate(context);
                 }
             }
-            MetaEvent::GiveUp(number) => {
-                if self.passing == Some(number) {
+            MetaEvent::GiveUp(proposal_id) => {
+                if self.passing == Some(proposal_id) {
                     self.passing = None;
                     self.volatile.allow_leases();
                 }
             }
             _ if !self.up => {}
-            MetaEvent::Heard(session) => self.heard(session, context),
-            MetaEvent::Read(session, sent) => self.read(session, sent, context),
-            MetaEvent::Register(of, register) => {
-                self.propose(vec![Command::Register(register)], Origin::Register(of), 0, context);
+            MetaEvent::Heard(stream_id) => self.heard(stream_id, context),
+            MetaEvent::Read(stream_id, sent) => self.read(stream_id, sent, context),
+            MetaEvent::Register(sender, register) => {
+                self.propose(
+                    vec![Command::Register(register)],
+                    Origin::Register(sender),
+                    0,
+                    context,
+                );
             }
-            MetaEvent::Propose(of, change, held, answered) => {
-                let origin = Origin::Change(of, change.clone(), answered);
-                self.propose(vec![Command::ChangeInSync(change)], origin, held, context);
+            MetaEvent::Propose(sender, change, extra_delay, deliver_reply) => {
+                let origin = Origin::Change(sender, change.clone(), deliver_reply);
+                self.propose(vec![Command::ChangeInSync(change)], origin, extra_delay, context);
             }
-            MetaEvent::Ended(session, refuses) => self.ended(session, refuses, context),
-            MetaEvent::Probed(tablet, run, begun, gone) => {
+            MetaEvent::Ended(stream_id, port_closed) => self.ended(stream_id, port_closed, context),
+            MetaEvent::Probed(tablet, incarnation, started_at, gone) => {
                 if gone {
-                    self.volatile.detector.refused(tablet, run, begun);
+                    self.volatile.detector.refused(tablet, incarnation, started_at);
                 }
             }
         }
     }
 }
 
-/// How long leases last, and how often tablets send heartbeats.
+/// Returns the failure detector's timing for this run's profile.
 pub(super) fn timing(context: &Context) -> Timing {
     Timing {
         replace_after: ms(context.profile.replace_after),

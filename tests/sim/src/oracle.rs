@@ -1,18 +1,19 @@
-//! Checks the promises from outside, with knowledge that no process of the cluster has.
+//! Checks the safety invariants, using global knowledge that no process in the cluster has.
 //!
-//! The first replica that shows an entry as committed fixes it permanently: it becomes part of the *agreed* log of the
-//! partition. The oracle checks after every step:
-//! * Every trusted member of the in-sync set has the whole agreed log, synced (for `sync=interval`: written).
-//! * No replica truncates entries that it has shown, or shows another entry in their place.
-//! * Acknowledged writes are in the agreed log. In each epoch only one incarnation of one tablet acknowledges, and no
-//!   request is in the log twice (R32).
-//! * A leader's read shows everything that was acknowledged or read before. A follower's read shows at least what its
-//!   reader has seen before, and at least what that copy has shown before (R35).
-//! * Two logs with an entry of the same offset and epoch are equal up to this entry.
-//! * No tablet sends messages in a lower epoch than it has used before.
+//! Once any replica exposes an entry as committed, the entry permanently becomes part of the partition's *agreed* log.
+//! The oracle checks these invariants after every step:
+//! * Every trusted member of the in-sync set has the entire agreed log on disk (with `sync=interval`, at least
+//!   written).
+//! * No replica truncates entries that it has exposed as committed, or exposes different entries at their offsets.
+//! * Acknowledged writes are in the agreed log. Only one incarnation of one tablet acknowledges writes in each epoch,
+//!   and no request appears in the log twice (R32).
+//! * A leader read returns everything that was acknowledged or read before. A follower read returns at least what its
+//!   client has seen before, and at least what the same replica has returned before (R35).
+//! * If two logs have an entry with the same offset and epoch, they are identical up to that entry (log matching).
+//! * No tablet sends a message in a lower epoch than it has used before.
 //!
-//! Only an election that is recorded as unclean (R16) takes promises back: the log of the elected copy becomes the
-//! agreed log, and messages of earlier epochs no longer count.
+//! Only an election that is recorded as unclean (R16) relaxes these invariants. The agreed log is then truncated to
+//! what the elected replica has, and events from earlier epochs are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,30 +23,31 @@ use stela_types::ids::{Epoch, Incarnation, Offset, PartitionKey, TableId};
 
 use super::disk::{Entry, Id, Log};
 
-/// A tablet and its incarnation.
+/// Identifies a tablet process by node and incarnation.
 type Run = (usize, Incarnation);
 
+/// Everything that the oracle has observed about one partition.
 #[derive(Default)]
 struct Promised {
-    /// Each entry that was ever written, with its value and the epoch of the entry before it.
+    /// Every entry ever written, with its value and the epoch of the preceding entry.
     written: BTreeMap<(Offset, Epoch), (Id, Epoch)>,
     agreed: Vec<(Epoch, Id)>,
     places: BTreeMap<Id, Offset>,
     acknowledged: Offset,
     read: Offset,
     leaders: BTreeMap<Epoch, Run>,
-    /// The table has, or had, `ack=leader`: entries that were read may be lost (R34).
+    /// Whether the table has ever had `ack=leader`, in which case entries may be lost after they were read (R34).
     weak: bool,
-    /// The last unclean epoch. What happens in earlier epochs no longer counts.
+    /// The last unclean epoch. Events from earlier epochs are ignored.
     era: Epoch,
     uncleans: u64,
-    /// How many unclean epochs and entries each copy has shown to readers.
+    /// The position that each process returned for its last follower read.
     shown: BTreeMap<Run, ReadPosition>,
     /// The highest epoch in which each tablet has sent a message.
     spoke: BTreeMap<usize, Epoch>,
 }
 
-/// The promises, and the first one that was broken.
+/// The invariant checker. It holds the history of every partition and the first violation.
 #[derive(Default)]
 pub struct Oracle {
     partitions: BTreeMap<PartitionKey, Promised>,
@@ -57,125 +59,128 @@ pub struct Oracle {
 
 impl Promised {
     fn at(&self, offset: Offset) -> Option<(Epoch, Id)> {
-        let place = usize::try_from(offset.0.checked_sub(1)?).ok()?;
-        self.agreed.get(place).copied()
+        let index = usize::try_from(offset.0.checked_sub(1)?).ok()?;
+        self.agreed.get(index).copied()
     }
 }
 
 impl Oracle {
-    /// Records a broken promise. Only the first one is kept.
-    pub fn broken(&mut self, what: fmt::Arguments<'_>) {
-        self.broken.get_or_insert_with(|| what.to_string());
+    /// Records a violation. Only the first violation of a run is kept.
+    pub fn broken(&mut self, description: fmt::Arguments<'_>) {
+        self.broken.get_or_insert_with(|| description.to_string());
     }
 
-    /// The first promise that was broken.
+    /// Returns the first violation, if any.
     pub fn verdict(&self) -> Option<&str> {
         self.broken.as_deref()
     }
 
-    /// How many writes were acknowledged.
+    /// Returns the number of distinct writes that were acknowledged.
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// The promises of a partition, unless its table was dropped.
+    /// Returns the history of a partition, or `None` if its table was dropped.
     fn of(&mut self, key: PartitionKey) -> Option<&mut Promised> {
         (!self.dropped.contains(&key.tid)).then(|| self.partitions.entry(key).or_default())
     }
 
-    /// The promises of a partition, unless the epoch no longer counts.
+    /// Returns the history of a partition, or `None` if its table was dropped or `epoch` precedes the last unclean
+    /// election.
     fn of_epoch(&mut self, key: PartitionKey, epoch: Epoch) -> Option<&mut Promised> {
         self.of(key).filter(|p| epoch >= p.era)
     }
 
-    /// Forgets a dropped table: no promise holds for it any more.
+    /// Forgets a dropped table, to which the invariants no longer apply.
     pub fn dropped(&mut self, tid: TableId) {
         self.dropped.insert(tid);
         self.partitions.retain(|key, _| key.tid != tid);
         self.acknowledged.retain(|(key, _), _| key.tid != tid);
     }
 
-    /// The table has `ack=leader` now.
+    /// Records that the partition's table now has `ack=leader`, which disables the read checks.
     pub fn weaken(&mut self, key: PartitionKey) {
-        if let Some(promised) = self.of(key) {
-            promised.weak = true;
+        if let Some(history) = self.of(key) {
+            history.weak = true;
         }
     }
 
-    /// The copy of that run is deleted. A later one there is another copy, which has shown nothing yet.
-    pub fn deleted(&mut self, key: PartitionKey, by: Run) {
-        if let Some(promised) = self.of(key) {
-            promised.shown.remove(&by);
+    /// Forgets the reads of a deleted replica, because a later replica in the same process starts empty.
+    pub fn deleted(&mut self, key: PartitionKey, process: Run) {
+        if let Some(history) = self.of(key) {
+            history.shown.remove(&process);
         }
     }
 
-    /// The machine has lost data, and does not know the epochs in which it has sent messages.
-    pub fn forgets(&mut self, at: usize) {
-        for promised in self.partitions.values_mut() {
-            promised.spoke.remove(&at);
+    /// Forgets the epochs in which a node has sent messages, because the node has lost the data that recorded them.
+    pub fn forgets(&mut self, node: usize) {
+        for history in self.partitions.values_mut() {
+            history.spoke.remove(&node);
         }
     }
 
-    /// A tablet sends a message in that epoch.
-    pub fn speaks(&mut self, at: usize, key: PartitionKey, epoch: Epoch) {
-        let Some(promised) = self.of(key) else { return };
-        let before = promised.spoke.insert(at, epoch).unwrap_or_default();
+    /// Checks that a tablet does not send a message in a lower epoch than before.
+    pub fn speaks(&mut self, node: usize, key: PartitionKey, epoch: Epoch) {
+        let Some(history) = self.of(key) else { return };
+        let before = history.spoke.insert(node, epoch).unwrap_or_default();
         if before > epoch {
             self.broken(format_args!(
-                "{key}: {at} sends a message in epoch {epoch} after one in epoch {before}"
+                "{key}: {node} sends a message in epoch {epoch} after one in epoch {before}"
             ));
         }
     }
 
-    /// A replica has written an entry.
+    /// Checks the log matching property for an entry that a replica has just appended.
     pub fn appended(
         &mut self,
-        at: usize,
+        node: usize,
         key: PartitionKey,
         offset: Offset,
         entry: Entry,
         log: &Log,
     ) {
-        let before = log.epoch_at(Offset(offset.0 - 1));
-        let Some(promised) = self.of(key) else { return };
-        let new = (entry.id, before);
-        let known = *promised.written.entry((offset, entry.epoch)).or_insert(new);
+        let previous_epoch = log.epoch_at(Offset(offset.0 - 1));
+        let Some(history) = self.of(key) else { return };
+        let new = (entry.id, previous_epoch);
+        let known = *history.written.entry((offset, entry.epoch)).or_insert(new);
         if known != new {
             self.broken(format_args!(
-                "{key}: log matching: entry {offset} of epoch {} on {at} is {:?} after an entry of epoch {before}; elsewhere it is {:?} after one of epoch {}",
+                "{key}: log matching: entry {offset} of epoch {} on {node} is {:?} after an entry of epoch {previous_epoch}; elsewhere it is {:?} after one of epoch {}",
                 entry.epoch, entry.id, known.0, known.1
             ));
         }
     }
 
-    /// A replica in that epoch shows entries as committed.
+    /// Checks the entries after `from` up to `to`, which a replica exposes as committed, against the agreed log, and
+    /// extends the agreed log with the new ones.
     pub fn committed(
         &mut self,
-        at: usize,
+        node: usize,
         (key, epoch): (PartitionKey, Epoch),
         from: Offset,
         to: Offset,
         log: &Log,
     ) {
-        let Some(promised) = self.of_epoch(key, epoch) else { return };
-        let mut wrong = None;
+        let Some(history) = self.of_epoch(key, epoch) else { return };
+        let mut violation = None;
         for (offset, entry) in log.from(from.next()).take_while(|(offset, _)| *offset <= to) {
-            match promised.at(offset) {
+            match history.at(offset) {
                 Some(known) if known == (entry.epoch, entry.id) => {}
                 Some(known) => {
                     let epoch = entry.epoch;
-                    wrong = Some(format!(
-                        "{at} shows an entry of epoch {epoch} at {offset}; the agreed one is of epoch {}",
+                    violation = Some(format!(
+                        "{node} shows an entry of epoch {epoch} at {offset}; the agreed one is of epoch {}",
                         known.0
                     ));
                     break;
                 }
-                // After an unclean election a copy may have more committed entries than are in the agreed log so far.
-                None if offset.0 > promised.agreed.len() as u64 + 1 => break,
+                // After an unclean election, a replica's committed entries may start beyond the current end of the
+                // agreed log.
+                None if offset.0 > history.agreed.len() as u64 + 1 => break,
                 None => {
-                    promised.agreed.push((entry.epoch, entry.id));
-                    if let Some(first) = promised.places.insert(entry.id, offset) {
-                        wrong =
+                    history.agreed.push((entry.epoch, entry.id));
+                    if let Some(first) = history.places.insert(entry.id, offset) {
+                        violation =
                             Some(format!("{:?} is there twice, at {first} and {offset}", entry.id));
                         break;
                     }
@@ -183,164 +188,182 @@ impl Oracle {
             }
         }
         if to > log.last() {
-            wrong =
-                Some(format!("{at} shows entries up to {to}, but its log ends at {}", log.last()));
+            violation = Some(format!(
+                "{node} shows entries up to {to}, but its log ends at {}",
+                log.last()
+            ));
         }
-        if let Some(what) = wrong {
-            self.broken(format_args!("{key}: committed entries: {what}"));
+        if let Some(description) = violation {
+            self.broken(format_args!("{key}: committed entries: {description}"));
         }
     }
 
-    /// A replica is about to truncate its entries beyond `to`, and has shown those up to `shown` as committed. It may
-    /// truncate agreed entries that it has not shown: it followed an old leader and is not in sync. For a member in
-    /// sync [`Oracle::member`] detects this.
+    /// Checks a replica that is about to truncate its log after `to`, having exposed the entries up to `exposed` as
+    /// committed.
+    ///
+    /// A replica may truncate agreed entries that it has not exposed, which happens when it is out of sync and follows
+    /// an old leader. If a member of the in-sync set does so, [`Oracle::member`] detects it.
     pub fn truncated(
         &mut self,
-        at: usize,
+        node: usize,
         key: PartitionKey,
         to: Offset,
-        shown: Offset,
+        exposed: Offset,
         log: &Log,
     ) {
-        let Some(promised) = self.of(key) else { return };
-        let mut cut = log.from(to.next()).take_while(|(offset, _)| *offset <= shown);
-        if cut.any(|(offset, e)| promised.at(offset) == Some((e.epoch, e.id))) {
+        let Some(history) = self.of(key) else { return };
+        let mut removed = log.from(to.next()).take_while(|(offset, _)| *offset <= exposed);
+        if removed.any(|(offset, e)| history.at(offset) == Some((e.epoch, e.id))) {
             self.broken(format_args!(
-                "{key}: {at} truncates its log to {to} after showing {shown} as committed"
+                "{key}: {node} truncates its log to {to} after showing {exposed} as committed"
             ));
         }
     }
 
-    /// A leader acknowledges a write.
+    /// Checks a leader's acknowledgement of a write, including that the epoch has only one leader.
     pub fn acknowledged(
         &mut self,
         key: PartitionKey,
         epoch: Epoch,
-        by: Run,
+        process: Run,
         offset: Offset,
         id: Id,
     ) {
-        self.speaks(by.0, key, epoch);
-        let Some(promised) = self.of_epoch(key, epoch) else { return };
-        promised.acknowledged = promised.acknowledged.max(offset);
-        let leader = *promised.leaders.entry(epoch).or_insert(by);
-        if leader != by {
+        self.speaks(process.0, key, epoch);
+        let Some(history) = self.of_epoch(key, epoch) else { return };
+        history.acknowledged = history.acknowledged.max(offset);
+        let leader = *history.leaders.entry(epoch).or_insert(process);
+        if leader != process {
             self.broken(format_args!(
-                "{key}: two leaders acknowledge in epoch {epoch}: run {} of {} and run {} of {}",
-                leader.1, leader.0, by.1, by.0
+                "{key}: two leaders acknowledge in epoch {epoch}: incarnation {} of {} and incarnation {} of {}",
+                leader.1, leader.0, process.1, process.0
             ));
         }
-        self.repeated(key, epoch, by, offset, id);
+        self.repeated(key, epoch, process, offset, id);
     }
 
-    /// A leader acknowledges a repeated write that was committed before.
-    pub fn repeated(&mut self, key: PartitionKey, epoch: Epoch, by: Run, offset: Offset, id: Id) {
-        let Some(promised) = self.of_epoch(key, epoch) else { return };
-        let agreed = promised.at(offset);
-        if agreed.is_none_or(|(_, there)| there != id) {
+    /// Checks that an acknowledged write is in the agreed log at `offset`, and counts it. Call this directly for a
+    /// retry of a write that is already committed.
+    pub fn repeated(
+        &mut self,
+        key: PartitionKey,
+        epoch: Epoch,
+        process: Run,
+        offset: Offset,
+        id: Id,
+    ) {
+        let Some(history) = self.of_epoch(key, epoch) else { return };
+        let agreed = history.at(offset);
+        if agreed.is_none_or(|(_, agreed_id)| agreed_id != id) {
             self.broken(format_args!(
                 "{key}: {} acknowledges {id:?} at {offset} in epoch {epoch}, where {agreed:?} is committed",
-                by.0
+                process.0
             ));
         }
         self.count += u64::from(self.acknowledged.insert((key, id), offset).is_none());
     }
 
-    /// What a read that begins now has to show at least.
+    /// Returns the minimum offset that a linearizable read starting now must return.
     pub fn floor(&mut self, key: PartitionKey) -> Offset {
-        self.of(key).map_or(Offset(0), |promised| promised.acknowledged.max(promised.read))
+        self.of(key).map_or(Offset(0), |history| history.acknowledged.max(history.read))
     }
 
-    /// A leader answers a read with its entries up to `shown`. If it asked for a permit after the read had begun, the
-    /// answer may lack what was written since: `begun` is what there was then.
+    /// Checks that a leader read, which returns the entries up to `returned`, is linearizable.
+    ///
+    /// If the leader requested its permits after the read arrived, the result may omit writes made since then. In that
+    /// case `floor_at_start` is the minimum offset at the time of arrival.
     pub fn served(
         &mut self,
-        at: usize,
+        node: usize,
         (key, epoch): (PartitionKey, Epoch),
-        shown: Offset,
-        begun: Option<Offset>,
+        returned: Offset,
+        floor_at_start: Option<Offset>,
     ) {
-        let Some(promised) = self.of_epoch(key, epoch) else { return };
-        if promised.weak {
+        let Some(history) = self.of_epoch(key, epoch) else { return };
+        if history.weak {
             return;
         }
-        let now = promised.acknowledged.max(promised.read);
-        let floor = begun.map_or(now, |begun| begun.min(now));
-        promised.read = promised.read.max(shown);
-        if shown < floor {
+        let current_floor = history.acknowledged.max(history.read);
+        let floor = floor_at_start
+            .map_or(current_floor, |floor_at_start| floor_at_start.min(current_floor));
+        history.read = history.read.max(returned);
+        if returned < floor {
             self.broken(format_args!(
-                "{key}: a read at {at} in epoch {epoch} shows entries up to {shown}, but {floor} was acknowledged or read before"
+                "{key}: a read at {node} in epoch {epoch} shows entries up to {returned}, but {floor} was acknowledged or read before"
             ));
         }
     }
 
-    /// A follower answers a read with its entries up to `shown`. The reader has seen `seen` before (R35).
+    /// Checks that a follower read, which returns the entries up to `returned`, is monotonic both for the replica and
+    /// for the client, which has already seen `seen` (R35).
     pub fn followed(
         &mut self,
         key: PartitionKey,
-        by: Run,
-        shown: ReadPosition,
+        process: Run,
+        returned: ReadPosition,
         seen: ReadPosition,
     ) {
-        let Some(promised) = self.of(key).filter(|promised| !promised.weak) else { return };
-        let before = promised.shown.insert(by, shown).unwrap_or_default();
-        let at = by.0;
-        if shown < before {
+        let Some(history) = self.of(key).filter(|history| !history.weak) else { return };
+        let before = history.shown.insert(process, returned).unwrap_or_default();
+        let node = process.0;
+        if returned < before {
             self.broken(format_args!(
-                "{key}: a read at follower {at} shows {shown:?}, but an earlier one has shown {before:?}"
+                "{key}: a read at follower {node} shows {returned:?}, but an earlier one has shown {before:?}"
             ));
-        } else if shown < seen {
+        } else if returned < seen {
             self.broken(format_args!(
-                "{key}: a read at follower {at} shows {shown:?}, but its reader has seen {seen:?}"
+                "{key}: a read at follower {node} shows {returned:?}, but its reader has seen {seen:?}"
             ));
         }
     }
 
-    /// Checks a trusted member of the in-sync set. `log` is the part that is as durable as the table requires.
-    pub fn member(&mut self, at: usize, key: PartitionKey, log: &Log) {
-        let Some(promised) = self.partitions.get(&key) else { return };
-        let agreed = Offset(promised.agreed.len() as u64);
-        let Some((epoch, _)) = promised.agreed.last() else { return };
+    /// Checks that a trusted member of the in-sync set has the entire agreed log. `log` is the part of its log that is
+    /// as durable as the table requires.
+    pub fn member(&mut self, node: usize, key: PartitionKey, log: &Log) {
+        let Some(history) = self.partitions.get(&key) else { return };
+        let agreed = Offset(history.agreed.len() as u64);
+        let Some((epoch, _)) = history.agreed.last() else { return };
         if log.epoch_at(agreed) != *epoch {
-            let (acknowledged, epoch) = (promised.acknowledged, *epoch);
+            let (acknowledged, epoch) = (history.acknowledged, *epoch);
             self.broken(format_args!(
-                "{key}: {at} is in sync and trusted, but lacks committed entry {agreed} of epoch {epoch} (acknowledged: {acknowledged}); its log ends at {}",
+                "{key}: {node} is in sync and trusted, but lacks committed entry {agreed} of epoch {epoch} (acknowledged: {acknowledged}); its log ends at {}",
                 log.last()
             ));
         }
     }
 
-    /// The number of agreed entries that the log has.
+    /// Returns the length of the common prefix of `log` and the agreed log.
     pub fn known_of(&self, key: PartitionKey, log: &Log) -> usize {
         let agreed = self.partitions.get(&key).map_or(&[][..], |p| &p.agreed);
         let both = agreed.iter().zip(log.from(Offset(1)));
         both.take_while(|(agreed, (_, e))| **agreed == (e.epoch, e.id)).count()
     }
 
-    /// The number of unclean epochs of a partition that the oracle knows.
+    /// Returns the number of unclean elections that the oracle has seen in a partition.
     pub fn uncleans(&self, key: PartitionKey) -> u64 {
         self.partitions.get(&key).map_or(0, |p| p.uncleans)
     }
 
-    /// An unclean epoch has begun with this log (R16). Returns the acknowledged writes that may be lost by it.
+    /// Starts an unclean epoch whose leader has `log` (R16). Truncates the agreed log to the common prefix, and returns
+    /// the acknowledged writes that this discards.
     pub fn unclean(
         &mut self,
         key: PartitionKey,
-        (epoch, uncleans): (Epoch, u64),
+        (epoch, unclean_elections): (Epoch, u64),
         log: &Log,
     ) -> Vec<Id> {
-        let Some(promised) = self.of(key) else { return Vec::new() };
-        (promised.era, promised.uncleans) = (epoch, uncleans);
-        let both = promised.agreed.iter().zip(log.from(Offset(1)));
+        let Some(history) = self.of(key) else { return Vec::new() };
+        (history.era, history.uncleans) = (epoch, unclean_elections);
+        let both = history.agreed.iter().zip(log.from(Offset(1)));
         let kept = both.take_while(|(agreed, (_, e))| **agreed == (e.epoch, e.id)).count();
-        let gone = promised.agreed.split_off(kept);
-        for (_, id) in &gone {
-            promised.places.remove(id);
+        let discarded = history.agreed.split_off(kept);
+        for (_, id) in &discarded {
+            history.places.remove(id);
         }
         let end = Offset(kept as u64);
-        promised.acknowledged = promised.acknowledged.min(end);
-        promised.read = promised.read.min(end);
-        let lost = gone.into_iter().map(|(_, id)| id);
+        history.acknowledged = history.acknowledged.min(end);
+        history.read = history.read.min(end);
+        let lost = discarded.into_iter().map(|(_, id)| id);
         lost.filter(|id| self.acknowledged.remove(&(key, *id)).is_some()).collect()
     }
 }
@@ -363,17 +386,17 @@ mod tests {
         Entry { epoch: Epoch(epoch), id: Id { session: 1, seq }, commit: Offset(0) }
     }
 
-    /// A log with the writes of these numbers, in this epoch.
+    /// Builds a log that holds the writes with these sequence numbers, all in one epoch.
     fn log(epoch: u64, seqs: impl IntoIterator<Item = u64>) -> Log {
         let mut disk = Disk::default();
-        for (at, seq) in seqs.into_iter().enumerate() {
-            let record = Record::Entry(KEY, Offset(at as u64 + 1), entry(epoch, seq));
+        for (index, seq) in seqs.into_iter().enumerate() {
+            let record = Record::Entry(KEY, Offset(index as u64 + 1), entry(epoch, seq));
             disk.append(&[record]).unwrap();
         }
         disk.written(KEY).clone()
     }
 
-    /// Three committed entries of epoch 1, two of them acknowledged.
+    /// Returns an oracle that has seen three committed entries in epoch 1, two of them acknowledged.
     fn begun() -> Oracle {
         let mut oracle = Oracle::default();
         oracle.committed(0, (KEY, Epoch(1)), Offset(0), Offset(3), &log(1, 1..=3));
@@ -385,57 +408,57 @@ mod tests {
     }
 
     #[track_caller]
-    fn breaks(what: &str, step: impl FnOnce(&mut Oracle)) {
+    fn breaks(expected: &str, step: impl FnOnce(&mut Oracle)) {
         let mut oracle = begun();
         step(&mut oracle);
-        let verdict = oracle.verdict().unwrap_or("no promise is broken");
-        assert!(verdict.contains(what), "{verdict}; expected: {what}");
+        let violation = oracle.verdict().unwrap_or("no violation");
+        assert!(violation.contains(expected), "{violation}; expected: {expected}");
     }
 
     #[test]
     fn each_promise_that_is_broken_is_noticed() {
         let (other, third) = ((1, Incarnation(8)), (0, Incarnation(9)));
-        breaks("lacks committed entry 3", |g| g.member(1, KEY, &log(1, 1..=2)));
-        breaks("lacks committed entry 3", |g| g.member(1, KEY, &log(2, 1..=3)));
-        breaks("truncates its log to 2", |g| {
-            g.truncated(1, KEY, Offset(2), Offset(3), &log(1, 1..=4))
+        breaks("lacks committed entry 3", |oracle| oracle.member(1, KEY, &log(1, 1..=2)));
+        breaks("lacks committed entry 3", |oracle| oracle.member(1, KEY, &log(2, 1..=3)));
+        breaks("truncates its log to 2", |oracle| {
+            oracle.truncated(1, KEY, Offset(2), Offset(3), &log(1, 1..=4))
         });
-        breaks("the agreed one is of epoch 1", |g| {
-            g.committed(1, (KEY, Epoch(2)), Offset(0), Offset(3), &log(2, 1..=3));
+        breaks("the agreed one is of epoch 1", |oracle| {
+            oracle.committed(1, (KEY, Epoch(2)), Offset(0), Offset(3), &log(2, 1..=3));
         });
-        breaks("its log ends at 3", |g| {
-            g.committed(1, (KEY, Epoch(1)), Offset(2), Offset(4), &log(1, 1..=3));
+        breaks("its log ends at 3", |oracle| {
+            oracle.committed(1, (KEY, Epoch(1)), Offset(2), Offset(4), &log(1, 1..=3));
         });
-        breaks("there twice", |g| {
-            g.committed(0, (KEY, Epoch(1)), Offset(3), Offset(4), &log(1, [1, 2, 3, 1]));
+        breaks("there twice", |oracle| {
+            oracle.committed(0, (KEY, Epoch(1)), Offset(3), Offset(4), &log(1, [1, 2, 3, 1]));
         });
-        breaks("two leaders acknowledge in epoch 1", |g| {
-            g.acknowledged(KEY, Epoch(1), other, Offset(3), entry(1, 3).id);
+        breaks("two leaders acknowledge in epoch 1", |oracle| {
+            oracle.acknowledged(KEY, Epoch(1), other, Offset(3), entry(1, 3).id);
         });
-        breaks("two leaders acknowledge in epoch 1", |g| {
-            g.acknowledged(KEY, Epoch(1), third, Offset(3), entry(1, 3).id);
+        breaks("two leaders acknowledge in epoch 1", |oracle| {
+            oracle.acknowledged(KEY, Epoch(1), third, Offset(3), entry(1, 3).id);
         });
-        breaks("where None is committed", |g| {
-            g.acknowledged(KEY, Epoch(1), RUN, Offset(4), entry(1, 4).id);
+        breaks("where None is committed", |oracle| {
+            oracle.acknowledged(KEY, Epoch(1), RUN, Offset(4), entry(1, 4).id);
         });
-        breaks("but 2 was acknowledged or read before", |g| {
-            g.served(1, (KEY, Epoch(2)), Offset(1), None);
+        breaks("but 2 was acknowledged or read before", |oracle| {
+            oracle.served(1, (KEY, Epoch(2)), Offset(1), None);
         });
-        breaks("but 3 was acknowledged or read before", |g| {
-            g.served(0, (KEY, Epoch(1)), Offset(3), None);
-            g.served(1, (KEY, Epoch(2)), Offset(2), None);
+        breaks("but 3 was acknowledged or read before", |oracle| {
+            oracle.served(0, (KEY, Epoch(1)), Offset(3), None);
+            oracle.served(1, (KEY, Epoch(2)), Offset(2), None);
         });
-        breaks("an earlier one has shown", |g| {
-            g.followed(KEY, RUN, position(3), position(0));
-            g.followed(KEY, RUN, position(2), position(0));
+        breaks("an earlier one has shown", |oracle| {
+            oracle.followed(KEY, RUN, position(3), position(0));
+            oracle.followed(KEY, RUN, position(2), position(0));
         });
-        breaks("its reader has seen", |g| {
-            g.followed(KEY, RUN, position(1), position(2));
+        breaks("its reader has seen", |oracle| {
+            oracle.followed(KEY, RUN, position(1), position(2));
         });
-        breaks("after one in epoch 1", |g| g.speaks(0, KEY, Epoch(0)));
-        breaks("log matching", |g| {
-            g.appended(0, KEY, Offset(2), entry(1, 2), &log(1, 1..=2));
-            g.appended(1, KEY, Offset(2), entry(1, 9), &log(1, 1..=2));
+        breaks("after one in epoch 1", |oracle| oracle.speaks(0, KEY, Epoch(0)));
+        breaks("log matching", |oracle| {
+            oracle.appended(0, KEY, Offset(2), entry(1, 2), &log(1, 1..=2));
+            oracle.appended(1, KEY, Offset(2), entry(1, 9), &log(1, 1..=2));
         });
     }
 
@@ -444,7 +467,7 @@ mod tests {
         let mut oracle = begun();
         let lost = oracle.unclean(KEY, (Epoch(5), 1), &log(1, 1..=1));
         assert_eq!(lost, [entry(1, 2).id], "the second of two acknowledged writes");
-        // Messages of the old leader no longer count, those of the new one do.
+        // Events from the old leader's epoch are ignored, while those from the new epoch are checked.
         oracle.acknowledged(KEY, Epoch(4), RUN, Offset(2), entry(1, 2).id);
         oracle.truncated(0, KEY, Offset(1), Offset(3), &log(1, 1..=3));
         oracle.served(1, (KEY, Epoch(5)), Offset(1), None);

@@ -3,36 +3,36 @@
 use stela_common::clock::ms;
 use stela_replica::message::Timing;
 
-/// Durations beside [`Timing`], in milliseconds, as the real servers use them.
+/// The timeouts and intervals of the servers. All fields except the [`Timing`] are in milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// The timing of the replicas' cores.
+    /// The timing of the replica cores.
     pub timing: Timing,
-    /// The lease of a tablet, as its holder counts it.
+    /// The duration of a tablet's lease, as measured by the tablet.
     pub lease: u64,
     /// The interval between heartbeats.
     pub heartbeat: u64,
-    /// The interval between keep-alives of a stream.
+    /// The interval between keep-alives on a replication stream.
     pub keep_alive: u64,
-    /// The longest time for which a commit offset waits for records that it can go with.
+    /// The maximum time that a commit offset is held back to be piggybacked on records.
     pub ride: u64,
     /// The interval between ticks.
     pub tick: u64,
-    /// After this silence a tablet leaves a nameserver, and a call without a reply has failed.
+    /// The time without a message after which a tablet abandons its heartbeat stream.
     pub silence: u64,
-    /// The pause before a retry.
+    /// The delay before a retry.
     pub again: u64,
-    /// A connection that delivers nothing for this long is given up.
+    /// The time after which a connection that delivers nothing is closed.
     pub half_open: u64,
 }
 
 impl Pace {
-    /// After this silence, in milliseconds, a follower leaves the in-sync set.
+    /// Returns the time after which a silent follower is removed from the in-sync set, in milliseconds.
     pub fn lag(&self) -> u64 {
         self.timing.replica_lag.as_millis() as u64
     }
 
-    /// The values of the servers.
+    /// The values that the production servers use.
     pub const REAL: Self = Self {
         timing: Timing::REAL,
         lease: 2000,
@@ -45,7 +45,7 @@ impl Pace {
         half_open: 4000,
     };
 
-    /// The same proportions in a third of the time, so that more happens in a run.
+    /// The production values scaled to about a third, so that more happens in a run.
     pub const BRISK: Self = Self {
         timing: Timing {
             read_lease: ms(100),

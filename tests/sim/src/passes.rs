@@ -1,4 +1,5 @@
-//! The planning passes of the active controller. Production code plans; its commands are proposed, sometimes late.
+//! The planner passes of the active controller. The production planner produces the commands, and the simulation
+//! proposes them, sometimes with a delay.
 
 use std::collections::BTreeSet;
 
@@ -14,9 +15,9 @@ impl Nameserver {
         let now = self.local(context);
         self.volatile.tick(now);
         self.volatile.watch_dropped(&self.state, now.0, now);
-        for (tablet, run) in self.volatile.detector.suspects() {
+        for (tablet, incarnation) in self.volatile.detector.suspects() {
             let delay = context.latency();
-            context.after(delay, Event::Meta(MetaEvent::Probed(tablet, run, now, true)));
+            context.after(delay, Event::Meta(MetaEvent::Probed(tablet, incarnation, now, true)));
         }
         if self.passing.is_some() {
             return;
@@ -29,25 +30,26 @@ impl Nameserver {
             return self.positions.note(positions);
         }
         self.volatile.deny_leases(&self.state, &commands);
-        let number = self.propose(commands, Origin::Pass, 0, context);
-        if let Some(pending) = self.pending.get_mut(&number) {
+        let proposal_id = self.propose(commands, Origin::Pass, 0, context);
+        if let Some(pending) = self.pending.get_mut(&proposal_id) {
             pending.positions = positions;
         }
-        self.passing = Some(number);
-        context.after(1000 * MS, Event::Meta(MetaEvent::GiveUp(number)));
+        self.passing = Some(proposal_id);
+        context.after(1000 * MS, Event::Meta(MetaEvent::GiveUp(proposal_id)));
     }
 
-    /// R12: sends drain requests to the leaders that must surrender.
+    /// Sends drain requests to the leaders that must surrender for a planned switch (R12).
     fn drain(&mut self, context: &mut Context) {
         let leaders: BTreeSet<TabletId> = self.volatile.drains().map(|d| d.leader).collect();
         let open = self.sessions.iter().filter(|(_, s)| s.open && leaders.contains(&s.id()));
         let sessions: Vec<u64> = open.map(|(number, _)| *number).collect();
-        for session in sessions {
-            self.tell(session, None, context);
+        for stream_id in sessions {
+            self.tell(stream_id, None, context);
         }
     }
 
-    /// Sometimes delays an election that follows a surrender. This is a fault: production code has no such delay.
+    /// Returns whether to hold back an election that follows a surrender. The delay is an injected fault that
+    /// production code does not have.
     fn is_put_off(&mut self, command: &Command, context: &mut Context) -> bool {
         let Command::Elect(elect) = command else { return false };
         if elect.surrendered.is_none() {

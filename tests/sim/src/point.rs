@@ -1,12 +1,12 @@
-//! The points of the protocol at which a fault can be triggered: every kind of output of a core, every message at both
-//! of its ends, and the steps of the meta group.
+//! The protocol points at which a fault can be triggered: every kind of output of a replica core, the sending and
+//! receipt of every message, and the steps of the metadata group.
 
 use super::clock::MS;
 use super::fault::{Fault, named};
 use super::random::Random;
 
 named! {
-    /// A point of the protocol.
+    /// A point in the protocol at which a fault can be triggered.
     Point {
         /// A batch is written, but not synced.
         Appended = "batches written",
@@ -18,23 +18,23 @@ named! {
         Cut = "truncations",
         /// A sync of the log has ended.
         Synced = "syncs",
-        /// Entries became readable.
+        /// Entries have become readable.
         Committed = "commits",
         /// Writes were acknowledged.
         Acknowledged = "acknowledgements",
-        /// The leader acknowledged writes alone (R34).
+        /// The leader has acknowledged a write without waiting for its followers (R34).
         AcknowledgedEarly = "early acknowledgements",
         /// A new in-sync set was proposed.
         Proposed = "proposals",
-        /// A proposed in-sync set was applied; the leader that proposed it does not know yet.
+        /// A proposed in-sync set has been applied, but the proposing leader does not know yet.
         Applied = "proposals applied",
         /// A leader receives the outcome of its proposal.
         Answered = "proposals answered",
-        /// A leader was elected; it does not know yet.
+        /// A leader has been elected, but does not know yet.
         Elected = "elections",
-        /// A leader begins to act in its epoch.
+        /// A leader has written the start of its epoch.
         Activated = "activations",
-        /// A leader has passed its barrier.
+        /// A leader has passed its barrier and starts serving.
         Serving = "barriers passed",
         /// A leader steps down.
         Deposed = "leaders stepped down",
@@ -42,19 +42,19 @@ named! {
         GaveUp = "waiting writes failed",
         /// A replica is suspended because one of its writes failed.
         Suspended = "replicas suspended",
-        /// A leader begins to send records to a follower.
+        /// A leader starts sending records to a follower.
         Shipping = "shipping begun",
         /// A leader stops sending records to a follower.
         ShippingEnds = "shipping ended",
-        /// A leader sends its announcement (Lead).
+        /// A leader announces its epoch with a `Lead` message.
         Leads = "leads sent",
-        /// A follower receives a Lead.
+        /// A follower receives a `Lead` message.
         HearsLead = "leads received",
-        /// A follower sends a Hello.
+        /// A follower sends a `Hello` message.
         Joined = "hellos sent",
-        /// A leader receives a Hello.
+        /// A leader receives a `Hello` message.
         HearsHello = "hellos received",
-        /// A leader sends the common point of both logs.
+        /// A leader sends the last point that its log has in common with the follower's.
         Truncating = "common points sent",
         /// A follower receives the common point.
         HearsOrder = "common points received",
@@ -68,13 +68,13 @@ named! {
         Acks = "acks sent",
         /// A leader receives an acknowledgement.
         HearsAck = "acks received",
-        /// A follower sends that it has left the leader's epoch (Left).
+        /// A follower reports with a `Left` message that it has left the leader's epoch.
         Leaves = "lefts sent",
-        /// A leader receives a Left.
+        /// A leader receives a `Left` message.
         HearsLeft = "lefts received",
-        /// A follower grants a permit (R11).
+        /// A follower grants a read permit (R11).
         Grants = "permits granted",
-        /// A leader receives a permit.
+        /// A leader receives a read permit.
         HearsGrant = "permits received",
         /// A stream is accepted.
         Accepts = "streams accepted",
@@ -84,11 +84,11 @@ named! {
         Disconnected = "streams ended",
         /// A process has sent its registration.
         Registers = "registrations sent",
-        /// A registration was applied; the tablet does not know yet.
+        /// A registration has been applied, but the tablet does not know yet.
         RegisterApplied = "registrations applied",
         /// A tablet learns that it is registered.
         Registered = "registrations answered",
-        /// A tablet sends a heartbeat.
+        /// A tablet opens a heartbeat stream and sends its first heartbeat.
         Beats = "heartbeats",
         /// A tablet receives a decision.
         ToldView = "decisions received",
@@ -98,13 +98,13 @@ named! {
         ToldDrain = "drains received",
         /// A leader has surrendered (R12).
         Surrendered = "surrenders",
-        /// A tablet learns that a table was dropped.
+        /// A tablet learns that a table was dropped or that one of its replicas was removed.
         ToldDrop = "drops received",
         /// A write is admitted.
         Admitted = "writes admitted",
         /// A read is served by a leader.
         Served = "reads served",
-        /// A damaged copy was replaced by an empty one.
+        /// A corrupt replica has been replaced with an empty one.
         Rebuilt = "copies rebuilt",
     }
 }
@@ -114,13 +114,13 @@ named! {
 pub enum Whom {
     /// The tablet that reached the point.
     Here,
-    /// Another tablet.
+    /// A random other tablet.
     Other,
-    /// Any tablet, mostly the one that reached the point.
+    /// Usually the tablet that reached the point, otherwise a random other one.
     Any,
 }
 
-/// A fault that is triggered at a point of the protocol.
+/// A rule that injects a fault with some probability whenever a protocol point is reached.
 #[derive(Clone, Copy, Debug)]
 pub struct Ambush {
     at: Point,
@@ -131,22 +131,24 @@ pub struct Ambush {
 }
 
 impl Ambush {
-    /// A fault that this many of 1000 passages of the point trigger, immediately or after a few milliseconds.
-    pub const fn new(at: Point, fault: Fault, of_1000: u32) -> Self {
-        Self { at, fault, of_1000, whom: Whom::Any, after_ms: 0 }
+    /// Creates a trigger that fires on `per_mille` of 1000 visits to the point, either immediately or within a few
+    /// milliseconds.
+    pub const fn new(point: Point, fault: Fault, per_mille: u32) -> Self {
+        Self { at: point, fault, of_1000: per_mille, whom: Whom::Any, after_ms: 0 }
     }
 
-    /// Selects the tablet that the fault hits.
-    pub const fn at(self, whom: Whom) -> Self {
-        Self { whom, ..self }
+    /// Sets the tablet that the fault hits.
+    pub const fn at(self, target: Whom) -> Self {
+        Self { whom: target, ..self }
     }
 
-    /// Delays the fault by this many milliseconds, or up to twice as many.
+    /// Delays the fault by a random time between `ms` and `2 * ms` milliseconds.
     pub const fn after(self, ms: u64) -> Self {
         Self { after_ms: ms, ..self }
     }
 
-    /// Returns the fault that this passage triggers, with the tablet that it hits and the delay in microseconds.
+    /// Decides whether this visit to `point` fires the trigger. If so, returns the fault, the node that it hits and the
+    /// delay in microseconds.
     pub fn strikes(
         &self,
         point: Point,
@@ -169,23 +171,25 @@ impl Ambush {
                 }
             }
         };
-        let at_once = random.chance(500);
+        let immediate = random.chance(500);
         let delay = match self.after_ms {
-            0 if at_once => 0,
+            0 if immediate => 0,
             0 => random.below(5 * MS),
             ms => random.between(ms * MS, 2 * ms * MS),
         };
         Some((self.fault, victim, delay))
     }
 
-    /// Returns whether the fault hits a message that is sent now.
+    /// Decides whether this trigger applies `fault` to the message that is being sent. The trigger's point is ignored
+    /// for message faults.
     pub fn befalls(&self, fault: Fault, random: &mut Random) -> bool {
         self.fault == fault && random.chance(self.of_1000)
     }
 }
 
-/// A fault at one point of the protocol in one run, both drawn with the seed. It is triggered at every n-th passage of
-/// the point. Over many seeds this covers all points, including rare ones, early and late in a run.
+/// A trigger whose fault and protocol point are both chosen by the seed. It fires on the n-th visit to the point and
+/// then on every 2n-th visit, at most four times. Over many seeds this covers all points, including rare ones, both
+/// early and late in a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Lurker {
     point: Point,
@@ -196,7 +200,7 @@ pub struct Lurker {
 }
 
 impl Lurker {
-    /// Draws a fault and a point. Most faults are crashes.
+    /// Creates a trigger with a random fault and point. Most of the faults are crashes.
     pub fn draw(random: &mut Random) -> Self {
         const OTHERS: &[Fault] = &[
             Fault::Pause,
@@ -216,12 +220,13 @@ impl Lurker {
             5 | 6 => Fault::Kill,
             _ => OTHERS[random.index(OTHERS.len())],
         };
-        // The first passage, or one of the first few thousand, with equal weight for each order of magnitude.
-        let every = if random.chance(500) { 1 } else { random.between(1, 3) << random.below(11) };
-        Self { point, fault, every, next: every, left: 4 }
+        // The trigger first fires either on the first visit, or on a visit chosen log-uniformly among the first few
+        // thousand.
+        let period = if random.chance(500) { 1 } else { random.between(1, 3) << random.below(11) };
+        Self { point, fault, every: period, next: period, left: 4 }
     }
 
-    /// Returns the fault that this passage triggers.
+    /// Counts a visit to `point`, and returns the fault if the trigger fires.
     pub fn passed(&mut self, point: Point) -> Option<Fault> {
         if self.point != point || self.left == 0 {
             return None;

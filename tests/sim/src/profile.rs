@@ -1,55 +1,56 @@
-//! The profiles of runs: which faults happen how often, and at which points of the protocol they are triggered.
+//! Run profiles, which define the cluster, the frequency of each fault, and the protocol points that trigger faults.
 
 use super::fault::Fault;
 use super::pace::Pace;
 use super::point::{Ambush, Point, Whom};
 
-/// A profile.
+/// The cluster configuration, workload and fault mix of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Profile {
-    /// Its name.
+    /// The name by which `--profile` selects the profile.
     pub name: &'static str,
     /// The number of tablets.
     pub tablets: usize,
     /// The number of replicas of each partition.
     pub replicas: usize,
-    /// The durations of the run.
+    /// The timeouts and intervals of the servers.
     pub pace: Pace,
     /// The number of partitions.
     pub partitions: u32,
-    /// `sync=interval` instead of `sync=commit`.
+    /// Whether tables use `sync=interval` instead of `sync=commit`.
     pub interval: bool,
-    /// `ack=leader` instead of `ack=all`.
+    /// Whether tables use `ack=leader` instead of `ack=all`.
     pub leader_alone: bool,
-    /// `min_insync` of the table.
+    /// The `min_insync` option of the tables.
     pub min_insync: u32,
     /// The average time between two random faults, in milliseconds.
     pub every: u64,
     /// The random faults with their weights.
     pub faults: &'static [(Fault, u32)],
-    /// The faults that are triggered at points of the protocol.
+    /// The faults that are triggered at protocol points.
     pub ambushes: &'static [Ambush],
-    /// The longest sync, in milliseconds.
+    /// The maximum duration of a sync on a healthy disk, in milliseconds.
     pub sync_ms: u64,
-    /// The longest delay of a message, in milliseconds.
+    /// The maximum network latency apart from occasional spikes, in milliseconds.
     pub latency_ms: u64,
-    /// How many of 1000 broken connections are noticed late by either end.
+    /// The probability, per mille, that an end of a broken connection detects the failure late.
     pub half_open: u32,
-    /// The longest time between the end of a process and its restart, in milliseconds.
+    /// The usual maximum time between the exit of a process and its restart, in milliseconds. Some restarts take up to
+    /// five times as long.
     pub away_ms: u64,
-    /// The replicas of a tablet that was offline for this long are rebuilt on others, in milliseconds; 0: never.
+    /// The time after which the replicas of an offline tablet are rebuilt elsewhere, in milliseconds. 0 disables this.
     pub replace_after: u64,
-    /// How many of 1000 planned switches the controller delays.
+    /// The probability, per mille, that the controller delays the election of a planned switch.
     pub slow_controller: u32,
-    /// The number of faults whose points are drawn with the seed.
+    /// The number of additional triggers whose fault and point are chosen by the seed.
     pub lurkers: u32,
-    /// The disks of all members of an in-sync set may lose data. The operator then elects a leader (R16).
+    /// Whether all members of an in-sync set may lose data, in which case the operator elects a leader (R16).
     pub ruin: bool,
     /// The number of writers.
     pub writers: usize,
     /// The number of readers.
     pub readers: usize,
-    /// The length of the phase with faults, in milliseconds.
+    /// The duration of the phase with faults, in milliseconds.
     pub rough_ms: u64,
 }
 
@@ -88,7 +89,7 @@ const EVERYTHING: &[(Fault, u32)] = &[
     (Fault::Toggle, 2),
 ];
 
-/// All faults together, with three tablets.
+/// A broad mix of faults on three tablets. The other profiles derive from this one.
 pub const MIXED: Profile = Profile {
     name: "mixed",
     tablets: 3,
@@ -138,7 +139,7 @@ pub const MIXED: Profile = Profile {
     rough_ms: 8000,
 };
 
-/// Two tablets: every crash leaves one copy.
+/// A cluster of two tablets, in which every crash leaves a single replica.
 pub const PAIR: Profile = Profile {
     name: "pair",
     tablets: 2,
@@ -149,14 +150,16 @@ pub const PAIR: Profile = Profile {
     ..MIXED
 };
 
-/// `sync=interval`: acknowledged writes may be unsynced, and a tablet is not trusted after a power cut.
+/// Tables with `sync=interval`. Acknowledged writes may be unsynced, so a tablet is not trusted after a power cut.
 pub const INTERVAL: Profile =
     Profile { name: "interval", interval: true, sync_ms: 200, partitions: 2, ..MIXED };
 
-/// `ack=leader`: what the leader has written is acknowledged and shown, and may be lost, unless a write asks for more.
+/// Tables with `ack=leader`. A write is acknowledged and visible once the leader has it, and may be lost unless the
+/// client requests `ack=all`.
 pub const LEADER_ALONE: Profile = Profile { name: "leader alone", leader_alone: true, ..MIXED };
 
-/// Disks that refuse writes while earlier ones are not synced, so that replicas are suspended and rebuilt from their logs.
+/// Disks that reject writes while earlier writes are still unsynced, so that replicas are suspended and rebuilt from
+/// their logs.
 pub const REFUSALS: Profile = Profile {
     name: "refusals",
     every: 100,
@@ -227,7 +230,7 @@ pub const PROPOSALS: Profile = Profile {
     ..MIXED
 };
 
-/// Changes of leadership: wrong suspicion, planned switches, old decisions, and reads at former leaders.
+/// Leader changes caused by false suspicion and planned switches, with stale decisions and reads at former leaders.
 pub const SWITCHES: Profile = Profile {
     name: "switches",
     every: 200,
@@ -255,7 +258,7 @@ pub const SWITCHES: Profile = Profile {
     ..MIXED
 };
 
-/// Connections that break and are opened again all the time.
+/// Connections that constantly break and reconnect.
 pub const RECONNECTS: Profile = Profile {
     name: "reconnects",
     every: 120,
@@ -278,11 +281,11 @@ pub const RECONNECTS: Profile = Profile {
     ..MIXED
 };
 
-/// `min_insync=2`: a write needs a second copy.
+/// Tables with `min_insync=2`, where every write needs a second replica.
 pub const TWO_COPIES: Profile =
     Profile { name: "two copies", min_insync: 2, partitions: 2, ..MIXED };
 
-/// Isolated leaders: acknowledgements of their messages arrive in a later epoch.
+/// Isolated leaders that receive the acknowledgements of their messages in a later epoch.
 pub const LATE_ACKS: Profile = Profile {
     name: "late acks",
     pace: Pace { keep_alive: 45, tick: 50, ..Pace::BRISK },
@@ -294,7 +297,7 @@ pub const LATE_ACKS: Profile = Profile {
     ..MIXED
 };
 
-/// Connections with late replies: a follower joins twice, and is ordered twice to truncate.
+/// Connections with late replies, so that a follower joins twice and is told to truncate twice.
 pub const LATE_ORDERS: Profile = Profile {
     name: "late orders",
     pace: Pace::BRISK,
@@ -320,7 +323,7 @@ pub const STALE_READS: Profile = Profile {
     ..MIXED
 };
 
-/// Delayed planned switches, and leaders that do not learn that they have been replaced.
+/// Delayed planned switches, and leaders that never learn that they have been replaced.
 pub const DRAINS: Profile = Profile {
     name: "drains",
     partitions: 2,
@@ -335,7 +338,7 @@ pub const DRAINS: Profile = Profile {
     ..MIXED
 };
 
-/// Members that restart while they are being added, and have lost the end of their logs.
+/// Members that restart and lose their log tails while they are being added to the in-sync set.
 pub const RETURNS: Profile = Profile {
     name: "returns",
     every: 500,
@@ -350,7 +353,8 @@ pub const RETURNS: Profile = Profile {
     ..INTERVAL
 };
 
-/// Slow disks, and leaders that crash as soon as a member has left, so that the next leader knows little.
+/// Slow disks, and leaders that crash right after the in-sync set has shrunk, so that the next leader starts with
+/// outdated knowledge.
 pub const SHRINKS: Profile = Profile {
     name: "shrinks",
     every: 400,
@@ -364,7 +368,7 @@ pub const SHRINKS: Profile = Profile {
     ..MIXED
 };
 
-/// Disks that lose data, even on all members of an in-sync set. The operator elects the leader then (R16).
+/// Disks that lose data, possibly on all members of an in-sync set, in which case the operator elects the leader (R16).
 pub const RUINS: Profile = Profile {
     name: "ruins",
     every: 300,
@@ -382,7 +386,7 @@ pub const RUINS: Profile = Profile {
     ..MIXED
 };
 
-/// Operators' commands at any moment, on four tablets with three replicas of each partition.
+/// Operator commands at random times, on four tablets with three replicas of each partition.
 pub const COMMANDS: Profile = Profile {
     name: "commands",
     tablets: 4,
@@ -419,7 +423,7 @@ pub const COMMANDS: Profile = Profile {
     ..MIXED
 };
 
-/// Commands that delete or hold replicas while the copies of leaders are found damaged.
+/// Commands that delete or hold replicas while the leaders' replicas turn out to be corrupt.
 pub const DAMAGES: Profile = Profile {
     name: "damages",
     faults: &[
@@ -443,7 +447,7 @@ pub const DAMAGES: Profile = Profile {
     ..COMMANDS
 };
 
-/// Tablets that return after their replicas were rebuilt on others, and after an unclean election.
+/// Tablets that return after their replicas were rebuilt elsewhere, or after an unclean election.
 pub const LATE_RETURNS: Profile = Profile {
     name: "late returns",
     tablets: 4,
@@ -464,7 +468,7 @@ pub const LATE_RETURNS: Profile = Profile {
     ..MIXED
 };
 
-/// Disks that are put back to images of the present run, one at a time and several together.
+/// Disks that are restored from snapshots of the current incarnation, individually and several at a time.
 pub const IMAGES: Profile = Profile {
     name: "images",
     every: 250,
@@ -486,7 +490,7 @@ pub const IMAGES: Profile = Profile {
     ..MIXED
 };
 
-/// The profiles of a batch. A seed selects one by its number.
+/// The profiles that a batch uses. The seed selects one of them round-robin.
 pub const ALL: [Profile; 18] = [
     MIXED,
     CRASHES,
@@ -508,17 +512,19 @@ pub const ALL: [Profile; 18] = [
     REFUSALS,
 ];
 
-/// Profiles that only run by name: no rule prevents these losses yet, and every batch shows some.
+/// Profiles that run only when selected by name. No rule prevents the losses that they provoke yet, so every batch with
+/// them reports some.
 pub const BY_NAME: [Profile; 3] = [DAMAGES, LATE_RETURNS, IMAGES];
 
-/// Returns whether the fault happens in a batch.
+/// Returns whether a default batch must cover the fault, which is the case unless only the [`BY_NAME`] profiles list
+/// it.
 pub fn is_in_a_batch(fault: Fault) -> bool {
-    BY_NAME.iter().all(|p| p.faults.iter().all(|(of, _)| *of != fault))
-        || ALL.iter().any(|p| p.faults.iter().any(|(of, _)| *of == fault))
+    BY_NAME.iter().all(|p| p.faults.iter().all(|(listed, _)| *listed != fault))
+        || ALL.iter().any(|p| p.faults.iter().any(|(listed, _)| *listed == fault))
 }
 
-/// The profile of a seed.
+/// Returns the profile that a batch uses for a seed.
 pub fn of_seed(seed: u64) -> Profile {
-    let at = usize::try_from(seed % ALL.len() as u64).unwrap_or(0);
-    ALL[at]
+    let index = usize::try_from(seed % ALL.len() as u64).unwrap_or(0);
+    ALL[index]
 }

@@ -1,18 +1,19 @@
-//! The random numbers of a run. A seed gives the same run on every machine and with every version of the dependencies.
+//! The random number generator. It is implemented here so that a seed produces the same run on every machine and with
+//! every version of the dependencies.
 
-/// SplitMix64.
+/// A SplitMix64 generator.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
 impl Random {
-    /// Starts from a seed.
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Self {
         let mut random = Self(seed ^ 0x5851_f42d_4c95_7f2d);
         random.next();
         random
     }
 
-    /// The next number.
+    /// Returns the next random number.
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -21,28 +22,28 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// One of `0..n`; 0 when `n` is 0.
+    /// Returns a number in `0..n`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
         self.next().checked_rem(n).unwrap_or(0)
     }
 
-    /// One of `from..=to`.
+    /// Returns a number in `from..=to`.
     pub fn between(&mut self, from: u64, to: u64) -> u64 {
         from + self.below(to.saturating_sub(from) + 1)
     }
 
-    /// True in this many of 1000 cases.
-    pub fn chance(&mut self, of_1000: u32) -> bool {
-        self.below(1000) < u64::from(of_1000)
+    /// Returns `true` with a probability of `per_mille` / 1000.
+    pub fn chance(&mut self, per_mille: u32) -> bool {
+        self.below(1000) < u64::from(per_mille)
     }
 
-    /// One of the elements; `None` if there are none.
-    pub fn pick<'a, T>(&mut self, of: &'a [T]) -> Option<&'a T> {
-        let at = usize::try_from(self.below(of.len() as u64)).ok()?;
-        of.get(at)
+    /// Returns a random element, or `None` if the slice is empty.
+    pub fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
+        let index = usize::try_from(self.below(items.len() as u64)).ok()?;
+        items.get(index)
     }
 
-    /// A random index into something of that length.
+    /// Returns a random index into a collection of length `len`.
     pub fn index(&mut self, len: usize) -> usize {
         usize::try_from(self.below(len as u64)).unwrap_or(0)
     }

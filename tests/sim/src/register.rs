@@ -1,4 +1,4 @@
-//! The register of the meta group: proposals, and their outcomes.
+//! The linearizable register that stands in for the Raft group. It commits proposals and delivers their outcomes.
 
 use std::collections::BTreeMap;
 
@@ -19,12 +19,12 @@ use super::point::Point;
 use super::tablet::place_of;
 
 impl Nameserver {
-    /// Applies commands immediately, as at the beginning of a run.
+    /// Applies commands to the metadata state immediately, and checks the invariants of the state.
     pub fn decide(&mut self, context: &mut Context, commands: &[Command]) -> Vec<Reply> {
         let now = 1_000_000 + context.now / MS;
         let orders = commands;
         let batch = batch(commands, now);
-        let before_tables: Vec<TableId> = self.state.tables.keys().copied().collect();
+        let tables_before: Vec<TableId> = self.state.tables.keys().copied().collect();
         let before = self.law.checked.then(|| self.state.clone());
         let index = self.state.applied + 1;
         let mut changed = Changed::new();
@@ -33,8 +33,8 @@ impl Nameserver {
         if let Some(before) = before {
             let outcome =
                 check::state(&self.state).and_then(|()| check::step(&before, &self.state));
-            if let Err(broken) = outcome {
-                context.oracle.broken(format_args!("metadata: {broken}"));
+            if let Err(violation) = outcome {
+                context.oracle.broken(format_args!("metadata: {violation}"));
             }
             if let Some(key) = moved_by_itself(&before, &self.state, orders) {
                 context
@@ -42,7 +42,7 @@ impl Nameserver {
                     .broken(format_args!("{key}: the epoch changed although auto_failover is off"));
             }
         }
-        for tid in before_tables.into_iter().filter(|tid| !self.state.tables.contains_key(tid)) {
+        for tid in tables_before.into_iter().filter(|tid| !self.state.tables.contains_key(tid)) {
             context.oracle.dropped(tid);
         }
         context.live = self.state.partitions.keys().copied().collect();
@@ -53,29 +53,31 @@ impl Nameserver {
         replies
     }
 
-    /// Proposes commands. They are applied after a delay.
+    /// Proposes commands, which commit after `extra_delay` microseconds plus a random delay. Returns the id of the
+    /// proposal.
     pub(super) fn propose(
         &mut self,
         commands: Vec<Command>,
         origin: Origin,
-        held: u64,
+        extra_delay: u64,
         context: &mut Context,
     ) -> u64 {
-        let number = context.number();
+        let proposal_id = context.number();
         let slow = context.random.chance(20) && !context.healed;
         let delay = context.random.between(MS / 2, if slow { 400 * MS } else { 6 * MS });
         let positions = BTreeMap::new();
-        self.pending.insert(number, Pending { commands, origin, positions });
-        context.after(held + delay, Event::Meta(MetaEvent::Commit(number)));
-        number
+        self.pending.insert(proposal_id, Pending { commands, origin, positions });
+        context.after(extra_delay + delay, Event::Meta(MetaEvent::Commit(proposal_id)));
+        proposal_id
     }
 
-    pub(super) fn commit(&mut self, number: u64, context: &mut Context) {
-        let Some(pending) = self.pending.remove(&number) else { return };
+    /// Applies a pending proposal, replies to its origin, and pushes the resulting changes to the tablets.
+    pub(super) fn commit(&mut self, proposal_id: u64, context: &mut Context) {
+        let Some(pending) = self.pending.remove(&proposal_id) else { return };
         if !context.profile.ruin && self.loses_last(&pending.commands) {
             trace!(context, "meta: a proposal is lost: {:?}", pending.commands);
-            // In this profile at least one member of an in-sync set must keep its disk. A command that would leave none
-            // is lost. Other profiles cover that case.
+            // In this profile, at least one member of every in-sync set must keep its data, so a proposal that would
+            // leave none is dropped. Other profiles cover total loss.
             return;
         }
         let replies = self.decide(context, &pending.commands);
@@ -86,26 +88,26 @@ impl Nameserver {
         }
         match pending.origin {
             Origin::Pass => {
-                if self.passing == Some(number) {
+                if self.passing == Some(proposal_id) {
                     self.passing = None;
                     self.volatile.allow_leases();
                 }
             }
-            Origin::Register((at, life)) => {
-                let doing = match &replies[..] {
-                    [Reply::Registered(id)] if place_of(*id) == at => Some(Doing::Registered),
-                    // As in the real tablet: a superseded incarnation is refused permanently, and its process ends.
+            Origin::Register((node, generation)) => {
+                let action = match &replies[..] {
+                    [Reply::Registered(id)] if place_of(*id) == node => Some(Doing::Registered),
+                    // As in a real tablet, a superseded incarnation is rejected permanently and its process exits.
                     [reply] => reply
                         .refusal()
                         .filter(|r| [Code::InvalidParameter, Code::StaleEpoch].contains(&r.code))
                         .map(|_| Doing::Outcast),
                     _ => None,
                 };
-                if let Some(doing) = doing {
-                    self.answer((at, life), doing, context);
+                if let Some(action) = action {
+                    self.answer((node, generation), action, context);
                 }
             }
-            Origin::Change(of, change, answered) => {
+            Origin::Change(sender, change, deliver_reply) => {
                 let verdict = replies.first().map(Reply::verdict);
                 let applied = match verdict {
                     Some(Verdict::Applied(_)) => true,
@@ -113,12 +115,12 @@ impl Nameserver {
                     _ => return self.push(context),
                 };
                 if applied {
-                    context.reached(Point::Applied, of.0);
+                    context.reached(Point::Applied, sender.0);
                 }
-                if answered {
-                    let doing =
+                if deliver_reply {
+                    let action =
                         Doing::Verdict(change.key, change.expected, change.in_sync, applied);
-                    self.answer(of, doing, context);
+                    self.answer(sender, action, context);
                 }
             }
             Origin::TakeOver => {
@@ -127,13 +129,13 @@ impl Nameserver {
                     self.up = true;
                     self.volatile = VolatileState::new(timing(context), self.local(context));
                     if context.random.chance(300) {
-                        // A new process remembers no changes, so tablets are sent everything.
+                        // A newly started nameserver has no change history, so it sends the tablets everything.
                         self.changes.forget(self.state.applied);
                     }
-                    // The new controller has no streams. Tablets with a stream to another nameserver connect to this
-                    // one.
+                    // The new controller has no streams. Tablets that have a stream to another nameserver must
+                    // reconnect.
                     let sessions: Vec<u64> = self.sessions.keys().copied().collect();
-                    sessions.into_iter().for_each(|session| self.hang_up(session, context));
+                    sessions.into_iter().for_each(|stream_id| self.hang_up(stream_id, context));
                     trace!(context, "meta: a nameserver becomes controller with epoch {epoch}");
                 }
             }
@@ -142,13 +144,13 @@ impl Nameserver {
         self.push(context);
     }
 
-    /// Returns whether the commands would leave a partition without a member that has kept its disk.
+    /// Returns whether the commands would leave a partition without a trusted member whose disk is intact.
     fn loses_last(&self, commands: &[Command]) -> bool {
         if self.spoiled.is_empty() && !commands.iter().any(|command| self.is_of_other_disk(command))
         {
             return false;
         }
-        let whole = |partition: &Partition| {
+        let has_intact_member = |partition: &Partition| {
             let mut trusted = partition.in_sync.iter().filter(|m| !m.untrusted);
             trusted.any(|m| !self.spoiled.contains(&place_of(m.tablet)))
         };
@@ -156,35 +158,38 @@ impl Nameserver {
         let batch = batch(commands, self.state.applied);
         (self.law.apply)(&mut after, self.state.applied + 1, &batch, &mut Changed::new());
         let lost = |(key, before): (&PartitionKey, &Partition)| {
-            whole(before) && after.partitions.get(key).is_some_and(|p| !whole(p))
+            has_intact_member(before)
+                && after.partitions.get(key).is_some_and(|p| !has_intact_member(p))
         };
         commands.iter().any(|command| self.leaves_none(command))
             || self.state.partitions.iter().any(lost)
     }
 
-    /// Returns whether a tablet registers with another disk than the known one. That can be late: a copy of its
-    /// directory was started, and the tablet itself has returned since.
+    /// Returns whether the command registers a tablet with a different disk than the known one. Such a registration can
+    /// arrive late, when a clone of the directory was started and the original tablet has returned since.
     fn is_of_other_disk(&self, command: &Command) -> bool {
         let Command::Register(register) = command else { return false };
         let known = self.state.registered(&register.endpoint, &register.dir_uuid);
         known.is_some_and(|(_, tablet)| !register.starts.contains(&tablet.incarnation))
     }
 
-    /// Returns whether the command would leave no member that has kept its disk.
+    /// Returns whether the command elects a leader that has lost data, or proposes an in-sync set without an intact,
+    /// trusted member.
     fn leaves_none(&self, command: &Command) -> bool {
-        let spoiled = |t: TabletId| self.spoiled.contains(&place_of(t));
+        let has_lost_data = |t: TabletId| self.spoiled.contains(&place_of(t));
         match command {
-            Command::Elect(elect) => spoiled(elect.leader),
+            Command::Elect(elect) => has_lost_data(elect.leader),
             Command::ChangeInSync(change) => {
                 let partition = self.state.partitions.get(&change.key);
                 let untrusted =
                     |t| partition.and_then(|p| p.member(t)).is_some_and(|m| m.untrusted);
-                change.in_sync.iter().all(|m| spoiled(m.tablet) || untrusted(m.tablet))
+                change.in_sync.iter().all(|m| has_lost_data(m.tablet) || untrusted(m.tablet))
             }
             _ => false,
         }
     }
 
+    /// Traces an applied command, and updates the coverage and the failure detector.
     pub(super) fn note(&mut self, command: &Command, reply: &Reply, context: &mut Context) {
         trace!(context, "meta: {} {command:?}: {reply:?}", self.state.applied);
         match (command, reply) {
@@ -199,8 +204,8 @@ impl Nameserver {
                 context.coverage.switches += u64::from(moved);
             }
             (Command::Register(register), Reply::Registered(id)) => {
-                let at = place_of(*id);
-                context.reached(Point::RegisterApplied, at);
+                let node = place_of(*id);
+                context.reached(Point::RegisterApplied, node);
                 if let Some(incarnation) = register.starts.last() {
                     self.volatile.detector.registered(*id, *incarnation, self.local(context));
                 }
@@ -209,10 +214,16 @@ impl Nameserver {
         }
     }
 
-    pub(super) fn answer(&self, (at, life): (usize, u64), doing: Doing, context: &mut Context) {
-        if self.up && !context.is_blocked(NAMESERVER, at) {
+    /// Sends a reply to a tablet process, unless there is no active controller or the route is blocked.
+    pub(super) fn answer(
+        &self,
+        (node, generation): (usize, u64),
+        action: Doing,
+        context: &mut Context,
+    ) {
+        if self.up && !context.is_blocked(NAMESERVER, node) {
             let delay = context.latency();
-            context.after(delay, Event::Tablet(at, life, doing));
+            context.after(delay, Event::Tablet(node, generation, action));
         }
     }
 }
@@ -222,10 +233,12 @@ fn batch(commands: &[Command], now: u64) -> Batch {
     Batch { commands: commands.iter().map(proposal).collect() }
 }
 
-/// Returns a partition whose epoch changed without an order while `auto_failover` was off (R21).
-fn moved_by_itself(before: &State, after: &State, orders: &[Command]) -> Option<PartitionKey> {
-    let on = |c: &Command| matches!(c, Command::SetConfig { value, .. } if value == "true");
-    if before.acts_by_itself() || orders.iter().any(on) {
+/// Returns a partition whose epoch changed without an operator's command while `auto_failover` was off, which R21
+/// forbids.
+fn moved_by_itself(before: &State, after: &State, commands: &[Command]) -> Option<PartitionKey> {
+    let enables_failover =
+        |c: &Command| matches!(c, Command::SetConfig { value, .. } if value == "true");
+    if before.acts_by_itself() || commands.iter().any(enables_failover) {
         return None;
     }
     let epoch = |state: &State, key| state.partitions.get(key).map(|p| p.epoch);
@@ -234,22 +247,23 @@ fn moved_by_itself(before: &State, after: &State, orders: &[Command]) -> Option<
         .keys()
         .filter(|key| epoch(before, key).is_some_and(|known| Some(known) != epoch(after, key)));
     moved.copied().find(|key| {
-        let wanted = before.partitions.get(key).is_some_and(|p| p.switch.is_some());
-        // An operator may cancel a switch while its election is proposed.
+        let requested = before.partitions.get(key).is_some_and(|p| p.switch.is_some());
+        // An operator may cancel a switch while its election is being proposed.
         let cancelled = before.ops.values().any(|op| {
             op.key == *key && op.kind.is_switch() && op.status == OpStatus::Canceled
         });
-        // An operator may bring a replica back, or want another leader, while nobody leads: that takes a leader.
-        let brought_back = before
+        // An operator may recover a replica or request another leader while the partition has none. Both require an
+        // election.
+        let recovering = before
             .ops
             .values()
             .any(|op| op.key == *key && (op.kind == OpKind::ReAddReplica || op.kind.is_switch()) && !op.auto);
-        let wanted = wanted || cancelled || brought_back;
-        let by_order = |c: &Command| {
+        let requested = requested || cancelled || recovering;
+        let by_operator = |c: &Command| {
             matches!(c, Command::Order(_))
                 || matches!(c, Command::Elect(e)
-                    if e.key == *key && !e.auto && (wanted || e.surrendered.is_some() || e.unclean.is_some()))
+                    if e.key == *key && !e.auto && (requested || e.surrendered.is_some() || e.unclean.is_some()))
         };
-        !orders.iter().any(by_order)
+        !commands.iter().any(by_operator)
     })
 }

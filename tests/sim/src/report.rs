@@ -1,4 +1,4 @@
-//! Batches of runs, and their results: broken promises, and whether the runs covered enough.
+//! Runs batches of seeds, and reports their invariant violations and whether their coverage is sufficient.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,14 +10,14 @@ use super::profile::Profile;
 use super::run::run;
 use super::world::Ended;
 
-/// A promise that was broken.
+/// An invariant violation, with the run that produced it.
 #[derive(Clone, Debug)]
 pub struct Broken {
     /// The seed of the run.
     pub seed: u64,
     /// The profile of the run.
     pub profile: &'static str,
-    /// The promise, and how it was broken.
+    /// A description of the violation.
     pub what: String,
 }
 
@@ -27,16 +27,16 @@ impl fmt::Display for Broken {
     }
 }
 
-/// A figure of one run, which is judged by the median of a batch.
+/// A per-run metric whose median over a batch must lie in a given range.
 #[derive(Clone, Copy, Debug)]
 struct Figure {
     what: &'static str,
     of: fn(&Ran) -> u64,
-    /// The lowest and the highest median with which the batch covers enough.
+    /// The inclusive range of medians that counts as sufficient coverage.
     enough: (u64, u64),
 }
 
-/// The required medians.
+/// The metrics that a batch must satisfy.
 const FIGURES: [Figure; 6] = [
     Figure { what: "partitions", of: |r| r.partitions, enough: (2, 3) },
     Figure { what: "replicas", of: |r| r.replicas, enough: (3, 3) },
@@ -46,7 +46,7 @@ const FIGURES: [Figure; 6] = [
     Figure { what: "acknowledged writes", of: |r| r.acknowledged, enough: (20, u64::MAX) },
 ];
 
-/// The figures of one run.
+/// The metrics of one run.
 #[derive(Clone, Copy, Debug)]
 struct Ran {
     partitions: u64,
@@ -61,19 +61,19 @@ struct Ran {
 #[derive(Clone, Default, Debug)]
 pub struct Report {
     runs: Vec<Ran>,
-    /// What the runs covered.
+    /// The combined coverage of all runs.
     pub coverage: Coverage,
-    /// The longest time until a cluster had recovered after the faults, in milliseconds.
+    /// The longest time that a cluster took to recover after the faults, in milliseconds.
     pub slowest: u64,
-    /// The promises that were broken.
+    /// The invariant violations, ordered by seed.
     pub broken: Vec<Broken>,
-    /// The duration of the batch.
+    /// The wall-clock duration of the batch.
     pub took: Duration,
 }
 
 impl Report {
-    fn add(&mut self, seed: u64, profile: Profile, ended: Ended) {
-        let coverage = &ended.coverage;
+    fn add(&mut self, seed: u64, profile: Profile, result: Ended) {
+        let coverage = &result.coverage;
         self.runs.push(Ran {
             partitions: u64::from(profile.partitions),
             replicas: profile.replicas as u64,
@@ -83,8 +83,12 @@ impl Report {
             acknowledged: coverage.acknowledged,
         });
         self.coverage.add(coverage);
-        self.slowest = self.slowest.max(ended.healed_in);
-        self.broken.extend(ended.broken.map(|what| Broken { seed, profile: profile.name, what }));
+        self.slowest = self.slowest.max(result.healed_in);
+        self.broken.extend(result.broken.map(|description| Broken {
+            seed,
+            profile: profile.name,
+            what: description,
+        }));
     }
 
     fn merge(&mut self, other: Self) {
@@ -95,25 +99,27 @@ impl Report {
         self.broken.sort_by_key(|b| b.seed);
     }
 
-    /// The number of runs.
+    /// Returns the number of runs.
     pub fn seeds(&self) -> usize {
         self.runs.len()
     }
 
-    fn median(&self, figure: &Figure) -> u64 {
-        let mut all: Vec<u64> = self.runs.iter().map(figure.of).collect();
-        all.sort_unstable();
-        all.get(all.len() / 2).copied().unwrap_or(0)
+    fn median(&self, metric: &Figure) -> u64 {
+        let mut values: Vec<u64> = self.runs.iter().map(metric.of).collect();
+        values.sort_unstable();
+        values.get(values.len() / 2).copied().unwrap_or(0)
     }
 
-    /// What the batch did not cover enough.
+    /// Describes everything that the batch did not cover sufficiently.
     pub fn lacking(&self) -> Vec<String> {
-        let few = FIGURES.iter().filter(|f| {
+        let out_of_range = FIGURES.iter().filter(|f| {
             let median = self.median(f);
             median < f.enough.0 || median > f.enough.1
         });
-        let few = few.map(|f| format!("{} {} in the median", self.median(f), f.what));
-        few.chain(self.coverage.missing().into_iter().map(|what| format!("never happened: {what}")))
+        let out_of_range =
+            out_of_range.map(|f| format!("{} {} in the median", self.median(f), f.what));
+        out_of_range
+            .chain(self.coverage.missing().into_iter().map(|gap| format!("never happened: {gap}")))
             .collect()
     }
 }
@@ -134,35 +140,35 @@ impl fmt::Display for Report {
             coverage.crashes(),
             self.slowest
         )?;
-        let medians = FIGURES.map(|figure| format!("{} {}", self.median(&figure), figure.what));
+        let medians = FIGURES.map(|metric| format!("{} {}", self.median(&metric), metric.what));
         writeln!(f, "median of a seed: {}", medians.join(", "))?;
         write!(f, "{coverage}")?;
-        for lack in self.lacking() {
-            write!(f, "\nnot covered enough: {lack}")?;
+        for gap in self.lacking() {
+            write!(f, "\nnot covered enough: {gap}")?;
         }
-        for broken in &self.broken {
-            write!(f, "\nBROKEN {broken}")?;
+        for violation in &self.broken {
+            write!(f, "\nBROKEN {violation}")?;
         }
         Ok(())
     }
 }
 
-/// Runs this many seeds on all cores, or as many as fit into the given time.
+/// Runs `seeds` consecutive seeds on all CPU cores. No further seed is started once `time_limit` has elapsed.
 pub fn batch(
     from: u64,
     seeds: u64,
-    most: Option<Duration>,
-    choose: impl Fn(u64) -> Profile + Sync,
+    time_limit: Option<Duration>,
+    profile_for: impl Fn(u64) -> Profile + Sync,
 ) -> Report {
-    let (began, next) = (Instant::now(), AtomicU64::new(from));
+    let (started, next) = (Instant::now(), AtomicU64::new(from));
     let work = || {
         let mut report = Report::default();
-        while most.is_none_or(|most| began.elapsed() < most) {
+        while time_limit.is_none_or(|time_limit| started.elapsed() < time_limit) {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= from.saturating_add(seeds) {
                 break;
             }
-            let profile = choose(seed);
+            let profile = profile_for(seed);
             report.add(seed, profile, run(seed, profile, None, false));
         }
         report
@@ -175,6 +181,6 @@ pub fn batch(
             report.merge(worker.join().unwrap_or_default());
         }
     });
-    report.took = began.elapsed();
+    report.took = started.elapsed();
     report
 }

@@ -1,4 +1,4 @@
-//! One run, and the search for a seed that detects a mistake.
+//! Entry points for running one seed, and for searching for a seed that detects a mistake.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -13,20 +13,20 @@ use super::report::Broken;
 use super::tablet::{MakeCore, make_core};
 use super::world::{Ended, World};
 
-/// One run. A panic counts as a broken promise.
+/// Runs one seed. A panic counts as a safety violation.
 pub fn run(seed: u64, profile: Profile, mistake: Option<&Mistake>, traced: bool) -> Ended {
     let make_core =
         mistake.map_or(make_core::<replication::NoMutations> as MakeCore, |m| m.make_core);
-    let law = mistake.map_or_else(|| Law::of::<metadata::NoMutations>(true), |m| (m.law)());
-    let run = || World::new(seed, profile, make_core, law, traced).run();
+    let logic = mistake.map_or_else(|| Law::of::<metadata::NoMutations>(true), |m| (m.law)());
+    let run = || World::new(seed, profile, make_core, logic, traced).run();
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
-        let what = panic
+        let message = panic
             .downcast_ref::<String>()
             .cloned()
             .or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()))
             .unwrap_or_default();
         Ended {
-            broken: Some(format!("panicked: {what}")),
+            broken: Some(format!("panicked: {message}")),
             safety: true,
             coverage: Coverage::default(),
             healed_in: 0,
@@ -34,11 +34,11 @@ pub fn run(seed: u64, profile: Profile, mistake: Option<&Mistake>, traced: bool)
     })
 }
 
-/// Runs seeds one after the other until one detects the mistake.
+/// Runs consecutive seeds until one detects the mistake as a safety violation, and returns that violation.
 pub fn hunt(mistake: &Mistake, from: u64, seeds: u64) -> Option<Broken> {
     (from..from.saturating_add(seeds)).find_map(|seed| {
-        let ended = run(seed, mistake.profile, Some(mistake), false);
-        let what = ended.broken.filter(|_| ended.safety)?;
-        Some(Broken { seed, profile: mistake.profile.name, what })
+        let result = run(seed, mistake.profile, Some(mistake), false);
+        let description = result.broken.filter(|_| result.safety)?;
+        Some(Broken { seed, profile: mistake.profile.name, what: description })
     })
 }

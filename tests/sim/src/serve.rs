@@ -1,4 +1,5 @@
-//! Client requests at a tablet: writes are admitted in batches, and reads check their permit after the work (R11).
+//! Client request handling at a tablet. Writes are admitted in batches, and a leader read checks its permits after
+//! reading (R11).
 
 use stela_replica::message::Refusal;
 use stela_shard::core::Core as _;
@@ -14,7 +15,7 @@ use super::point::Point;
 use super::shell::Acting;
 use super::tablet::{Arrived, Copy, Waiter};
 
-/// The longest time that a read waits for a permit, in milliseconds.
+/// The maximum time that a read waits for a permit, in milliseconds.
 const PARKED: u64 = 1000;
 
 impl Acting<'_> {
@@ -28,37 +29,38 @@ impl Acting<'_> {
                 }
             }
             Ask::Get => {
-                let until = self.context.now + PARKED * MS;
+                let deadline = self.context.now + PARKED * MS;
                 let floor = self.context.oracle.floor(request.key);
-                self.read(request, until, Arrived { at: self.now, floor });
+                self.read(request, deadline, Arrived { at: self.now, floor });
             }
             Ask::Follow(seen) => self.follow(request, seen),
         }
     }
 
-    /// R35: answers a read from this replica, if it has committed enough.
+    /// Serves a follower read if this replica has reached the position that the client has already seen (R35).
     fn follow(&mut self, request: Request, seen: ReadPosition) {
         let key = request.key;
         let hint = self.process.leader_hint(key);
-        let copy = self.process.shard.partitions.get(&key);
+        let replica = self.process.shard.partitions.get(&key);
         let tablet = self.process.tablet;
-        let fit = copy.filter(|c| {
+        let readable = replica.filter(|c| {
             c.health.quarantine().is_none() && !c.health.is_suspended() && !c.awaits_copy(tablet)
         });
-        let Some(copy) = fit else { return self.answer(request, Outcome::Refused(hint)) };
-        let shown = copy.visible_position();
-        if shown < seen {
-            // A leader has everything that there is. What it alone had acknowledged may be lost (R34).
+        let Some(replica) = readable else { return self.answer(request, Outcome::Refused(hint)) };
+        let visible = replica.visible_position();
+        if visible < seen {
+            // A leader has all surviving entries, so it may answer anyway. The client may have seen an `ack=leader`
+            // write that has since been lost (R34).
             let env = self.process.shard.env();
-            let all = copy.core.leads() && copy.shows_all();
-            if !(all && copy.core.may_read(self.now, self.now, &env).is_ok()) {
+            let is_current_leader = replica.core.leads() && replica.shows_all();
+            if !(is_current_leader && replica.core.may_read(self.now, self.now, &env).is_ok()) {
                 return self.answer(request, Outcome::Refused(hint));
             }
         }
-        let run = (self.at, self.process.incarnation);
-        self.context.oracle.followed(key, run, shown, seen);
+        let process = (self.at, self.process.incarnation);
+        self.context.oracle.followed(key, process, visible, seen);
         self.context.coverage.follower_reads += 1;
-        self.answer(request, Outcome::Done(shown));
+        self.answer(request, Outcome::Done(visible));
     }
 
     pub(super) fn drain(&mut self) {
@@ -71,22 +73,23 @@ impl Acting<'_> {
         }
     }
 
-    /// Admits a write. Returns the outcome if there is one already.
-    fn admit(&mut self, request: Request, id: Id, asked: Option<Ack>) -> Option<Outcome> {
+    /// Admits a write. Returns its outcome, or `None` if the write has to wait for replication.
+    fn admit(&mut self, request: Request, id: Id, requested_ack: Option<Ack>) -> Option<Outcome> {
         let key = request.key;
         let hint = self.process.leader_hint(key);
-        let Some(copy) = self.process.shard.partitions.get(&key) else {
+        let Some(replica) = self.process.shard.partitions.get(&key) else {
             return Some(Outcome::Refused(None));
         };
-        if copy.health.is_suspended() {
+        if replica.health.is_suspended() {
             return Some(Outcome::Refused(None));
         }
-        if !copy.core.leads() {
+        if !replica.core.leads() {
             return Some(Outcome::Refused(hint));
         }
-        let table = copy.options.ack;
-        let waiter = Waiter { request, id, level: copy.core.level(asked), table };
-        let known = copy.dedup.look(id.session, id.seq, true);
+        let table_ack = replica.options.ack;
+        let waiter =
+            Waiter { request, id, level: replica.core.level(requested_ack), table: table_ack };
+        let known = replica.dedup.look(id.session, id.seq, true);
         match writes::admit(
             self,
             key,
@@ -96,11 +99,11 @@ impl Acting<'_> {
         ) {
             Admission::Waits => None,
             Admission::Done(offset, waiter) => {
-                let copy = self.process.shard.partitions.get(&key)?;
-                let (epoch, by) = (copy.core.epoch(), (self.at, self.process.incarnation));
-                let done = ReadPosition { unclean_elections: copy.uncleans, offset };
+                let replica = self.process.shard.partitions.get(&key)?;
+                let (epoch, process) = (replica.core.epoch(), (self.at, self.process.incarnation));
+                let done = ReadPosition { unclean_elections: replica.uncleans, offset };
                 if waiter.level == Ack::All {
-                    self.context.oracle.repeated(key, epoch, by, offset, id);
+                    self.context.oracle.repeated(key, epoch, process, offset, id);
                 }
                 Some(Outcome::Done(done))
             }
@@ -109,30 +112,32 @@ impl Acting<'_> {
         }
     }
 
-    /// R11: checks the permit after the work.
-    pub(super) fn read(&mut self, request: Request, until: Moment, arrived: Arrived) {
+    /// Serves a leader read, checking the permits after reading (R11). A read that cannot be served yet is parked until
+    /// `deadline`.
+    pub(super) fn read(&mut self, request: Request, deadline: Moment, start: Arrived) {
         let key = request.key;
         let hint = self.process.leader_hint(key);
         let shard = &self.process.shard;
-        let takes_part = |c: &&Copy| c.health.quarantine().is_none() && !c.health.is_suspended();
-        let copy = shard.partitions.get(&key).filter(takes_part);
-        let Some(copy) = copy.filter(|c| c.core.leads()) else {
+        let is_active = |c: &&Copy| c.health.quarantine().is_none() && !c.health.is_suspended();
+        let replica = shard.partitions.get(&key).filter(is_active);
+        let Some(replica) = replica.filter(|c| c.core.leads()) else {
             return self.answer(request, Outcome::Refused(hint));
         };
         let env = shard.env();
-        let may = copy.core.may_read(arrived.at, self.now, &env);
-        match may.and_then(|()| copy.shows_all().then_some(()).ok_or(Refusal::NotServing)) {
+        let permitted = replica.core.may_read(start.at, self.now, &env);
+        match permitted.and_then(|()| replica.shows_all().then_some(()).ok_or(Refusal::NotServing))
+        {
             Ok(()) => {
-                let (at, applied, epoch) = (self.at, copy.applied, copy.core.epoch());
-                let shown = copy.visible_position();
-                let begun = (copy.options.read == Read::Confirm).then_some(arrived.floor);
-                self.context.oracle.served(at, (key, epoch), applied, begun);
+                let (node, applied, epoch) = (self.at, replica.applied, replica.core.epoch());
+                let visible = replica.visible_position();
+                let floor_at_start = (replica.options.read == Read::Confirm).then_some(start.floor);
+                self.context.oracle.served(node, (key, epoch), applied, floor_at_start);
                 self.context.coverage.reads += 1;
-                self.context.reached(Point::Served, at);
-                self.answer(request, Outcome::Done(shown));
+                self.context.reached(Point::Served, node);
+                self.answer(request, Outcome::Done(visible));
             }
-            Err(Refusal::LeaseExpired | Refusal::NotServing) if self.context.now < until => {
-                self.process.parked.push((request, until, arrived));
+            Err(Refusal::LeaseExpired | Refusal::NotServing) if self.context.now < deadline => {
+                self.process.parked.push((request, deadline, start));
                 if !std::mem::replace(&mut self.process.unparking, true) {
                     let delay = self.context.random.between(MS, 20 * MS);
                     self.context.after(delay, Event::Tablet(self.at, self.life, Doing::Unpark));
@@ -144,8 +149,8 @@ impl Acting<'_> {
 
     pub(super) fn unpark(&mut self) {
         self.process.unparking = false;
-        for (request, until, arrived) in std::mem::take(&mut self.process.parked) {
-            self.read(request, until, arrived);
+        for (request, deadline, start) in std::mem::take(&mut self.process.parked) {
+            self.read(request, deadline, start);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The critical sections of a simulated tablet: what [`stela_shard`] needs to carry out the decisions of the replicas.
+//! The critical sections of a simulated tablet. They provide the disk, clock and client I/O that [`stela_shard`] needs
+//! to execute the decisions of the replica cores.
 
 use stela_common::clock::{Millis, ms};
 use stela_common::log::{AppendError, Appended, Position};
@@ -22,11 +23,11 @@ use super::fault::Healing;
 use super::point::Point;
 use super::tablet::{Copy, Fences, Machine, MakeCore, Outbox, Process, Sent, Waiter, identity};
 
-/// One critical section of a process.
+/// One critical section of a tablet process, with exclusive access to the process and its disk.
 pub struct Acting<'a> {
-    /// The number of the machine.
+    /// The index of the machine.
     pub at: usize,
-    /// The process.
+    /// The state of the process.
     pub process: &'a mut Process,
     /// The shared state of the run.
     pub context: &'a mut Context,
@@ -40,14 +41,15 @@ pub struct Acting<'a> {
 }
 
 impl Machine {
-    /// Runs one critical section, if the machine has a process.
+    /// Runs `f` in a critical section, then flushes its writes and schedules the resulting sends and sync. Returns
+    /// `None` if no process is running.
     pub fn act<R>(
         &mut self,
         context: &mut Context,
         f: impl FnOnce(&mut Acting<'_>) -> R,
     ) -> Option<R> {
         let now = self.clock.at(context.now);
-        let mut acting = Acting {
+        let mut section = Acting {
             at: self.at,
             process: self.process.as_mut()?,
             context,
@@ -59,13 +61,13 @@ impl Machine {
             slow_ms: self.slow_ms,
             work: Work::default(),
         };
-        let result = f(&mut acting);
-        step::finish(&mut acting);
-        acting.send();
-        acting.sync();
-        if !acting.process.shard.behind.is_empty() && !acting.process.catching_up {
-            acting.process.catching_up = true;
-            acting.soon(Doing::CatchUp);
+        let result = f(&mut section);
+        step::finish(&mut section);
+        section.send();
+        section.sync();
+        if !section.process.shard.behind.is_empty() && !section.process.catching_up {
+            section.process.catching_up = true;
+            section.soon(Doing::CatchUp);
         }
         Some(result)
     }
@@ -98,19 +100,20 @@ impl Host for Acting<'_> {
         &mut self,
         records: &[(PartitionKey, batch::Record<Copy>)],
     ) -> Result<Appended, AppendError> {
-        // Sometimes a batch is too long for one append, and the disk may be full before the next one.
-        let parts = self.context.random.chance(10);
+        // Occasionally only a prefix of the batch fits into one append, and the disk may fill up before the next
+        // append.
+        let split = self.context.random.chance(10);
         let count =
-            if parts { 1 + self.context.random.index(records.len()) } else { records.len() };
+            if split { 1 + self.context.random.index(records.len()) } else { records.len() };
         let records = &records[..count];
         let batch: Vec<Record> = records.iter().map(|(key, record)| plain(*key, record)).collect();
         let Some(end) = self.disk.append(&batch) else {
             return Err(AppendError::Io(std::io::ErrorKind::StorageFull.into()));
         };
-        if parts && !self.context.healed && self.context.random.chance(100) {
+        if split && !self.context.healed && self.context.random.chance(100) {
             self.disk.full = true;
-            let length = self.context.random.between(5, 500);
-            self.context.after(length * MS, Event::Heal(Healing::RoomOnDisk(self.at)));
+            let duration_ms = self.context.random.between(5, 500);
+            self.context.after(duration_ms * MS, Event::Heal(Healing::RoomOnDisk(self.at)));
         }
         for record in &batch {
             self.appended(record);
@@ -134,53 +137,52 @@ impl Host for Acting<'_> {
 
     fn save_tail(&mut self, key: PartitionKey, to: Offset) -> Result<(), Uncut> {
         self.disk.save(key, to);
-        let shown = self.process.shard.partitions.get(&key).map_or(Offset(0), |c| c.agreed);
+        let exposed = self.process.shard.partitions.get(&key).map_or(Offset(0), |c| c.agreed);
         let log = self.disk.written(key);
-        self.context.oracle.truncated(self.at, key, to, shown, log);
+        self.context.oracle.truncated(self.at, key, to, exposed, log);
         self.context.coverage.cut += log.last().0.saturating_sub(to.0);
         Ok(())
     }
 
     fn truncated(&mut self, key: PartitionKey, to: Offset, _: Position) {
-        let Some(copy) = self.process.shard.partitions.get_mut(&key) else { return };
-        copy.truncated(to);
-        copy.last = to;
-        copy.agreed = copy.agreed.min(to);
-        if to < copy.applied {
-            copy.fill(self.disk, key, to);
+        let Some(replica) = self.process.shard.partitions.get_mut(&key) else { return };
+        replica.truncated(to);
+        replica.last = to;
+        replica.agreed = replica.agreed.min(to);
+        if to < replica.applied {
+            replica.fill(self.disk, key, to);
         }
     }
 
     fn purged(&mut self, _: PartitionKey, _: Position) {}
 
     fn apply(&mut self, key: PartitionKey) -> Result<(), Unapplied> {
-        // Sometimes it takes longer than a critical section.
+        // Occasionally the entries cannot all be applied within one critical section.
         let late = self.context.random.chance(20);
-        let Some(copy) = self.process.shard.partitions.get_mut(&key) else { return Ok(()) };
-        copy.apply(|| late, |_| Ok(Applied::Done))?;
-        let (epoch, to) = (copy.core.epoch(), copy.visible_position().offset);
-        if to > copy.agreed {
+        let Some(replica) = self.process.shard.partitions.get_mut(&key) else { return Ok(()) };
+        replica.apply(|| late, |_| Ok(Applied::Done))?;
+        let (epoch, to) = (replica.core.epoch(), replica.visible_position().offset);
+        if to > replica.agreed {
             let log = self.disk.written(key);
-            self.context.oracle.committed(self.at, (key, epoch), copy.agreed, to, log);
-            copy.agreed = to;
+            self.context.oracle.committed(self.at, (key, epoch), replica.agreed, to, log);
+            replica.agreed = to;
             self.context.reached(Point::Committed, self.at);
         }
         Ok(())
     }
 
     fn acknowledge(&mut self, key: PartitionKey, done: Vec<(Offset, Vec<Waiter>)>) {
-        let Some(copy) = self.process.shard.partitions.get(&key) else { return };
-        let by = (self.at, self.process.incarnation);
-        let (epoch, uncleans, min_insync) =
-            (copy.core.epoch(), copy.uncleans, u64::from(copy.options.min_insync));
-        let members = copy.core.view().map_or(0, |v| v.in_sync.len()) as u64;
-        let all = done.into_iter().flat_map(|(at, all)| all.into_iter().map(move |w| (at, w)));
-        for (offset, waiter) in all {
+        let Some(replica) = self.process.shard.partitions.get(&key) else { return };
+        let process = (self.at, self.process.incarnation);
+        let (epoch, unclean_elections, min_insync) =
+            (replica.core.epoch(), replica.uncleans, u64::from(replica.options.min_insync));
+        let members = replica.core.view().map_or(0, |v| v.in_sync.len()) as u64;
+        let waiters = done.into_iter().flat_map(|(entry_offset, waiters)| {
+            waiters.into_iter().map(move |w| (entry_offset, w))
+        });
+        for (offset, waiter) in waiters {
             if waiter.level == Ack::Leader {
-                self.acknowledge_early(
-                    waiter,
-                    ReadPosition { unclean_elections: uncleans, offset },
-                );
+                self.acknowledge_early(waiter, ReadPosition { unclean_elections, offset });
                 continue;
             }
             if min_insync > members {
@@ -189,17 +191,14 @@ impl Host for Acting<'_> {
                     self.at
                 ));
             }
-            self.context.oracle.acknowledged(key, epoch, by, offset, waiter.id);
-            self.answer(
-                waiter.request,
-                Outcome::Done(ReadPosition { unclean_elections: uncleans, offset }),
-            );
+            self.context.oracle.acknowledged(key, epoch, process, offset, waiter.id);
+            self.answer(waiter.request, Outcome::Done(ReadPosition { unclean_elections, offset }));
             self.context.reached(Point::Acknowledged, self.at);
         }
     }
 
-    fn refuse(&mut self, key: PartitionKey, waiters: Vec<Waiter>, why: Unanswered<'_>) {
-        let hint = match why {
+    fn refuse(&mut self, key: PartitionKey, waiters: Vec<Waiter>, reason: Unanswered<'_>) {
+        let hint = match reason {
             Unanswered::NotWritten(_) => None,
             Unanswered::NotLeading | Unanswered::NoLease => self.process.leader_hint(key),
         };
@@ -217,8 +216,8 @@ impl Host for Acting<'_> {
             Output::SendLeader(_, ToLeader::Left { .. }) => Point::Leaves,
             Output::SendLeader(_, ToLeader::Hello { epoch, .. } | ToLeader::Ack { epoch, .. }) => {
                 self.context.oracle.speaks(self.at, key, *epoch);
-                let greets = matches!(output, Output::SendLeader(_, ToLeader::Hello { .. }));
-                if greets { Point::Joined } else { Point::Acks }
+                let is_hello = matches!(output, Output::SendLeader(_, ToLeader::Hello { .. }));
+                if is_hello { Point::Joined } else { Point::Acks }
             }
             Output::Ship { .. } => Point::Shipping,
             Output::StopShip(_) => Point::ShippingEnds,
@@ -233,8 +232,9 @@ impl Host for Acting<'_> {
             }
             Output::Serving { epoch, .. } => {
                 let log = self.disk.written(key);
-                let shown = self.process.shard.partitions.get(&key).map_or(Offset(0), |c| c.agreed);
-                self.context.oracle.committed(self.at, (key, *epoch), Offset(0), shown, log);
+                let exposed =
+                    self.process.shard.partitions.get(&key).map_or(Offset(0), |c| c.agreed);
+                self.context.oracle.committed(self.at, (key, *epoch), Offset(0), exposed, log);
                 self.soon(Doing::Unpark);
                 self.soon(Doing::Beat);
                 Point::Serving
@@ -249,9 +249,9 @@ impl Host for Acting<'_> {
                 self.soon(Doing::Beat);
                 Point::Surrendered
             }
-            Output::Quarantined(why) => {
+            Output::Quarantined(reason) => {
                 return self.context.oracle.broken(format_args!(
-                    "{key}: the replica on {} is quarantined: {why}",
+                    "{key}: the replica on {} is quarantined: {reason}",
                     self.at
                 ));
             }
@@ -261,19 +261,19 @@ impl Host for Acting<'_> {
     }
 
     fn changed(&mut self, key: PartitionKey) {
-        let Some(copy) = self.process.shard.partitions.get_mut(&key) else { return };
-        let commit = copy.core.commit();
-        // Only an epoch that is recorded as unclean may take committed entries back (R16).
-        if commit < copy.agreed && self.context.oracle.uncleans(key) == 0 {
+        let Some(replica) = self.process.shard.partitions.get_mut(&key) else { return };
+        let commit = replica.core.commit();
+        // The commit offset may decrease only after an election that is recorded as unclean (R16).
+        if commit < replica.agreed && self.context.oracle.uncleans(key) == 0 {
             self.context.oracle.broken(format_args!(
                 "{key}: the commit offset of {} went back from {} to {commit}",
-                self.at, copy.agreed
+                self.at, replica.agreed
             ));
         }
     }
 
-    fn damaged(&mut self, key: PartitionKey, why: &str) {
-        trace!(self.context, "{}: {key} is quarantined: {why}", self.at);
+    fn damaged(&mut self, key: PartitionKey, reason: &str) {
+        trace!(self.context, "{}: {key} is quarantined: {reason}", self.at);
         self.soon(Doing::Beat);
     }
 
@@ -283,8 +283,8 @@ impl Host for Acting<'_> {
             return false;
         };
         let identity = identity(self.process, self.context, key, options);
-        if let Some(copy) = self.process.shard.partitions.get_mut(&key) {
-            copy.reset(self.make_core, identity, self.disk, written, self.now);
+        if let Some(replica) = self.process.shard.partitions.get_mut(&key) {
+            replica.reset(self.make_core, identity, self.disk, written, self.now);
         }
         self.context.reached(Point::Suspended, self.at);
         true
@@ -295,7 +295,7 @@ impl Host for Acting<'_> {
     }
 }
 
-/// A record as the disk has it.
+/// Converts a record of a batch to its form on the simulated disk.
 fn plain(key: PartitionKey, record: &batch::Record<Copy>) -> Record {
     match record {
         batch::Record::New { admitted, body, .. } => {
@@ -319,12 +319,13 @@ impl Acting<'_> {
         }
     }
 
-    /// Answers a write that asked for the leader alone (R34). It may be lost later, but like all entries it must not be
-    /// discarded without a trace.
+    /// Acknowledges an `ack=leader` write without waiting for the followers (R34). The write may be lost later but,
+    /// like any entry, must not be discarded without a trace.
     fn acknowledge_early(&mut self, waiter: Waiter, position: ReadPosition) {
-        let Waiter { request, id, table, .. } = waiter;
-        let asked = if let Ask::Put(_, asked) = request.ask { asked } else { None };
-        if asked.unwrap_or(table) == Ack::All {
+        let Waiter { request, id, table: table_ack, .. } = waiter;
+        let requested_ack =
+            if let Ask::Put(_, requested_ack) = request.ask { requested_ack } else { None };
+        if requested_ack.unwrap_or(table_ack) == Ack::All {
             self.context.oracle.broken(format_args!(
                 "{}: {} acknowledges write {id:?} alone, which all members must have (R34)",
                 request.key, self.at
@@ -334,9 +335,10 @@ impl Acting<'_> {
         self.answer(request, Outcome::Done(position));
     }
 
-    pub(super) fn soon(&mut self, doing: Doing) {
+    /// Schedules an action of this process after a short random delay.
+    pub(super) fn soon(&mut self, action: Doing) {
         let delay = self.context.soon();
-        self.context.after(delay, Event::Tablet(self.at, self.life, doing));
+        self.context.after(delay, Event::Tablet(self.at, self.life, action));
     }
 
     pub(super) fn answer(&mut self, request: Request, outcome: Outcome) {
@@ -345,31 +347,32 @@ impl Acting<'_> {
         self.context.after(delay, Event::Answered(request.client, reply));
     }
 
-    /// Starts a sync of the written records, if none is running.
+    /// Starts a sync of the written records, unless one is already running.
     fn sync(&mut self) {
         if self.process.syncing.is_some() || self.disk.synced() == self.disk.end() {
             return;
         }
         self.process.syncing = Some(self.disk.end());
         self.process.syncing_since = self.context.now;
-        let most = self.context.profile.sync_ms * MS;
-        let delay = self.context.random.between(100, most) + self.slow_ms * MS;
+        let max_delay = self.context.profile.sync_ms * MS;
+        let delay = self.context.random.between(100, max_delay) + self.slow_ms * MS;
         self.context.after(delay, Event::DiskSynced(self.at, self.life, self.disk.end()));
     }
 
-    /// Quarantines a replica whose copy is found damaged.
+    /// Quarantines a replica that was found to be corrupt.
     pub fn quarantine(&mut self, key: PartitionKey) {
-        quarantine(self, key, "its entries in the log are damaged".to_owned());
+        quarantine(self, key, "its entries in the log are corrupt".to_owned());
     }
 
-    /// Carries out an action of the process.
-    pub fn go_on(&mut self, doing: Doing) {
-        match doing {
+    /// Executes a scheduled action of the process.
+    pub fn go_on(&mut self, action: Doing) {
+        match action {
             Doing::Tick => {
-                let every = self.context.pace.tick;
-                step::tick(self, ms(every));
+                let interval_ms = self.context.pace.tick;
+                step::tick(self, ms(interval_ms));
                 resume_due(self);
-                self.context.after(every * MS, Event::Tablet(self.at, self.life, Doing::Tick));
+                self.context
+                    .after(interval_ms * MS, Event::Tablet(self.at, self.life, Doing::Tick));
             }
             Doing::Drain => self.drain(),
             Doing::CatchUp => {
@@ -391,14 +394,17 @@ impl Acting<'_> {
                 self.context.after(delay, Event::Tablet(self.at, self.life, Doing::Dial(peer)));
             }
             Doing::Verdict(key, expected, in_sync, applied) => {
-                let word = if applied { "applied" } else { "rejected" };
-                trace!(self.context, "{}: {key}: the proposal on {expected} was {word}", self.at);
+                let outcome = if applied { "applied" } else { "rejected" };
+                trace!(
+                    self.context,
+                    "{}: {key}: the proposal on {expected} was {outcome}", self.at
+                );
                 step(self, key, Input::Verdict { expected, in_sync, applied }, &[]);
                 self.context.reached(Point::Answered, self.at);
             }
             Doing::Unpark => self.unpark(),
             Doing::Replace(key) => self.replace(key),
-            // `World` handles these.
+            // `World` handles these actions, because they involve the nameservers.
             Doing::Register
             | Doing::Registered
             | Doing::Outcast
@@ -414,8 +420,8 @@ impl Acting<'_> {
         self.fences
             .held
             .retain(|key, _| self.process.dropping.get(&key.tid).is_none_or(|end| *end > to));
-        for (key, removing) in &mut self.process.removing {
-            if removing.end.take_if(|end| *end <= to).is_some() {
+        for (key, removal) in &mut self.process.removing {
+            if removal.end.take_if(|end| *end <= to).is_some() {
                 self.fences.held.remove(key);
             }
         }

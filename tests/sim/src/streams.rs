@@ -1,4 +1,4 @@
-//! Both ends of the streams between tablets. The tablet that leads opens the stream (R4).
+//! Both ends of the replication streams between tablets. The leading tablet opens the stream (R4).
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use super::shell::Acting;
 use super::tablet::{Outbox, Sent, id_of};
 use super::wire::{Frame, Parcel};
 
-/// The most entries of one partition in a frame.
+/// The maximum number of entries per partition in one frame.
 const FRAME: u64 = 16;
 
 impl Acting<'_> {
@@ -60,55 +60,56 @@ impl Acting<'_> {
         self.context.after(delay, Event::Tablet(self.at, self.life, Doing::KeepAlive(conn)));
     }
 
-    pub(super) fn let_commits_wait(&mut self, conn: Conn, wait: bool) {
+    /// Starts or stops holding back commit offsets so that they can be piggybacked on records.
+    pub(super) fn let_commits_wait(&mut self, conn: Conn, linger: bool) {
         let Some(outgoing) = self.process.shard.outgoing.get_mut(&conn) else { return };
-        let waited = std::mem::replace(&mut outgoing.queue.next.commits_wait, wait);
-        if wait && !waited {
+        let was_lingering = std::mem::replace(&mut outgoing.queue.next.commits_wait, linger);
+        if linger && !was_lingering {
             let delay = self.context.pace.ride * MS;
             self.context.after(delay, Event::Tablet(self.at, self.life, Doing::Ride(conn)));
         }
     }
 
-    /// Lets the transport fetch what waits for it.
+    /// Schedules a send on every stream that has queued messages.
     pub(super) fn send(&mut self) {
-        let mut due = Vec::new();
+        let mut sends = Vec::new();
         for (conn, outgoing) in &mut self.process.shard.outgoing {
             let queue = &mut outgoing.queue;
             if !queue.next.is_empty() && !std::mem::replace(&mut queue.sending, true) {
-                due.push(Doing::SendDown(*conn));
+                sends.push(Doing::SendDown(*conn));
             }
         }
         for (conn, incoming) in &mut self.process.shard.incoming {
             let queue = &mut incoming.queue;
             if !queue.next.is_empty() && !std::mem::replace(&mut queue.sending, true) {
-                due.push(Doing::SendUp(*conn));
+                sends.push(Doing::SendUp(*conn));
             }
         }
-        due.into_iter().for_each(|doing| self.soon(doing));
+        sends.into_iter().for_each(|action| self.soon(action));
     }
 
     pub(super) fn send_down(&mut self, conn: Conn) {
         let shard = &mut self.process.shard;
         let Some(outgoing) = shard.outgoing.get_mut(&conn) else { return };
         outgoing.queue.sending = false;
-        let mut gathered = outgoing.queue.next.cut();
+        let mut batch = outgoing.queue.next.cut();
         let (mut runs, mut records) = (Vec::new(), Vec::new());
-        for key in std::mem::take(&mut gathered.dirty) {
+        for key in std::mem::take(&mut batch.dirty) {
             let ship = outgoing.ships.get_mut(&key);
-            let (Some(ship), Some(copy)) = (ship, shard.partitions.get(&key)) else { continue };
+            let (Some(ship), Some(replica)) = (ship, shard.partitions.get(&key)) else { continue };
             let log = self.disk.written(key);
-            let most = 1 + self.context.random.below(FRAME);
+            let max_entries = 1 + self.context.random.below(FRAME);
             let entries: Vec<_> =
-                log.from(ship.next).take(usize::try_from(most).unwrap_or(1)).collect();
+                log.from(ship.next).take(usize::try_from(max_entries).unwrap_or(1)).collect();
             let Some((last, entry)) = entries.last().copied() else { continue };
-            runs.push(ship.run(key, &copy.core, Some((last, entry.epoch))));
+            runs.push(ship.run(key, &replica.core, Some((last, entry.epoch))));
             if ship.next <= log.last() {
                 outgoing.queue.next.dirty(key);
             }
             records.push(entries);
         }
-        if !runs.is_empty() || !gathered.is_empty() {
-            let message = gathered.into_message(runs, Level::FIRST);
+        if !runs.is_empty() || !batch.is_empty() {
+            let message = batch.into_message(runs, Level::FIRST);
             self.context.send_down(conn, Frame { message, records });
         }
     }
@@ -116,17 +117,17 @@ impl Acting<'_> {
     pub(super) fn send_up(&mut self, conn: Conn) {
         let Some(incoming) = self.process.shard.incoming.get_mut(&conn) else { return };
         incoming.queue.sending = false;
-        // What does not fit goes with the next message.
-        let gathered = incoming.queue.next.cut();
-        if !gathered.is_empty() {
-            self.context.send_up(conn, gathered.into_message());
+        // Anything that does not fit is sent with the next message.
+        let batch = incoming.queue.next.cut();
+        if !batch.is_empty() {
+            self.context.send_up(conn, batch.into_message());
         }
     }
 
-    /// Handles what arrives from a leader.
-    pub fn hear_leader(&mut self, conn: Conn, parcel: Parcel<Frame>) {
+    /// Handles a frame from a leader, or the end of its stream.
+    pub fn hear_leader(&mut self, conn: Conn, delivery: Parcel<Frame>) {
         let Some(peer) = self.process.shard.incoming.get(&conn).map(|i| i.peer) else { return };
-        let Frame { message: frame, records } = match parcel {
+        let Frame { message: frame, records } = match delivery {
             Parcel::Message(frame) => frame,
             Parcel::End => {
                 self.context.reached(Point::Disconnected, self.at);
@@ -135,16 +136,19 @@ impl Acting<'_> {
         };
         let runs = frame.runs.iter().zip(records).map(|(run, records)| {
             let entries = records.iter().map(|(offset, entry)| (*offset, entry.epoch)).collect();
-            (wire::records(run, entries), records.into_iter().map(|(at, e)| Sent(at, e)).collect())
+            (
+                wire::records(run, entries),
+                records.into_iter().map(|(entry_offset, e)| Sent(entry_offset, e)).collect(),
+            )
         });
-        let plain = |heard| (heard, Vec::new());
-        let heard = wire::before_records(&frame)
-            .map(plain)
+        let without_records = |received| (received, Vec::new());
+        let received = wire::before_records(&frame)
+            .map(without_records)
             .chain(runs)
-            .chain(wire::behind_records(&frame).map(plain))
+            .chain(wire::behind_records(&frame).map(without_records))
             .collect::<Vec<_>>();
-        for (heard, _) in &heard {
-            let point = match heard.message {
+        for (received, _) in &received {
+            let point = match received.message {
                 ToFollower::Lead { .. } => Point::HearsLead,
                 ToFollower::CommonPoint { .. } | ToFollower::NeedSnapshot { .. } => {
                     Point::HearsOrder
@@ -154,9 +158,10 @@ impl Acting<'_> {
             };
             self.context.reached(point, self.at);
         }
-        hear_leader(self, conn, heard);
+        hear_leader(self, conn, received);
         if frame.asked_at != 0 {
-            // The cores have run: if they left an epoch, Left is sent before or with this grant (R11).
+            // The cores must run before the permit is granted, so that a core that has left its epoch sends `Left` no
+            // later than the grant (R11).
             finish(self);
             let (now, shard) = (self.now, &mut self.process.shard);
             shard.grants.grant(peer, now);
@@ -167,9 +172,9 @@ impl Acting<'_> {
         }
     }
 
-    /// Handles what arrives from a follower.
-    pub fn hear_follower(&mut self, conn: Conn, peer: usize, parcel: Parcel<pb::ToLeader>) {
-        let message = match parcel {
+    /// Handles a message from a follower, or the end of its stream.
+    pub fn hear_follower(&mut self, conn: Conn, peer: usize, delivery: Parcel<pb::ToLeader>) {
+        let message = match delivery {
             Parcel::Message(message) => message,
             Parcel::End => {
                 if disconnected(self, conn).is_some() {
@@ -193,10 +198,10 @@ impl Acting<'_> {
         if !self.process.shard.outgoing.contains_key(&conn) {
             return;
         }
-        let Some(said) = wire::from_follower(&message) else {
+        let Some(messages) = wire::from_follower(&message) else {
             return self.context.oracle.broken(format_args!("{peer} sends a malformed message"));
         };
-        for (_, message) in &said {
+        for (_, message) in &messages {
             let point = match message {
                 ToLeader::Left { .. } => Point::HearsLeft,
                 ToLeader::Hello { .. } => Point::HearsHello,
@@ -207,7 +212,7 @@ impl Acting<'_> {
         if !message.acks.is_empty() {
             self.let_commits_wait(conn, true);
         }
-        hear_follower(self, conn, said, message.granted);
+        hear_follower(self, conn, messages, message.granted);
         if message.granted != 0 {
             self.context.reached(Point::HearsGrant, self.at);
             if !self.process.parked.is_empty() {

@@ -1,6 +1,7 @@
-//! A simulated tablet: a machine whose disk and clock outlive its process, and the state of the process.
+//! A simulated tablet. The disk and the clock belong to a [`Machine`] and survive restarts, while the volatile state
+//! belongs to a [`Process`].
 //!
-//! The process has the state that `stela-tablet` keeps under its lock, without tokio and sockets.
+//! A process holds the state that `stela-tablet` keeps under its lock, without tokio or sockets.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Deref, DerefMut};
@@ -27,21 +28,22 @@ use super::disk::{Disk, Entry, Id, Log};
 use super::images::Image;
 use super::pace::Pace;
 
-/// The beginning of a read.
+/// The state at the time a read arrived.
 #[derive(Clone, Copy, Debug)]
 pub struct Arrived {
-    /// When, by this tablet's clock: permits that were asked for later count (R38).
+    /// The arrival time on this tablet's clock. With `read=confirm`, only permits requested after this time count
+    /// (R38).
     pub at: Millis,
-    /// What the answer has to show at least.
+    /// The minimum offset that the read must return.
     pub floor: Offset,
 }
 
-/// Messages for a stream.
+/// The outgoing messages of one stream.
 #[derive(Default)]
 pub struct Outbox<B> {
-    /// The next one.
+    /// The next message, which is still being filled.
     pub next: B,
-    /// The transport will fetch it.
+    /// Whether a send of the next message is scheduled.
     pub sending: bool,
 }
 
@@ -51,16 +53,16 @@ impl<B> Queue<B> for Outbox<B> {
     }
 }
 
-/// A client request that waits for a write.
+/// A client request that is waiting for its write to be acknowledged.
 #[derive(Clone, Copy, Debug)]
 pub struct Waiter {
-    /// The request.
+    /// The client's request.
     pub request: Request,
-    /// The write.
+    /// The id of the write.
     pub id: Id,
-    /// The replicas that must have the write (R34).
+    /// The effective ack level, which determines the replicas that must have the write (R34).
     pub level: Ack,
-    /// The level of the table when it was admitted.
+    /// The table's ack level at the time the write was admitted.
     pub table: Ack,
 }
 
@@ -88,14 +90,14 @@ impl Received for Sent {
     }
 }
 
-/// One replica in a process.
+/// A replica of one partition within a tablet process.
 pub struct Copy {
     standing: Standing<Box<dyn Core>, Waiter>,
-    /// The last entry in its log.
+    /// The offset of the last entry in the replica's log.
     pub last: Offset,
     /// The table's options.
     pub options: Options,
-    /// The last entry that it has shown as committed.
+    /// The highest offset that the replica has exposed as committed.
     pub agreed: Offset,
 }
 
@@ -130,7 +132,7 @@ impl Replica for Copy {
     }
 
     fn created_index(&self) -> u64 {
-        0 // all know the same table
+        0 // All replicas have the same table definition.
     }
 
     fn appended(&mut self, offset: Offset, _: Epoch, _: Position) {
@@ -140,11 +142,11 @@ impl Replica for Copy {
     fn acts_in(&mut self, _: Epoch) {}
 }
 
-/// Builds a core from the state that a log holds. With or without mutations it is one type, so that the simulation is
-/// compiled only once.
+/// Builds a replica core from the state recovered from its log. The core is boxed so that the simulation is compiled
+/// only once for all mutations.
 pub type MakeCore = fn(Identity, Stored, Millis) -> Box<dyn Core>;
 
-/// [`MakeCore`] for one set of mutations.
+/// The [`MakeCore`] function for the mutations `V`.
 pub fn make_core<V: Mutations + 'static>(
     identity: Identity,
     stored: Stored,
@@ -153,135 +155,137 @@ pub fn make_core<V: Mutations + 'static>(
     Box::new(stela_replica::core::Replica::<V>::new(identity, stored, now))
 }
 
-/// One run of a tablet's process.
+/// The volatile state of one incarnation of a tablet.
 pub struct Process {
-    /// The tablet id; 0 until the process is registered.
+    /// The tablet id, or 0 until the process is registered.
     pub tablet: TabletId,
-    /// Its replicas know that id. They keep it when the process registers again.
+    /// Whether the replica cores have been given the tablet id. They keep it if the process registers again.
     pub adopted: bool,
     /// The incarnation of this process.
     pub incarnation: Incarnation,
-    /// Its replicas and streams, as the tablet has them.
+    /// The replicas and replication streams, in the same structure that a real tablet uses.
     pub shard: Shard<Copy>,
     /// The registered incarnations of the other tablets.
     pub addresses: BTreeMap<usize, Incarnation>,
-    /// Tablets to which a stream is being opened.
+    /// The nodes to which a stream is being opened.
     pub dialing: BTreeSet<usize>,
-    /// R17: the end of its lease.
+    /// The time at which the tablet's lease expires (R17).
     pub lease_until: Millis,
-    /// It has applied the decisions up to this Raft index.
+    /// The Raft index up to which the process has applied the controller's decisions.
     pub known_index: u64,
-    /// The end of the records that the running sync covers.
+    /// The log position that the running sync covers, if a sync is running.
     pub syncing: Option<usize>,
-    /// When that sync began.
+    /// The time at which the last sync started.
     pub syncing_since: Moment,
-    /// Writes that have arrived and are not admitted yet.
+    /// The writes that have arrived but have not been admitted yet.
     pub inbox: Vec<Request>,
-    /// Admitting them is scheduled.
+    /// Whether admitting the writes in `inbox` is scheduled.
     pub draining: bool,
-    /// Applying what was left is scheduled.
+    /// Whether applying the backlog of committed entries is scheduled.
     pub catching_up: bool,
-    /// Reads that wait for a permit, with the time at which they fail.
+    /// The reads that are waiting for a permit, with their deadlines.
     pub parked: Vec<(Request, Moment, Arrived)>,
-    /// Checking them is scheduled.
+    /// Whether a retry of the parked reads is scheduled.
     pub unparking: bool,
-    /// The heartbeat stream.
+    /// The id of the open heartbeat stream, if any.
     pub session: Option<u64>,
-    /// When the last message arrived on it.
+    /// The time at which the heartbeat stream was opened or last delivered a message.
     pub heard: Moment,
-    /// When the next heartbeat is due.
+    /// The time of the next periodic heartbeat.
     pub beats_until: Moment,
-    /// R12: the partitions that it surrendered, with the epoch.
+    /// The partitions whose leadership the process has surrendered in a planned switch, with the surrendered epoch
+    /// (R12).
     pub surrendered: BTreeMap<PartitionKey, Epoch>,
-    /// Dropped tables, with the end of their purge records in the log (R37).
+    /// The dropped tables, each with the log position that must be synced before the drop is confirmed (R37).
     pub dropping: BTreeMap<TableId, usize>,
-    /// Removed replicas.
+    /// The replicas that were removed from this tablet.
     pub removing: BTreeMap<PartitionKey, Removing>,
 }
 
-/// A replica that was removed from its partition.
+/// The progress of deleting a replica that was removed from its partition.
 #[derive(Clone, Copy, Debug)]
 pub struct Removing {
-    /// The index of the removal.
+    /// The Raft index of the removal.
     pub removal: u64,
-    /// The end of its purge record in the log; `None`: it is synced, and nothing of the replica is left.
+    /// The log position after the purge record. `None` once that record is synced and nothing of the replica is left.
     pub end: Option<usize>,
 }
 
-/// The small files in a tablet's directory beside the log. Each change is synced immediately.
+/// The small metadata files next to the log in a tablet's directory. Every change is synced immediately.
 #[derive(Clone, Debug)]
 pub struct Fences {
-    /// Incarnations that may be registered (R14).
+    /// The last registered incarnation and all that have started since, any of which the nameservers may have on record
+    /// (R14).
     pub starts: Vec<Incarnation>,
-    /// Every stop since the last registration was clean (R14). The last stop alone proves too little: a process may
-    /// start after a power cut that lost the end of the log, and be stopped cleanly before it registers.
+    /// Whether every stop since the last registration was clean (R14). The last stop alone is not enough, because a
+    /// process may start after a power cut that lost the log tail and then stop cleanly before it registers.
     pub clean: bool,
     /// The highest controller epoch seen (R20).
     pub controller: u64,
-    /// The highest index of an applied decision (R20).
+    /// The highest Raft index of an applied decision (R20).
     pub decision: u64,
     /// The partitions on this tablet, with the options of their tables.
     pub held: BTreeMap<PartitionKey, Options>,
-    /// The directory's id.
+    /// The unique id of the directory.
     pub directory: u64,
 }
 
-/// A machine.
+/// A machine that hosts one tablet.
 pub struct Machine {
-    /// The number of the machine.
+    /// The index of the machine.
     pub at: usize,
     /// The address of the tablet.
     pub endpoint: String,
-    /// Its disk.
+    /// The machine's disk.
     pub disk: Disk,
-    /// Its clock.
+    /// The machine's clock.
     pub clock: Clock,
-    /// The small files beside the log.
+    /// The metadata files next to the log.
     pub fences: Fences,
-    /// The number of processes that were started so far.
+    /// The number of processes started so far, which identifies the current process.
     pub life: u64,
-    /// The process, if one runs.
+    /// The running process, if any.
     pub process: Option<Process>,
-    /// The process is paused until then.
+    /// The time until which the process is paused.
     pub paused_until: Moment,
-    /// The machine is suspended until then, including its disk.
+    /// The time until which the machine, including its disk, is suspended.
     pub frozen_until: Moment,
     /// The number of boots.
     pub boot: u64,
-    /// The last stop was clean.
+    /// Whether the last stop was clean.
     pub clean: bool,
-    /// Written data was lost, and no incarnation has registered since.
+    /// Whether the machine has lost written data and no incarnation has registered since.
     pub spoiled: bool,
-    /// The partitions that were found damaged since the last registration.
+    /// The partitions that were found corrupt since the last registration.
     pub rotten: BTreeSet<PartitionKey>,
-    /// How often written data was lost.
+    /// The number of times that the machine has lost written data.
     pub losses: u64,
-    /// Images of the disk: one from each start of a process, and others.
+    /// The most recent disk snapshots, taken at each process start and by injected faults.
     pub images: VecDeque<Image>,
-    /// Extra duration of a sync, in milliseconds.
+    /// The extra duration of each sync while the disk is slow, in milliseconds.
     pub slow_ms: u64,
-    /// A start is scheduled.
+    /// Whether a process start is scheduled.
     pub starting: bool,
-    /// Builds the cores of its replicas.
+    /// Builds the cores of the machine's replicas.
     pub make_core: MakeCore,
 }
 
-/// The id of the tablet on a machine.
-pub fn id_of(at: usize) -> TabletId {
-    TabletId(u32::try_from(at).unwrap_or(0) + 1)
+/// Returns the id of the tablet on a node.
+pub fn id_of(node: usize) -> TabletId {
+    TabletId(u32::try_from(node).unwrap_or(0) + 1)
 }
 
-/// The machine of a tablet id.
+/// Returns the node that hosts a tablet.
 pub fn place_of(id: TabletId) -> usize {
     usize::try_from(id.0).unwrap_or(0).wrapping_sub(1)
 }
 
 impl Machine {
-    /// A new machine, without a process.
-    pub fn new(at: usize, context: &mut Context, make_core: MakeCore) -> Self {
+    /// Creates a machine with an empty disk and no process.
+    pub fn new(node: usize, context: &mut Context, make_core: MakeCore) -> Self {
         Self {
-            at,
-            endpoint: format!("tablet{at}"),
+            at: node,
+            endpoint: format!("tablet{node}"),
             disk: Disk::default(),
             clock: Clock::draw(&mut context.random),
             fences: Fences::empty(context),
@@ -301,12 +305,12 @@ impl Machine {
         }
     }
 
-    /// The time on its clock.
+    /// Returns the current time on the machine's clock.
     pub fn local(&self, context: &Context) -> Millis {
         self.clock.at(context.now)
     }
 
-    /// Starts a process. It recovers its log, and every replica starts as a follower (R1).
+    /// Starts a process, which recovers the log and loads every replica as a follower (R1).
     pub fn start(&mut self, context: &mut Context) {
         self.life += 1;
         (self.paused_until, self.frozen_until) = (0, 0);
@@ -341,8 +345,8 @@ impl Machine {
         };
         for (key, options) in &self.fences.held {
             let identity = identity(&process, context, *key, *options);
-            let copy = Copy::load(self.make_core, identity, *options, &self.disk, now);
-            process.shard.partitions.insert(*key, copy);
+            let replica = Copy::load(self.make_core, identity, *options, &self.disk, now);
+            process.shard.partitions.insert(*key, replica);
         }
         self.process = Some(process);
         if self.fences.starts.last() != Some(&incarnation) {
@@ -350,7 +354,7 @@ impl Machine {
         }
     }
 
-    /// Loads the replicas of the partitions that the directory names.
+    /// Records a successful registration. On the first one, rebuilds the replica cores so that they know the tablet id.
     pub fn adopt(&mut self, context: &Context) {
         let now = self.local(context);
         let Some(process) = &mut self.process else { return };
@@ -366,18 +370,18 @@ impl Machine {
                 continue;
             };
             let identity = identity(process, context, key, options);
-            if let Some(copy) = process.shard.partitions.get_mut(&key) {
-                copy.reset(self.make_core, identity, &self.disk, Write(0), now);
+            if let Some(replica) = process.shard.partitions.get_mut(&key) {
+                replica.reset(self.make_core, identity, &self.disk, Write(0), now);
             }
         }
     }
 
-    /// The part of a partition's log that is as durable as the table requires.
+    /// Returns the part of a partition's log that is as durable as the table requires.
     pub fn stable(&self, key: PartitionKey, partition: &Partition) -> &Log {
         if partition.may_lose_tail { self.disk.written(key) } else { self.disk.durable(key) }
     }
 
-    /// Replaces the disk by an empty one.
+    /// Replaces the disk with an empty one.
     pub fn wipe(&mut self, context: &mut Context) {
         (self.disk, self.fences) = (Disk::default(), Fences::empty(context));
         self.images.clear();
@@ -393,7 +397,7 @@ impl Machine {
 }
 
 impl Fences {
-    /// The files of a new directory.
+    /// Creates the files of a new directory.
     fn empty(context: &mut Context) -> Self {
         Self {
             starts: Vec::new(),
@@ -406,7 +410,7 @@ impl Fences {
     }
 }
 
-/// The identity and settings of a replica's core.
+/// Returns the identity and settings for a replica's core.
 pub fn identity(
     process: &Process,
     context: &Context,
@@ -418,8 +422,8 @@ pub fn identity(
 }
 
 impl Copy {
-    /// Builds a replica from the log. Entries that are known to be committed are readable immediately, and where the
-    /// leader alone acknowledges all are (R34).
+    /// Builds a replica from the log. Entries that are known to be committed are readable immediately. With
+    /// `ack=leader`, all entries are (R34).
     pub fn load(
         make: MakeCore,
         identity: Identity,
@@ -428,17 +432,21 @@ impl Copy {
         now: Millis,
     ) -> Self {
         let log = disk.written(identity.key);
-        let damaged = disk.is_damaged(identity.key);
-        let stored = Stored { damaged, ..log.stored() };
-        let agreed = stored.commit;
-        let damage = damaged.then(|| "its entries in the log are damaged".to_owned());
-        let standing = Standing::new(make(identity.clone(), stored, now), damage);
-        let mut copy = Self { standing, last: log.last(), options, agreed };
-        copy.fill(disk, identity.key, if options.ack == Ack::Leader { copy.last } else { agreed });
-        copy
+        let corrupt = disk.is_damaged(identity.key);
+        let stored = Stored { damaged: corrupt, ..log.stored() };
+        let commit = stored.commit;
+        let corruption = corrupt.then(|| "its entries in the log are corrupt".to_owned());
+        let state = Standing::new(make(identity.clone(), stored, now), corruption);
+        let mut replica = Self { standing: state, last: log.last(), options, agreed: commit };
+        replica.fill(
+            disk,
+            identity.key,
+            if options.ack == Ack::Leader { replica.last } else { commit },
+        );
+        replica
     }
 
-    /// Makes exactly the entries up to `to` readable, and collects the request ids of all.
+    /// Makes exactly the entries up to `to` readable, and rebuilds the deduplication state from the entire log.
     pub fn fill(&mut self, disk: &Disk, key: PartitionKey, to: Offset) {
         let mut dedup = Dedup::default();
         for (offset, entry) in disk.written(key).from(Offset(1)) {
@@ -448,13 +456,14 @@ impl Copy {
         (self.dedup, self.applied) = (dedup, to);
     }
 
-    /// Whether it waits for its first copy, and so answers no reads: the others may have rows.
+    /// Returns whether the replica is still waiting for its initial data. Such a replica must not serve reads, because
+    /// other replicas may have rows.
     pub fn awaits_copy(&self, tablet: TabletId) -> bool {
         let in_sync = |view: &View| view.in_sync.iter().any(|m| m.tablet == tablet && !m.untrusted);
         self.last == Offset(0) && !self.core.leads() && !self.core.view().is_some_and(in_sync)
     }
 
-    /// Rebuilds the core from the log. `written` is the last write of the former core that is not synced yet.
+    /// Rebuilds the core from the log. `written` is the previous core's last write that is not synced yet.
     pub fn reset(
         &mut self,
         make: MakeCore,
@@ -476,12 +485,12 @@ impl Copy {
 }
 
 impl Process {
-    /// The machine of a partition's leader, as far as this tablet knows.
+    /// Returns the node of a partition's leader, as far as this tablet knows.
     pub fn leader_hint(&self, key: PartitionKey) -> Option<usize> {
         self.shard.partitions.get(&key).and_then(|c| c.core.leader()).map(|(id, _)| place_of(id))
     }
 
-    /// The tablets to which this one needs a stream.
+    /// Returns the nodes to which this tablet needs a replication stream.
     pub fn followers_wanted(&self) -> BTreeSet<usize> {
         self.shard.followers_wanted().filter(|t| *t != self.tablet).map(place_of).collect()
     }

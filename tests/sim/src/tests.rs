@@ -1,11 +1,11 @@
-//! A batch of seeds keeps every promise, and the simulation detects each deliberate mistake.
+//! Checks that a batch of seeds violates no invariant, and that the simulation detects each deliberate mistake.
 
 use super::mistake;
 use super::profile;
 use super::report::batch;
 use super::run::{hunt, run};
 
-/// Enough for every fault to hit every role often; `stela-tests sim` runs more.
+/// Enough seeds for every fault to hit every role many times. `stela-tests sim` runs more.
 const SEEDS: u64 = 500;
 
 #[test]
@@ -23,13 +23,14 @@ fn a_seed_is_a_run() {
     assert!(one.coverage.steps > 1000, "{one:?}");
 }
 
-/// The search begins at a seed that is known to detect the mistake. After a change to the simulation, it only takes longer.
+/// Asserts that the simulation detects a mistake. The search starts at a seed that is known to detect it, so a change
+/// to the simulation only makes the search take longer.
 fn is_noticed(name: &str, first_seed: u64) {
     let mistake = mistake::ALL.iter().find(|m| m.name == name).unwrap();
-    let noticed = hunt(mistake, first_seed, SEEDS);
-    let broken = noticed
+    let detected = hunt(mistake, first_seed, SEEDS);
+    let violation = detected
         .unwrap_or_else(|| panic!("{name} ({}) was not detected in {SEEDS} seeds", mistake.what));
-    println!("{name} was detected: {broken}");
+    println!("{name} was detected: {violation}");
 }
 
 macro_rules! noticed {

@@ -1,4 +1,4 @@
-//! How a tablet carries out the decisions of the meta group.
+//! Applies the decisions of the metadata group at a tablet.
 
 use std::time::Duration;
 
@@ -23,48 +23,49 @@ use super::shell::Acting;
 use super::tablet::{Copy, Removing, identity, place_of};
 
 impl Acting<'_> {
-    /// Handles a message of a nameserver: fences first (R20), then the changes, then the lease (R17). Returns `false`
-    /// if the message is ignored.
-    pub fn told(&mut self, told: &Told) -> bool {
-        let orders = !(told.tables.is_empty()
-            && told.views.is_empty()
-            && told.drops.is_empty()
-            && told.removals.is_empty());
-        if told.controller < self.fences.controller || (orders && told.index < self.fences.decision)
+    /// Handles a controller message: first the fencing checks (R20), then the changes, then the lease (R17). Returns
+    /// `false` if the message is stale, or if a deletion failed because the disk is full.
+    pub fn told(&mut self, message: &Told) -> bool {
+        let has_decisions = !(message.tables.is_empty()
+            && message.views.is_empty()
+            && message.drops.is_empty()
+            && message.removals.is_empty());
+        if message.controller < self.fences.controller
+            || (has_decisions && message.index < self.fences.decision)
         {
             return false;
         }
-        self.fences.controller = told.controller;
-        if orders {
-            self.fences.decision = told.index;
+        self.fences.controller = message.controller;
+        if has_decisions {
+            self.fences.decision = message.index;
         }
-        for (at, incarnation) in &told.addresses {
-            self.process.addresses.insert(*at, *incarnation);
+        for (node, incarnation) in &message.addresses {
+            self.process.addresses.insert(*node, *incarnation);
         }
-        for (tid, options) in &told.tables {
+        for (tid, options) in &message.tables {
             self.redefine(*tid, *options);
         }
-        for (options, view) in &told.views {
+        for (options, view) in &message.views {
             self.fences.held.insert(view.key, *options);
             self.view(*options, view.clone());
         }
-        if !(told.drops.iter().all(|tid| self.drop_table(*tid))
-            && told.removals.iter().all(|(key, removal)| self.drop_replica(*key, *removal)))
+        if !(message.drops.iter().all(|tid| self.drop_table(*tid))
+            && message.removals.iter().all(|(key, removal)| self.drop_replica(*key, *removal)))
         {
             return false;
         }
         self.soon(Doing::Peers);
-        self.process.known_index = self.process.known_index.max(told.index);
-        if let Some((sent, length)) = told.lease {
-            let until = sent.plus(length);
+        self.process.known_index = self.process.known_index.max(message.index);
+        if let Some((sent, duration)) = message.lease {
+            let until = sent.plus(duration);
             if until > self.process.lease_until {
                 self.process.lease_until = until;
                 renew(self, until, |_| true);
                 self.context.reached(Point::ToldLease, self.at);
             }
         }
-        for (key, epoch, length) in &told.drains {
-            let deadline = self.now.plus(ms(*length));
+        for (key, epoch, duration) in &message.drains {
+            let deadline = self.now.plus(ms(*duration));
             step(self, *key, Input::Drain { epoch: *epoch, deadline }, &[]);
             self.context.reached(Point::ToldDrain, self.at);
         }
@@ -80,8 +81,8 @@ impl Acting<'_> {
         self.context.reached(Point::ToldView, self.at);
         if !self.process.shard.partitions.contains_key(&key) {
             let identity = identity(self.process, self.context, key, options);
-            let copy = Copy::load(self.make_core, identity, options, self.disk, self.now);
-            self.process.shard.partitions.insert(key, copy);
+            let replica = Copy::load(self.make_core, identity, options, self.disk, self.now);
+            self.process.shard.partitions.insert(key, replica);
         }
         self.set_options(key, options);
         let in_sync = view.in_sync.iter().any(|m| m.tablet == self.process.tablet);
@@ -102,7 +103,7 @@ impl Acting<'_> {
         }
     }
 
-    /// Applies a new definition of a table to all its partitions here.
+    /// Applies a table's new options to all its replicas on this tablet.
     fn redefine(&mut self, tid: TableId, options: Options) {
         let keys: Vec<_> = self.fences.held.keys().filter(|k| k.tid == tid).copied().collect();
         for key in keys {
@@ -112,33 +113,36 @@ impl Acting<'_> {
     }
 
     fn set_options(&mut self, key: PartitionKey, options: Options) {
-        if let Some(copy) = self.process.shard.partitions.get_mut(&key)
-            && copy.options != options
+        if let Some(replica) = self.process.shard.partitions.get_mut(&key)
+            && replica.options != options
         {
-            copy.options = options;
+            replica.options = options;
             step(self, key, Input::Options(options), &[]);
             show_at_once(self, key);
         }
     }
 
-    /// Replaces a damaged copy with an empty one when nobody relies on it. Logs are complete here, so the leader sends all
-    /// of its own in place of a snapshot (R30).
+    /// Replaces a corrupt replica with an empty one, once nothing relies on it. Simulated logs are never compacted, so
+    /// the leader sends its entire log instead of a snapshot (R30).
     pub(super) fn replace(&mut self, key: PartitionKey) {
         flush(self);
         suspend(self, key, Duration::ZERO);
         let shard = &mut self.process.shard;
         if let Some(end) = self.disk.rebuild(key)
-            && let Some(copy) = shard.partitions.get_mut(&key)
+            && let Some(replica) = shard.partitions.get_mut(&key)
         {
-            let before =
+            let last_write =
                 shard.unsynced.iter().rev().find(|u| u.key == key).map_or(0, |u| u.write.0);
-            let (end, write) = (Position(end as u64), Write(before + 1));
+            let (end, write) = (Position(end as u64), Write(last_write + 1));
             shard.unsynced.push_back(Unsynced { end, key, write });
-            copy.truncated(Offset(0));
-            (copy.last, copy.agreed) = (Offset(0), Offset(0));
-            copy.fill(self.disk, key, Offset(0));
-            copy.health.replaced();
-            trace!(self.context, "{}: {key} is damaged and starts with an empty copy", self.at);
+            replica.truncated(Offset(0));
+            (replica.last, replica.agreed) = (Offset(0), Offset(0));
+            replica.fill(self.disk, key, Offset(0));
+            replica.health.replaced();
+            trace!(
+                self.context,
+                "{}: {key} is corrupt and restarts with an empty replica", self.at
+            );
             self.context.oracle.forgets(self.at);
             self.context.oracle.deleted(key, (self.at, self.process.incarnation));
             self.context.reached(Point::Rebuilt, self.at);
@@ -146,7 +150,7 @@ impl Acting<'_> {
         resume(self, key);
     }
 
-    /// R37: removes a dropped table completely. Returns `false` if the disk is full.
+    /// Deletes all replicas of a dropped table (R37). Returns `false` if the disk is full.
     fn drop_table(&mut self, tid: TableId) -> bool {
         let keys: Vec<_> = self.fences.held.keys().filter(|k| k.tid == tid).copied().collect();
         let Some(end) = self.purge(&keys) else { return false };
@@ -155,7 +159,7 @@ impl Acting<'_> {
         true
     }
 
-    /// Removes a replica that its partition no longer has. Returns `false` if the disk is full.
+    /// Deletes a replica that was removed from its partition. Returns `false` if the disk is full.
     fn drop_replica(&mut self, key: PartitionKey, removal: u64) -> bool {
         if self.process.removing.get(&key).is_some_and(|known| known.removal == removal) {
             return true;
@@ -166,7 +170,7 @@ impl Acting<'_> {
         true
     }
 
-    /// Deletes copies. Returns the end of their records in the log, or `None` if the disk is full.
+    /// Deletes replicas. Returns the log position after their purge records, or `None` if the disk is full.
     fn purge(&mut self, keys: &[PartitionKey]) -> Option<usize> {
         self.context.reached(Point::ToldDrop, self.at);
         flush(self);

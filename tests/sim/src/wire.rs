@@ -1,4 +1,5 @@
-//! Connections between two tablets. They deliver messages in order, and may break at any moment and lose some on the way.
+//! Connections between two tablets. A connection delivers messages in order, but may break at any time and lose
+//! messages in flight.
 
 use std::collections::VecDeque;
 
@@ -11,9 +12,9 @@ use super::disk::Entry;
 /// A message to a follower tablet.
 #[derive(Debug)]
 pub struct Frame {
-    /// What the tablet sends, without the bytes of the records.
+    /// The wire message, without the bytes of the records.
     pub message: pb::ToFollower,
-    /// The records of each run.
+    /// The entries for each run of records in `message`.
     pub records: Vec<Vec<(Offset, Entry)>>,
 }
 
@@ -31,68 +32,68 @@ impl<T> Default for Pipe<T> {
 }
 
 impl<T> Pipe<T> {
-    /// Sends a message. Returns the time of its arrival, which is not before that of earlier messages.
-    pub fn send(&mut self, arrives: Moment, what: T) -> Moment {
+    /// Queues a message. Returns its arrival time, which is postponed if necessary to preserve the order.
+    pub fn send(&mut self, arrives: Moment, message: T) -> Moment {
         self.last = self.last.max(arrives);
-        self.way.push_back((self.last, what));
+        self.way.push_back((self.last, message));
         self.last
     }
 
-    /// Returns the next message that has arrived by now.
+    /// Pops the next message if it has arrived by `now`.
     pub fn arrived(&mut self, now: Moment) -> Option<T> {
-        if self.way.front().is_some_and(|(at, _)| *at <= now) {
-            self.way.pop_front().map(|(_, what)| what)
+        if self.way.front().is_some_and(|(arrival, _)| *arrival <= now) {
+            self.way.pop_front().map(|(_, message)| message)
         } else {
             None
         }
     }
 
-    /// The time at which the next message arrives.
+    /// Returns the arrival time of the next message.
     pub fn next(&self) -> Option<Moment> {
-        self.way.front().map(|(at, _)| *at)
+        self.way.front().map(|(arrival, _)| *arrival)
     }
 
-    /// The number of messages on the way.
+    /// Returns the number of messages in flight.
     pub fn len(&self) -> usize {
         self.way.len()
     }
 
-    /// Delays all messages on the way.
-    pub fn delay(&mut self, by: u64) {
-        self.last += by;
-        for (at, _) in &mut self.way {
-            *at += by;
+    /// Delays all messages in flight by `micros` microseconds.
+    pub fn delay(&mut self, micros: u64) {
+        self.last += micros;
+        for (arrival, _) in &mut self.way {
+            *arrival += micros;
         }
     }
 
-    /// Loses the messages on the way except for the first `kept`.
+    /// Drops all messages in flight except the first `kept`.
     pub fn lose(&mut self, kept: usize) {
         self.way.truncate(kept);
     }
 }
 
-/// What a direction delivers.
+/// An item that one direction of a connection delivers.
 #[derive(Debug)]
 pub enum Parcel<T> {
     /// A message.
     Message(T),
-    /// The end of the connection, as noticed there.
+    /// The end of the connection, at the time the receiver detects it.
     End,
 }
 
 /// A connection from a leader tablet to a follower tablet, between one process of each.
 #[derive(Debug)]
 pub struct Link {
-    /// The tablet that opened it, and the number of its process.
+    /// The node and generation of the process that opened the connection.
     pub leader: (usize, u64),
-    /// The tablet that accepted it, and the number of its process.
+    /// The node and generation of the process that accepted the connection.
     pub follower: (usize, u64),
-    /// Messages to the follower.
+    /// The messages in flight to the follower.
     pub down: Pipe<Parcel<Frame>>,
-    /// Messages to the leader.
+    /// The messages in flight to the leader.
     pub up: Pipe<Parcel<pb::ToLeader>>,
-    /// It is broken and accepts no more messages.
+    /// Whether the connection is broken and accepts no more messages.
     pub broken: bool,
-    /// Since when messages to the follower and to the leader wait for a blocked route.
+    /// The time since which each direction (to the follower, to the leader) has been held up by a blocked route.
     pub blocked: [Option<Moment>; 2],
 }
